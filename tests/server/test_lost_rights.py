@@ -17,6 +17,8 @@ import marble
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.database import Table
 from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
+from marble.runtime.metrics import Metrics
+from marble.transport.security.reloading import WatchedSecurity
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False)])
 ADMIN, LEAVER = "admin-0123456789", "leaver-0123456789"
@@ -87,3 +89,20 @@ def test_writes_and_changes_end_with_the_rights(
         for each in range(50):
             mine.write(rows(each + 50))
         assert mine.count_rows() in (150, 151)
+
+
+@pytest.mark.parametrize("half", ["", STAYS, STAYS + LEAVES], ids=["nothing", "a token less", "more rights"])
+def test_half_of_a_file_that_is_being_saved_never_counts(tmp_path: Path, half: str) -> None:
+    whole = STAYS + LEAVES + 'tables = ["other"]\n'
+    files = Files(tmp_path)
+    tokens = files.tokens(whole)
+    watched = WatchedSecurity(SecurityConfig(tokens=tokens, secret_file=files.secret()), 1, Metrics())
+    before = watched.current()
+    tokens.file.write_text(half)
+    watched._pause = lambda _: tokens.file.write_text(whole)
+    assert not watched.check()
+    assert watched.current() is before
+
+    tokens.file.write_text(half)
+    watched._pause = lambda _: None
+    assert watched.check()

@@ -31,6 +31,9 @@ _log = logging.getLogger("marble.transport")
 
 STOP_TIMEOUT_S: Final = 2.0
 
+STILL_S: Final = 0.1
+"""For so long files must stay as they are. Half of one that is being saved may be sound, and lack a token, or what limits one."""
+
 WARN_EVERY_S: Final = 86400.0
 """A certificate that ends soon is logged so often."""
 
@@ -76,6 +79,7 @@ class WatchedSecurity:
         """Called on the watching thread when somebody may no longer what he might. Set before `start`."""
         self._rights = self._valid_rights()
         self._wake = threading.Event()
+        self._pause: Callable[[float], object] = threading.Event().wait
         self._stopping = False
         self._thread: threading.Thread | None = None
         self._reloads = metrics.counter("security_reloads")
@@ -138,6 +142,10 @@ class WatchedSecurity:
                     _log.warning("node %d keeps the certificates and tokens it has: %s", self._node_id, error)
                 self._problem = str(error)
                 self._failures.set(_FILES, f"the last good ones count: {error}")
+                return False
+            self._pause(STILL_S)
+            if self._contents() != contents:
+                self._wake.set()
                 return False
             self._seen, self._problem = contents, ""
             self._failures.set(_FILES, "")
