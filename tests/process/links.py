@@ -25,7 +25,7 @@ class Link:
     @property
     def shown(self) -> str:
         """How `marble status` begins to name it."""
-        return CARRIERS[self.carrier] + (f": {self.ucx}" if self.ucx else "")
+        return CARRIERS[self.carrier]
 
     def command(self, words: list[str]) -> list[str]:
         """What runs these words, a program of the cluster, so that it may go this way."""

@@ -39,6 +39,10 @@ class Flood:
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
             )
 
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.communicate(timeout=DEADLINE_S)
+
     def go_on(self) -> int:
         """Return when writes that begin now have been acknowledged; who leads then."""
         self._process.stdin.write("\n")
@@ -83,7 +87,12 @@ def flooded(link: Link, directory: Path) -> Iterator[Flood]:
         need_ucx()
     try:
         with running_cluster(directory, link=link) as (cluster, _):
-            yield Flood(cluster, directory / "flood.log")
+            flood = Flood(cluster, directory / "flood.log")
+            try:
+                yield flood
+            except BaseException:
+                flood.kill()
+                raise
     except NamespacesForbidden as error:
         machine_lacks(error)
 
@@ -125,5 +134,5 @@ def test_links_change_under_load(tmp_path: Path) -> None:
         flood.until_carried(plain, "gRPC: its port")
         cluster.net.drop()
         flood.restart(1, over_ucx)
-        flood.until_carried(over_ucx, "UCX: tcp")
+        flood.until_carried(over_ucx, over_ucx.shown)
         flood.finish()
