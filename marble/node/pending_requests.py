@@ -294,8 +294,6 @@ class PendingRequests:
         outcome = self.driver.take_outcome()
         for applied in outcome.applied:
             self.pending.applied(applied.first, applied.terms, applied.results)
-            if self.driver.lending is not None:
-                self.driver.lending.applied(applied.first, applied.results)
             self._applied_term = applied.terms[-1]
         raft = self.driver.raft
         if begun := self.pending.answered(outcome.reads, raft.applied_index):

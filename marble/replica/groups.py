@@ -22,7 +22,7 @@ from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.terms import VOTE_REQUESTS
 from marble.replica.driver import Driver
-from marble.replica.jobs import CompactJob, FileJob, Log, MachineJob
+from marble.replica.jobs import ApplyJob, CompactJob, FileJob, Log, MachineJob
 from marble.replica.lending import Borrower
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
@@ -351,7 +351,10 @@ class Groups:
         return bool(self._held)
 
     def finish_apply(self, job: MachineJob) -> None:
-        """`job` has run."""
+        """`job` has run. Callers of a borrower hear of it first: they need nothing of what the core makes of it."""
+        lending = self._drivers[job.group].lending
+        if lending is not None and isinstance(job, ApplyJob) and job.applied is not None:
+            lending.applied(job.applied.first, job.applied.results)
         driver = self.use(job.group)
         driver.finish_apply(job)
         self._note_memory(driver)

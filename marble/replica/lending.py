@@ -100,6 +100,8 @@ class Lending:
         self._matches: dict[int, int] = {}
         """What each peer has, as far as the borrower knows."""
         self._held = False
+        self._results: list[tuple[int, Sequence[Result]]] = []
+        """What was applied while the borrower is held, which cannot hear of it then."""
         self._owed = 0
         self._written = self._extended = False
         self._waiting_since: float | None = None
@@ -153,7 +155,9 @@ class Lending:
 
     def applied(self, first: int, results: Sequence[Result]) -> None:
         """The entries from `first` on have been applied here, and gave `results`."""
-        if self.leads:
+        if self._held:
+            self._results.append((first, results))
+        elif self.leads:
             self._borrower.applied(first, results)
 
     def settle(self, time_us: Callable[[], int]) -> None:
@@ -168,16 +172,14 @@ class Lending:
         if self._held:
             if self.leads:
                 self._borrower.accept(self._accepts(), time_us())
-            self._held = False
-            self._borrower.release()
+            self._release()
 
     def finish(self) -> bool:
         """Take the log back if all that was done with it is on the disk. Returns whether it is so; else it stays as it is."""
         self.enter()
         if self._lent is not None and not self._raft.writing:
             self._end()
-            self._held = False
-            self._borrower.release()
+            self._release()
         return self._lent is None
 
     def abandon(self) -> None:
@@ -202,6 +204,12 @@ class Lending:
         """The number of a write that a borrower has left behind: a sync must follow. 0: there is none."""
         owed, self._owed = self._owed, 0
         return owed
+
+    def _release(self) -> None:
+        self._held = False
+        self._borrower.release()
+        while self._results:
+            self.applied(*self._results.pop(0))
 
     def _absorb(self) -> None:
         taken = self._borrower.take()

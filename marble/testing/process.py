@@ -373,8 +373,6 @@ class SimulatedProcess:
         outcome = replica.driver.take_outcome()
         for applied in outcome.applied:
             replica.pending.applied(applied.first, applied.terms, applied.results)
-            if replica.driver.lending is not None:
-                replica.driver.lending.applied(applied.first, applied.results)
         for answer in outcome.reads:
             invariants.read_is_current(replica.ledger, self.id, answer.request, answer.index)
         replica.pending.answered(outcome.reads, replica.raft.applied_index)
