@@ -199,7 +199,8 @@ class RemoteBackend:
         self._closed = threading.Event()
         self._leader_client = LeaderClient(self._locate, options.timeout_s, self._closed)
         forks.check_grpc()
-        self._process = os.getpid()
+        self._forked = False
+        """Whether this is the copy in a child: the connections are the parent's."""
         _live.add(self)
         self._own_calls = self._call_streams = CallStreams(self._client, self._start_watch)
         self._call_places: dict[int, _CallPlace] = {}
@@ -447,8 +448,8 @@ class RemoteBackend:
     @in_time
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self._check_open(begins=True)
-        tables = {change.table.id: change.table for change in changes}
-        self._settle(*(tables | {condition.table.id: condition.table for condition in conditions}).values())
+        if self._puts:
+            self._settle(*{part.table.id: part.table for parts in (changes, conditions) for part in parts}.values())
         kind, body = payload.encode_together(changes, conditions)
         answer = LazyFuture()  # Nobody has it before it has ended.
         try:
@@ -474,18 +475,18 @@ class RemoteBackend:
 
         def send(client: fl.FlightClient, stamp: Stamp, left_s: float) -> tuple[int, int]:
             nonlocal last
-            first, last = stamp != last, stamp
+            first, last = stamp is not last, stamp
             leader = self._tracker.leader
             calls = None if leader is None or long or is_telling() else self._call_streams.at(leader)
             if calls is not None:
                 done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, first, left_s)
                 if done is not None:
                     return done
-            answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
+            with known_to_leader(name):
+                answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
             return int(answer["index"]), int(answer["value"])
 
-        with known_to_leader(name):
-            done = self._leader_client.send(name, send, timeout_s, body.size)
+        done = self._leader_client.send(name, send, timeout_s, body.size)
         leader = self._tracker.leader
         if leader is not None:
             self._tracker.answered(leader)
@@ -776,8 +777,8 @@ class RemoteBackend:
 
     def close_within(self, timeout_s: float) -> None:
         """As `close`; what is not written after `timeout_s` seconds is given up."""
-        if os.getpid() != self._process:
-            return  # It is the parent's.
+        if self._forked:
+            return
         with self._lock:
             if self._closed.is_set():
                 return
@@ -794,7 +795,7 @@ class RemoteBackend:
 
     def leave(self) -> None:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""
-        self._lock = threading.Lock()
+        self._forked, self._lock = True, threading.Lock()
         forks.keep_for_ever(self)
 
     def _close_sessions(self, sessions: Sequence[int]) -> None:
@@ -808,7 +809,7 @@ class RemoteBackend:
 
     def _check_open(self, begins: bool = False) -> None:
         """`begins`: something begins that `close` waits for."""
-        if os.getpid() != self._process:
+        if self._forked:
             # gRPC's threads did not come along: any call would hang, whatever its deadline.
             raise UsageError(
                 'this connection was made before a fork: start the process with multiprocessing\'s "spawn" or "forkserver", and '

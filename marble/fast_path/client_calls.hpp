@@ -163,6 +163,8 @@ class ClientCalls {
       if (std::find(groups.begin(), groups.end(), group) == groups.end()) groups.push_back(group);
       std::unique_lock lock(mutex_);
       room_.wait(lock, [&] { return open_.size() < kOpenMax || ended_; });
+      // What asks nobody is confirmed already, and others may have asked for it since it began.
+      if (group->StateOf(look_up.read) != Replicator::ReadState::kWaits) bell_.Ring();
       open_.push_back(std::move(look_up));
     }
     for (Replicator* group : groups) group->Ask();
@@ -172,8 +174,6 @@ class ClientCalls {
     }
     if (!others.empty()) callbacks_.take(callbacks_.self, others);
     if (!writes.empty()) lines_.Take(writes, bytes);
-    // What asks nobody is confirmed already.
-    bell_.Ring();
     return Status::OK();
   }
 

@@ -87,7 +87,10 @@ class WriteLines {
         continue;
       }
       const std::lock_guard lock(line->group->mutex_);
-      if (line->client.lost) continue;
+      if (line->client.lost) {
+        bell_->Ring();
+        continue;
+      }
       waiting.push_back(line);
       slow.push_back({write, kind, part, line->client.owed.empty() ? 0 : line->client.term});
     }

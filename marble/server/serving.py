@@ -21,7 +21,6 @@ from marble.model.schema import TableInfo
 from marble.runtime.memory_shares import ENTRIES_MIN, MEMORY_BYTES_MIN, default_bytes
 from marble.runtime.metrics import Metrics
 from marble.server.node_client import NodeClient, Replicas
-from marble.server.node_writer import NodeWriter
 from marble.server.partition_clients import END_S, PartitionClients
 from marble.server.server import RaftServer, create_raft_server
 from marble.server.worker_node import WorkerNode, check_own, nodes_here
@@ -61,19 +60,15 @@ class WorkerTables(NodeClient):
         self._near.take(None if server is None else server.backend)
 
     def alter_table(self, table: TableInfo, change: Alteration) -> TableInfo:
-        self._pending.settle(self._options.timeout_s)
+        self.settle()
         return super().alter_table(table, change)
 
     def drop_table(self, table: TableInfo) -> int:
-        self._pending.settle(self._options.timeout_s)
+        self.settle()
         return super().drop_table(table)
 
     def find(self, name: str) -> TableInfo | None:
         return self._read("linearizable", lambda here: here.find(name), partial(super().find, name))
-
-    def writer(self, table: TableInfo) -> NodeWriter | None:  # type: ignore[override]  # one `TableWriter` for another
-        client = super().writer(table)
-        return None if client is None else NodeWriter(table, self._leader, client, self._pending)
 
     def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:
         """See `marble.database.backend.PromptBackend`."""
@@ -111,15 +106,15 @@ class WorkerTables(NodeClient):
         return super().checkpoint(path) if here is None else here.checkpoint(path)
 
     def close(self) -> None:
-        if os.getpid() != self._process:
-            return  # It is the parent's.
+        if self._forked:
+            return
         with contextlib.ExitStack() as stack:
             stack.callback(self.ending, STOP_S)
             stack.callback(super().close)
             stack.callback(self._partitions.stop)
             stack.callback(self._stop_writes, END_S)
             with contextlib.suppress(UnavailableError):  # Whoever wrote hears of it.
-                self._pending.settle(self._options.timeout_s)
+                self.settle()
 
 
 def serve(

@@ -5,7 +5,7 @@
 //
 // Then a client writes into several groups on one stream, while their logs are taken back and lent again.
 //
-// At last several threads of a client look keys up and change something, on one stream, whose both ends are marble's, while the same happens.
+// At last several threads of a client look keys up, write and change something, on one stream, whose both ends are marble's, while the same happens.
 
 #include <fcntl.h>
 
@@ -355,13 +355,51 @@ struct Server {
   ClientCalls* calls = nullptr;
 };
 
+// As a caller does in Cython.
+template <typename Stream>
+void Await(const CallerRef& caller, Stream* stream) {
+  while (!caller->answered()) caller->Wait();
+  caller->Leave();
+  if (stream->MaySend()) stream->Send();
+}
+
+// Threads write through one pipeline and wait, each for his own answer; some give up at once.
+void WriteAndWait(Pipeline* pipeline) {
+  std::vector<std::thread> writers;
+  for (int writer = 0; writer < kWriters; ++writer) {
+    writers.emplace_back([=] {
+      uint64_t last = 0;
+      for (int64_t key = 0; key < kWritesEach; ++key) {
+        const auto caller = pipeline->NewCaller();
+        Check(pipeline->Add(Row(key), 8, 1e18, caller) > 0, "a write was not taken");
+        pipeline->Send();
+        if (key % 10 == 3) {
+          caller->Leave();
+          continue;
+        }
+        Await(caller, pipeline);
+        Check(caller->index > last, "a write before the one that was waited for");
+        last = caller->index;
+      }
+    });
+  }
+  for (auto& writer : writers) writer.join();
+}
+
 void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   const Callbacks nothing{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
   Server server;
   Check(KeyCodec::Make(Row(0)->schema(), &server.codec).ok(), "no codec");
-  for (uint32_t group = 0; group < kGroups; ++group) {
+  for (uint32_t group = 0; group <= kGroups; ++group) {
     server.groups.push_back(std::make_unique<Replicator>(group + 20, 1, nullptr, 0, segment, nothing));
   }
+  // The last one stays lent.
+  server.groups[kGroups]->Lead(1, 1, 1, 1, 1 << 20);
+  server.groups[kGroups]->Accept(true, 1);
+  const auto open_line = [](void* self, const PartWrite& asked, uint32_t) {
+    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+    return OpenedLine{static_cast<Server*>(self)->groups[asked.group].get(), {table, 1 << 20, kIndexMax, asked.session, 0, 1}, 1};
+  };
   CallsCallbacks callbacks{};
   callbacks.self = &server;
   callbacks.open = [](void* self, uint32_t group, uint32_t) { return static_cast<Server*>(self)->groups[group].get(); };
@@ -381,7 +419,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   callbacks.open_followed = [](void* self, uint32_t group, const std::vector<uint32_t>& tables) {
     return OpenedTables{static_cast<Server*>(self)->groups[group].get(), kIndexMax, tables, true};
   };
-  ClientCalls calls(callbacks, {});
+  ClientCalls calls(callbacks, {&server, open_line, nullptr});
   server.calls = &calls;
   std::atomic<bool> ended = false;
   std::thread engine([&] {
@@ -405,13 +443,11 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   LineReader incoming(&there);
   LineWriter outgoing(&back);
   std::thread serving([&] { Check(calls.Serve(&incoming, &outgoing).ok(), "a call was at fault"); });
-  CallStream stream(std::make_shared<LineWriter>(&there), std::make_shared<LineReader>(&back));
+  const auto shared = std::make_shared<CallStream>(std::make_shared<LineWriter>(&there), std::make_shared<LineReader>(&back));
+  CallStream& stream = *shared;
   Check(back.Take().app_metadata->size() == sizeof(CallAnswer), "no greeting");
   std::thread hearing([&] {
-    while (true) {
-      const auto news = stream.Read();
-      if (news.asked.empty() && news.written.empty()) break;
-    }
+    while (!stream.Read().empty()) continue;
   });
   std::atomic<int> found = 0, refused = 0, changes = 0;
   const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
@@ -433,19 +469,23 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     }
   });
   std::vector<std::thread> callers;
+  const auto pipeline = std::make_shared<Pipeline>();
+  stream.SetLine(1, pipeline);
+  pipeline->AttachTo(shared, 1, kWrite, kGroups, 1, 7, 0, 1 << 20);
+  callers.emplace_back([&] { WriteAndWait(pipeline.get()); });
   std::vector<std::vector<AskedRef>> kept(kWriters);
   for (int caller = 0; caller < kWriters; ++caller) {
     callers.emplace_back([&, caller] {
       for (int64_t i = 0; i < kWritesEach; ++i) {
         const uint32_t group = static_cast<uint32_t>(i) % kGroups;
+        const auto waiter = stream.NewCaller();
         if (i % 8 == 7) {
           Call change{};
           change.kind = kTransaction;
           change.group = group;
           change.sequence = static_cast<uint64_t>(i);
-          const auto asked = kept[caller].emplace_back(stream.Change(change, *Buffer::FromString(std::string(64, 'x'))));
-          while (asked->Wait(1) == Asked::kWaits) continue;
-          asked->WakeNext();
+          const auto asked = kept[caller].emplace_back(stream.Change(change, *Buffer::FromString(std::string(64, 'x')), waiter));
+          Await(waiter, &stream);
           Check(static_cast<uint64_t>(asked->answer.value) == change.sequence, "an answer to somebody else's change");
           continue;
         }
@@ -458,10 +498,9 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
         Check(server.codec->Encode(*Row(key), &encoded).ok(), "no key");
         uint32_t row = 0;
         const std::string bytes(reinterpret_cast<const char*>(encoded->data(0)), encoded->size(0));
-        const auto asked = kept[caller].emplace_back(stream.Get(table, bytes, 0, &row));
-        while (asked->Wait(1) == Asked::kWaits) continue;
-        asked->WakeNext();
-        if (asked->Wait(0) == Asked::kAnswered) {
+        const auto asked = kept[caller].emplace_back(stream.Get(table, bytes, waiter, 0, &row));
+        Await(waiter, &stream);
+        if (asked->state == Asked::kAnswered) {
           Check(asked->rows->column_data(0)->GetValues<int64_t>(1)[row] == key, "the row of somebody else");
           ++found;
         } else {

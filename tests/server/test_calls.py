@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import SCHEMA, Cluster, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.client import RemoteBackend
@@ -269,11 +269,14 @@ def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Clust
 
 
 CLOSED = """
-import os, sys, threading, marble, pyarrow as pa
+import contextlib, os, sys, threading, marble, pyarrow as pa
 
 def sockets():
-    found = [f"/proc/self/fd/{each}" for each in os.listdir("/proc/self/fd")]
-    return sum(os.path.lexists(each) and os.readlink(each).startswith("socket") for each in found)
+    found = 0
+    for each in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):  # It is being closed.
+            found += os.readlink(f"/proc/self/fd/{each}").startswith("socket")
+    return found
 
 with marble.connect(sys.argv[1]) as db:
     table = db.create_table("left", pa.schema([("id", "int64")]), key=["id"], exist_ok=True)
@@ -287,6 +290,23 @@ while sockets() and left:
     threading.Event().wait(0.02)
 print(sockets())
 """
+
+
+def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table: str) -> None:
+    with connect(shared) as db:
+        found = db.table(table)
+        assert found.get(1) is None
+        backend = db._backend
+        assert isinstance(backend, RemoteBackend)
+        place = backend._call_place(found.info)
+        for _ in range(20):
+            stream = eventually(lambda: backend._calls(place), "a stream")
+            asked = [stream.get_async(place.table, (1,))]
+            stream.cancel()
+            while not stream.ended:
+                asked.append(stream.get_async(place.table, (1,)))
+            assert stream.get_async(place.table, (1,)) is None
+            assert {each.result(WAIT_S) for each in asked if each is not None} <= {None, False}
 
 
 def test_nothing_is_left_of_a_connection_that_was_closed(shared: Cluster) -> None:

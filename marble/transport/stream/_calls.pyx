@@ -21,10 +21,9 @@ from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_st
 from marble._core.memtable cimport CKeyCodec
 from marble._core.point_face cimport CSource, encode_key, point_value
 from marble.transport.stream._pipeline cimport (
-    CBuffer, CLineStream, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter, _MetadataRecordBatchReader,
+    CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
+    _MetadataRecordBatchReader, wait_for,
 )
-
-import time
 
 from marble.errors import OutcomeUnknownError
 from marble.runtime.lazy_future import LazyFuture
@@ -61,8 +60,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
     cdef cppclass CAsked "marble::Asked":
         vector[pair[uint64_t, uint32_t]] tickets
-        int Wait(double slice_s)
-        void WakeNext()
+        int state
         CCallAnswer answer
         shared_ptr[CBuffer] said
         shared_ptr[CRecordBatch] rows
@@ -83,19 +81,25 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
     cdef cppclass CPartAnswer "marble::PartAnswer":
         uint64_t line, index
 
-    const uint64_t kRefused, kUnknown
+    const uint64_t kRefused
 
     cdef cppclass CNews "marble::CallStream::News":
         vector[shared_ptr[CAsked]] asked
-        vector[CPartAnswer] written
+        vector[uint64_t] written
+        vector[CPartAnswer] ended
+        cbool empty()
 
     cdef cppclass CCallStream "marble::CallStream":
-        shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, uint64_t ticket, uint32_t* row)
-        shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys)
-        shared_ptr[CAsked] Change(const CCall& head, const CBuffer& payload)
+        shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint64_t ticket, uint32_t* row)
+        shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller)
+        shared_ptr[CAsked] Change(const CCall& head, const CBuffer& payload, shared_ptr[CCaller] caller)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
         void Leave(const shared_ptr[CFollowed]& followed)
+        void SetLine(uint64_t line, shared_ptr[CPipeline] pipeline)
+        shared_ptr[CCaller] NewCaller()
+        cbool MaySend()
+        void Send()
         void Hold()
         void Release()
         CNews Read()
@@ -108,9 +112,6 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
 
 import_pyarrow()
-
-# How long a caller waits until he looks whether Python has a signal to handle, a Ctrl-C say.
-cdef double SLICE_S = 0.05
 
 
 @cython.final
@@ -198,17 +199,13 @@ cdef class CallStream:
         cdef string encoded
         cdef uint32_t row = 0
         cdef shared_ptr[CAsked] asked
-        cdef int state
         if not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return NotImplemented
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().Get(table.core, encoded, 0, &row)
-            state = asked.get().Wait(SLICE_S)
-        if state == 0:
-            state = self.wait(asked, patience_s)
-        if state != 0:
-            asked.get().WakeNext()
-        return table.row(asked.get()[0], row) if state > 0 else False
+            asked = self.core.get().Get(table.core, encoded, caller, 0, &row)
+            caller.get().Wait()
+        return table.row(asked.get()[0], row) if self._wait(caller.get(), patience_s) and asked.get().state > 0 else False
 
     def get_many(self, CallTable table not None, keys, double patience_s):
         cdef shared_ptr[CRecordBatch] batch
@@ -216,38 +213,32 @@ cdef class CallStream:
         cdef shared_ptr[CAsked] asked
         batch_of(keys, &batch)
         raise_status(encode_keys(table.core.get().codec.get()[0], batch.get()[0], &encoded))
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().GetMany(table.core, encoded.get()[0])
-        cdef int state = self.wait(asked, patience_s)
-        if state != 0:
-            asked.get().WakeNext()
-        if state <= 0:
+            asked = self.core.get().GetMany(table.core, encoded.get()[0], caller)
+            caller.get().Wait()
+        if not self._wait(caller.get(), patience_s) or asked.get().state < 0:
             return None
         return wrap_batch(asked.get().rows), asked.get().answer.index
 
-    cdef int wait(self, const shared_ptr[CAsked]& asked, double patience_s) except -9:
-        """How it has ended; 0: not for so long."""
-        cdef double until = time.monotonic() + patience_s
-        cdef int state = 0
-        while state == 0 and time.monotonic() < until:
-            with nogil:
-                state = asked.get().Wait(SLICE_S)
-            PyErr_CheckSignals()
-        return state
+    cdef int _wait(self, CCaller* caller, double patience_s) except -1:
+        try:
+            return wait_for(caller, patience_s)
+        finally:
+            if self.core.get().MaySend():
+                with nogil:
+                    self.core.get().Send()
 
     def change(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload, cbool first, double patience_s):
         cdef CCall head
         cdef shared_ptr[CAsked] asked
         cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
         head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, first
-        cdef int state
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().Change(head, data.get()[0])
-            state = asked.get().Wait(SLICE_S)
-        if state == 0:
-            state = self.wait(asked, patience_s)
-        if state != 0:
-            asked.get().WakeNext()
+            asked = self.core.get().Change(head, data.get()[0], caller)
+            caller.get().Wait()
+        cdef int state = asked.get().state if self._wait(caller.get(), patience_s) else 0
         if state == -1:
             return None
         if state != 1:
@@ -266,7 +257,7 @@ cdef class CallStream:
     def get_async(self, CallTable table not None, tuple key not None):
         cdef string encoded
         cdef uint32_t row = 0
-        if not encode_key(table.core.get().codec.get()[0], key, &encoded):
+        if self.ended or not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return None
         future = LazyFuture()
         self._latest += 1
@@ -274,7 +265,7 @@ cdef class CallStream:
         cdef uint64_t ticket = self._latest
         self._futures[ticket] = future, table
         with nogil:
-            self.core.get().Get(table.core, encoded, ticket, &row)
+            self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
         return future
 
     def attach(self, Pipeline pipeline not None, uint32_t kind, uint32_t group, uint32_t table, uint64_t session, uint64_t sequence, int64_t gather_max):
@@ -284,7 +275,8 @@ cdef class CallStream:
         self._lines[self._latest_line] = pipeline
         pipeline.shared, pipeline.line = self, self._latest_line
         with nogil:
-            pipeline.core.AttachTo(LinesOf(self.core), pipeline.line, kind, group, table, session, sequence, gather_max)
+            self.core.get().SetLine(pipeline.line, pipeline.core)
+            pipeline.core.get().AttachTo(LinesOf(self.core), pipeline.line, kind, group, table, session, sequence, gather_max)
         if self.ended:
             # Perhaps before this was attached.
             pipeline.end_line(False)
@@ -292,6 +284,8 @@ cdef class CallStream:
 
     def leave(self, uint64_t line):
         self._lines.pop(line, None)
+        with nogil:
+            self.core.get().SetLine(line, shared_ptr[CPipeline]())
 
     def hold(self):
         self.core.get().Hold()
@@ -305,14 +299,14 @@ cdef class CallStream:
         with nogil:
             news = self.core.get().Read()
         self._tell(news.asked)
-        if not news.written.empty():
+        if not (news.written.empty() and news.ended.empty()):
             self.core.get().Hold()
             try:
-                self._tell_written(news.written)
+                self._tell_lines(news)
             finally:
                 with nogil:
                     self.core.get().Release()
-        if news.asked.empty() and news.written.empty():
+        if news.empty():
             self.end()
         return not self.ended
 
@@ -324,26 +318,17 @@ cdef class CallStream:
             asked = told[i].get()
             for k in range(asked.tickets.size()):
                 future, table = self._futures.pop(asked.tickets[k].first)
-                future.set_result(table.row(asked[0], asked.tickets[k].second) if asked.Wait(0) > 0 else False)
+                future.set_result(table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False)
         return 0
 
-    cdef int _tell_written(self, const vector[CPartAnswer]& answers) except -1:
-        cdef vector[uint64_t] indexes
-        cdef size_t at = 0
-        cdef uint64_t line
-        while at < answers.size():
-            line = answers[at].line
-            indexes.clear()
-            while at < answers.size() and answers[at].line == line and answers[at].index not in (kRefused, kUnknown):
-                indexes.push_back(answers[at].index)
-                at += 1
-            pipeline = self._lines.get(line)
-            if pipeline is not None and not indexes.empty() and not (<Pipeline>pipeline).hear(indexes):
-                self.cancel()
-            if at < answers.size() and answers[at].line == line:
-                if self._lines.pop(line, None) is not None:
-                    (<Pipeline>pipeline).end_line(answers[at].index == kRefused)
-                at += 1
+    cdef int _tell_lines(self, CNews& news) except -1:
+        cdef Pipeline pipeline
+        for line in news.written:
+            if (pipeline := self._lines.get(line)) is not None:
+                pipeline.tell()
+        for end in news.ended:
+            if (pipeline := self._lines.pop(end.line, None)) is not None:
+                pipeline.end_line(end.index == kRefused)
         return 0
 
     def end(self):
@@ -353,6 +338,10 @@ cdef class CallStream:
         lines, self._lines = self._lines, {}
         for pipeline in lines.values():
             (<Pipeline>pipeline).end_line(False)
+        # Also who asked after the last answer was heard.
+        futures, self._futures = self._futures, {}
+        for future, _ in futures.values():
+            future.set_result(False)
 
     def cancel(self):
         with nogil:

@@ -22,6 +22,12 @@ cdef extern from "pipeline.hpp" nogil:
 
 
 cdef extern from "pipeline.hpp" namespace "marble" nogil:
+    cdef cppclass CCaller "marble::Caller":
+        uint64_t index
+        cbool answered()
+        void Wait()
+        void Leave()
+
     cdef enum class CEvent "marble::Pipeline::Event":
         kAnswers
         kOpen
@@ -57,11 +63,10 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
 
     cdef cppclass CPipeline "marble::Pipeline":
         int WaitForRoom(int64_t bytes, double slice_s)
-        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, cbool blocks)
+        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller)
+        shared_ptr[CCaller] NewCaller()
         cbool MaySend()
         void Send()
-        int Wait(uint64_t ticket, double slice_s, uint64_t* index)
-        void EndWaiting(uint64_t ticket)
         CEvent Next()
         vector[CAnswer] TakeAnswers()
         void Attach(shared_ptr[CStreamWriter] writer, shared_ptr[CStreamReader] reader, uint64_t session, uint64_t sequence,
@@ -78,7 +83,6 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
         CDebt Owed()
         void AttachTo(shared_ptr[CLineStream] stream, uint64_t line, uint32_t kind, uint32_t group, uint32_t table, uint64_t session, uint64_t sequence,
                       int64_t gather_max)
-        cbool Hear(const vector[uint64_t]& indexes)
         void EndLine(cbool refused)
         cbool refused()
         void Renew()
@@ -86,15 +90,19 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
 
 
 cdef class Pipeline:
-    cdef CPipeline core
+    cdef shared_ptr[CPipeline] core
     cdef dict _futures
     cdef dict _errors
     cdef object shared  # The stream that it is a line of, if it is one.
     cdef uint64_t line
     cdef object _at_end
 
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, cbool blocks, future) except 0
-    cdef object _await(self, uint64_t ticket, double patience_s)
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0
+    cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s)
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1
     cdef int end_line(self, cbool refused) except -1
-    cdef int hear(self, vector[uint64_t]& indexes) except -1
+    cdef int _send(self) except -1
+    cdef int tell(self) except -1
+
+
+cdef int wait_for(CCaller* caller, double patience_s) except -1

@@ -8,7 +8,7 @@ cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
-from libcpp.memory cimport shared_ptr
+from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
@@ -18,7 +18,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 from marble._core.arrow_face cimport import_pyarrow, unwrap_batch
 from marble._core.plain_table cimport PlainTable, small_rows
 
-import time
+from time import monotonic
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -92,6 +92,21 @@ cdef class Message:
         self.value.session = self.value.sequence = 0
 
 
+cdef int wait_for(CCaller* caller, double patience_s) except -1:
+    """Whether `caller` has its answer within so long. It waits no more after this."""
+    cdef double until = 0 if caller.answered() else monotonic() + patience_s
+    try:
+        while not caller.answered():
+            PyErr_CheckSignals()
+            if monotonic() >= until:
+                return 0
+            with nogil:
+                caller.Wait()
+        return 1
+    finally:
+        caller.Leave()
+
+
 cdef list messages_of(vector[CMessage]& values):
     cdef Message message
     found = []
@@ -107,66 +122,69 @@ cdef class Pipeline:
     """Writes of many callers on one stream at a time."""
 
     def __cinit__(self, at_end=None):
+        self.core = make_shared[CPipeline]()
         self._futures = {}
         self._errors = {}
         self._at_end = at_end
 
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, cbool blocks, future) except 0:
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0:
         cdef int64_t nbytes = BytesOf(rows.get()[0])
-        cdef double deadline = time.monotonic() + timeout_s
-        cdef int room = self.core.WaitForRoom(nbytes, 0)
+        cdef double deadline = monotonic() + timeout_s
+        cdef int room = self.core.get().WaitForRoom(nbytes, 0)
         cdef uint64_t ticket
         while room == 0:
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
             with nogil:
-                room = self.core.WaitForRoom(nbytes, SLICE_S)
+                room = self.core.get().WaitForRoom(nbytes, SLICE_S)
             PyErr_CheckSignals()
-        ticket = 0 if room < 0 else self.core.Add(rows, nbytes, deadline, blocks)
+        ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller)
         if ticket == 0:
             raise UsageError("the connection is closed")
-        # Nobody else could end it before this: that takes Python's lock.
-        if future is not None:
-            self._futures[ticket] = future
-        if self.core.MaySend():
+        if future is None:
             with nogil:
-                self.core.Send()
+                self.core.get().Send()
+                caller.get().Wait()
+            return ticket
+        # Nobody else could end it before this: that takes Python's lock.
+        self._futures[ticket] = future
+        self._send()
         return ticket
+
+    cdef int _send(self) except -1:
+        if self.core.get().MaySend():
+            with nogil:
+                self.core.get().Send()
+        return 0
 
     def write(self, batch not None, double timeout_s, double patience_s):
         """Write `batch` and return its index; raises what it ended with, or OutcomeUnknownError after `patience_s` seconds."""
-        return self._await(self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, True, None), patience_s)
+        return self._write(unwrap_batch(batch).ValueOrDie(), timeout_s, patience_s)
 
     def write_plain(self, PlainTable table not None, batch, double timeout_s, double patience_s):
         """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
-        return 0 if rows.get() == NULL else self._await(self._add(rows, timeout_s, True, None), patience_s)
+        return 0 if rows.get() == NULL else self._write(rows, timeout_s, patience_s)
 
-    cdef object _await(self, uint64_t ticket, double patience_s):
-        cdef uint64_t index = 0
-        cdef int state = 0
-        cdef double until = time.monotonic() + patience_s
+    cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s):
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
+        cdef uint64_t ticket = self._add(rows, timeout_s, caller, None)
         try:
-            while state == 0:
-                with nogil:
-                    state = self.core.Wait(ticket, SLICE_S, &index)
-                if state == 0:
-                    PyErr_CheckSignals()
-                    if time.monotonic() >= until:
-                        raise OutcomeUnknownError(
-                            f"the write was not decided within {patience_s:g} s: it may still take effect")
+            if not wait_for(caller.get(), patience_s):
+                raise OutcomeUnknownError(f"the write was not decided within {patience_s:g} s: it may still take effect")
+            if caller.get().index == 0:
+                raise self._errors[ticket]
+        except BaseException:
+            self._errors.pop(ticket, None)
+            raise
         finally:
-            self.core.EndWaiting(ticket)
-            if state == 0:
-                self._errors.pop(ticket, None)
-        if state < 0:
-            raise self._errors.pop(ticket)
-        return index
+            self._send()
+        return caller.get().index
 
     def write_async(self, batch not None, double timeout_s):
         """Write `batch`; the future gets its index."""
         future = ClientFuture()
-        self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, False, future)
+        self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, shared_ptr[CCaller](), future)
         return future
 
     def write_plain_async(self, PlainTable table not None, batch, double timeout_s):
@@ -175,7 +193,7 @@ cdef class Pipeline:
         if rows.get() == NULL:
             return None
         future = ClientFuture()
-        self._add(rows, timeout_s, False, future)
+        self._add(rows, timeout_s, shared_ptr[CCaller](), future)
         return future
 
     def pending(self):
@@ -189,7 +207,7 @@ cdef class Pipeline:
         cdef vector[CAnswer] answers
         while True:
             with nogil:
-                event = self.core.Next()
+                event = self.core.get().Next()
             if event == CEvent.kOpen:
                 return "open"
             if event == CEvent.kEnded:
@@ -198,7 +216,7 @@ cdef class Pipeline:
                 return "closed"
             if event == CEvent.kRests:
                 return "rests"
-            answers = self.core.TakeAnswers()
+            answers = self.core.get().TakeAnswers()
             for answer in answers:
                 self._tell(answer.tickets, answer.index)
 
@@ -213,41 +231,38 @@ cdef class Pipeline:
                uint64_t sequence, int64_t gather_max):
         """Use this stream from now on, in which `sequence` is the last number that `session` has given."""
         with nogil:
-            self.core.Attach(writer.writer, reader.reader, session, sequence, gather_max)
+            self.core.get().Attach(writer.writer, reader.reader, session, sequence, gather_max)
 
     @property
     def refused(self):
         """Whether the last stream was a shared one that refused what it had not answered: nothing of that was done."""
-        return self.core.refused()
+        return self.core.get().refused()
 
     def renew(self):
         """End a stream that is not shared when it has answered all, so that another one is opened."""
         with nogil:
-            self.core.Renew()
+            self.core.get().Renew()
 
     @property
     def rests(self):
         """Whether others read its answers, and a thread of its own has nothing to do until its line ends."""
-        return self.core.rests()
+        return self.core.get().rests()
 
     cdef int end_line(self, cbool refused) except -1:
         """Its line has ended; see ``EndLine``."""
-        self.core.EndLine(refused)
+        self.core.get().EndLine(refused)
         if self._at_end is not None:
             self._at_end()
         return 0
 
-    cdef int hear(self, vector[uint64_t]& indexes) except -1:
-        """These writes were written; returns whether so many are owed."""
-        cdef vector[CAnswer] answers
-        if not self.core.Hear(indexes):
-            return 0
-        answers = self.core.TakeAnswers()
+    cdef int tell(self) except -1:
+        """Answer those who do not block, and send what may go then."""
+        cdef vector[CAnswer] answers = self.core.get().TakeAnswers()
         for answer in answers:
             self._tell(answer.tickets, answer.index)
         with nogil:
-            self.core.Send()
-        return 1
+            self.core.get().Send()
+        return 0
 
     def detach(self):
         """Use the stream no more. What it owes, in order; an answer that was no plain one, or None; what broke it, or None; the last
@@ -257,7 +272,7 @@ cdef class Pipeline:
         cdef uint64_t sequence = 0
         cdef vector[CMessage] owed
         with nogil:
-            owed = move(self.core.Detach(&last, &why, &sequence))
+            owed = move(self.core.get().Detach(&last, &why, &sequence))
         said = None if last.get() == NULL else last.get().ToString()
         if self.shared is not None:
             self.shared.leave(self.line)
@@ -269,20 +284,20 @@ cdef class Pipeline:
         cdef vector[CMessage] values
         for message in messages:
             values.push_back((<Message?>message).value)
-        self.core.PutBack(values)
+        self.core.get().PutBack(values)
 
     def take_waiting(self):
         """Everything that waits for a stream, in order."""
-        cdef vector[CMessage] found = self.core.TakeWaiting()
+        cdef vector[CMessage] found = self.core.get().TakeWaiting()
         return messages_of(found)
 
     def first_deadline(self):
         """When the first of what waits for a stream must have its answer."""
-        return self.core.FirstDeadline()
+        return self.core.get().FirstDeadline()
 
     def succeed(self, Message message not None, uint64_t index):
         """`message` was written at `index`."""
-        cdef vector[uint64_t] others = self.core.Settle(message.value, index)
+        cdef vector[uint64_t] others = self.core.get().Settle(message.value, index)
         self._tell(others, index)
 
     def fail(self, Message message not None, error):
@@ -290,7 +305,7 @@ cdef class Pipeline:
         # First, since `Settle` wakes those who block.
         for ticket in message.value.tickets:
             self._errors[ticket] = error
-        cdef vector[uint64_t] others = self.core.Settle(message.value, 0)
+        cdef vector[uint64_t] others = self.core.get().Settle(message.value, 0)
         for ticket in others:
             del self._errors[ticket]
             future = self._futures.pop(ticket, None)
@@ -300,23 +315,23 @@ cdef class Pipeline:
     def pause(self, double seconds):
         """Wait before a stream is opened again."""
         with nogil:
-            self.core.Pause(seconds)
+            self.core.get().Pause(seconds)
 
     def close(self, cbool abort=False):
         """Take no more; what waits still goes out, unless `abort`."""
         with nogil:
-            self.core.Close(abort)
+            self.core.get().Close(abort)
 
     def cancel(self):
         """Break the stream that is open, if there is one."""
         with nogil:
-            self.core.CancelStream()
+            self.core.get().CancelStream()
 
     @property
     def aborted(self):
-        return self.core.aborted()
+        return self.core.get().aborted()
 
     def owed(self):
         """Of an open stream that owes answers: the first deadline, when the last answer came, and bytes without one. Else None."""
-        cdef CDebt debt = self.core.Owed()
+        cdef CDebt debt = self.core.get().Owed()
         return (debt.deadline, debt.heard, debt.bytes) if debt.any else None

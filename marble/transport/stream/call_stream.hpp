@@ -18,6 +18,7 @@
 #include <chrono>
 #include <cstdint>
 #include <deque>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -27,13 +28,14 @@
 
 #include "arrow/api.h"
 #include "arrow/flight/client.h"
+#include "callers.hpp"
 #include "calls.hpp"
 #include "entry_batch.hpp"
 #include "flight_objects.hpp"
 #include "followed_changes.hpp"
 #include "gather.hpp"
 #include "key_codec.hpp"
-#include "line_stream.hpp"
+#include "pipeline.hpp"
 #include "plain_table.hpp"
 
 namespace marble {
@@ -55,30 +57,16 @@ struct Asked {
   std::shared_ptr<const CallTable> table;  // of look-ups,
   uint32_t keys = 0;                       // and how many keys
   bool joins = false;                      // whether others may add theirs
-  std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not wait, with their rows
+  std::vector<CallerRef> callers;          // who waits for it
+  std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not, with their rows
 
   std::shared_ptr<size_t> message;  // how many answers are owed to what it went out with
 
-  Turn state;  // the last to be set
+  State state = kWaits;
   CallAnswer answer{};
   std::shared_ptr<arrow::Buffer> said;  // its payload, but of look-ups:
   std::shared_ptr<arrow::RecordBatch> rows;
   Source source;  // the same, for `PointValue`
-
-  State Wait(double slice_s) { return static_cast<State>(state.Wait(kWaits, slice_s)); }
-
-  std::atomic<uint32_t> callers = 1;  // that wait,
-  std::shared_ptr<Asked> next;        // and who is answered at the same time
-
-  // Somebody waits no more, and has Python's lock. All who have their answers want that next, so each wakes the next one when he has it: else they
-  // would wait once more.
-  void WakeNext() {
-    if (--callers > 0) {
-      state.Wake(1);
-    } else if (const auto other = std::move(next); other != nullptr) {
-      other->state.Wake(1);
-    }
-  }
 };
 using AskedRef = std::shared_ptr<Asked>;
 
@@ -91,8 +79,16 @@ class CallStream final : public LineStream {
   CallStream(std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer, std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader)
       : writer_(std::move(writer)), reader_(std::move(reader)) {}
 
-  // Looks an encoded key up, whose row will be `*row` of the answer. `ticket`: of who does not wait; else 0.
-  AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, uint64_t ticket, uint32_t* row) {
+  CallerRef NewCaller() const { return std::make_shared<Caller>(waking_); }
+  // After a caller has left: whether `Send` is to follow. Takes no lock, as `Hold`.
+  bool MaySend() const { return gathered_ > 0 && gathered_ >= *waking_; }
+  void Send() {
+    std::unique_lock lock(mutex_);
+    SendAll(&lock);
+  }
+
+  // Looks an encoded key up, whose row will be `*row` of the answer. Either `caller` waits for it, or somebody has a `ticket`.
+  AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint64_t ticket, uint32_t* row) {
     std::unique_lock lock(mutex_);
     AskedRef asked;
     for (const AskedRef& each : waiting_) {
@@ -102,22 +98,22 @@ class CallStream final : public LineStream {
     if (asked == nullptr) {
       asked = NewLookUp(table);
       asked->joins = true;
-      asked->callers = 0;
       waiting_.push_back(asked);
     }
     *row = asked->keys;
     AddKey(key.data(), key.size(), asked.get());
-    if (ticket != 0) {
+    if (caller == nullptr) {
       asked->tickets.emplace_back(ticket, *row);
     } else {
-      ++asked->callers;
+      asked->callers.push_back(std::move(caller));
     }
     SendAll(&lock);
     return asked;
   }
   // The same of many keys, which share their answer with nobody.
-  AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys) {
+  AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller) {
     auto asked = NewLookUp(table);
+    asked->callers.push_back(std::move(caller));
     for (int64_t i = 0; i < keys.rows; ++i) AddKey(reinterpret_cast<const char*>(keys.data(i)), keys.size(i), asked.get());
     std::unique_lock lock(mutex_);
     waiting_.push_back(asked);
@@ -125,8 +121,9 @@ class CallStream final : public LineStream {
     return asked;
   }
   // What changes something in a group, under a stamp.
-  AskedRef Change(const Call& head, const arrow::Buffer& payload) {
+  AskedRef Change(const Call& head, const arrow::Buffer& payload, CallerRef caller) {
     auto asked = std::make_shared<Asked>();
+    asked->callers.push_back(std::move(caller));
     asked->head = head;
     asked->payload = payload.ToString();
     std::unique_lock lock(mutex_);
@@ -174,6 +171,15 @@ class CallStream final : public LineStream {
 
   // -- plain writes
 
+  // `pipeline` hears the answers of `line` from now on; null: nobody does.
+  void SetLine(uint64_t line, std::shared_ptr<Pipeline> pipeline) {
+    const std::lock_guard lock(mutex_);
+    if (pipeline == nullptr || ended_) {
+      lines_.erase(line);
+    } else {
+      lines_[line] = std::move(pipeline);
+    }
+  }
   arrow::Status Write(PartWrite place, uint32_t kind, const std::shared_ptr<arrow::RecordBatch>& rows) override {
     ARROW_ASSIGN_OR_RAISE(auto payload, EncodePayload(*rows));
     std::unique_lock lock(mutex_);
@@ -197,14 +203,17 @@ class CallStream final : public LineStream {
 
   // -- answers
 
-  // What somebody is to be told who does not wait: look-ups, and what became of writes. Neither: the stream has ended.
+  // What Python is needed for. Nothing: the stream has ended.
   struct News {
-    std::vector<AskedRef> asked;
-    std::vector<PartAnswer> written;
+    std::vector<AskedRef> asked;    // look-ups of those who do not wait
+    std::vector<uint64_t> written;  // lines with answers for such
+    std::vector<PartAnswer> ended;  // lines, and how they have
+
+    bool empty() const { return asked.empty() && written.empty() && ended.empty(); }
   };
   News Read() {
     News news;
-    while (news.asked.empty() && news.written.empty()) {
+    while (news.empty()) {
       auto chunk = reader_->Next();
       std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> answers;
       const bool sound = chunk.ok() && ReadCalls(chunk->app_metadata, chunk->data, &answers).ok();
@@ -214,16 +223,23 @@ class CallStream final : public LineStream {
         news.asked = std::exchange(told_, {});
         break;
       }
+      std::map<uint64_t, std::vector<uint64_t>> written;
       for (auto& [answer, payload] : answers) {
-        if (answer.outcome == kWritten) {
-          news.written.push_back({answer.number, answer.index});
-        } else if (!TakeFollowed(answer, payload)) {
-          TakeAnswer(answer, std::move(payload));
+        if (answer.outcome != kWritten) {
+          if (!TakeFollowed(answer, payload)) TakeAnswer(answer, std::move(payload));
+        } else if (answer.index == kRefused || answer.index == kUnknown) {
+          news.ended.push_back({answer.number, answer.index});
+        } else {
+          written[answer.number].push_back(answer.index);
         }
       }
+      Hold();
+      for (const auto& [line, indexes] : written) TakeWritten(line, indexes, &news);
       std::unique_lock lock(mutex_);
-      Tell();
+      --holders_;
+      for (const PartAnswer& end : news.ended) lines_.erase(end.line);
       heard_ = Clock::now();
+      Tell(&lock);
       SendAll(&lock);
       news.asked = std::exchange(told_, {});
     }
@@ -231,16 +247,17 @@ class CallStream final : public LineStream {
   }
   // Nothing is asked here any more: what has no answer is to be asked elsewhere.
   void End() {
-    const std::lock_guard lock(mutex_);
+    std::unique_lock lock(mutex_);
     ended_ = true;
     for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
     for (const auto& [number, asked] : sent_) Finish(asked, Asked::kLost);
-    Tell();
     for (const auto& [number, followed] : followed_) followed->End();
     waiting_.clear();
     sent_.clear();
     followed_.clear();
+    lines_.clear();
     NoteOwed();
+    Tell(&lock);
   }
   void Cancel() override { static_cast<arrow::flight::FlightStreamReader*>(reader_.get())->Cancel(); }
 
@@ -256,11 +273,14 @@ class CallStream final : public LineStream {
   using Clock = std::chrono::steady_clock;
   // What the node owes: answers to calls; news to who follows tables, or a sign of life; or nothing.
   enum class Owed { kNothing, kNews, kAnswers };
+  struct UnderWay {
+    size_t messages = 0, calls = 0;
+  };
   static constexpr int64_t kHeldMax = 4 << 20;
   static constexpr uint32_t kTogetherMax = 4096;  // keys
   static constexpr size_t kBytesMax = 256 << 10;  // of these
   static constexpr double kBeatsLateS = 2;        // a node says something each second to who follows tables
-  static constexpr size_t kChangesMax = 2;        // messages with changes under way: while one waits for the disk, the next is on its way
+  static constexpr size_t kChangesMax = 2;        // messages with changes under way
 
   static AskedRef NewLookUp(const std::shared_ptr<const CallTable>& table) {
     auto asked = std::make_shared<Asked>();
@@ -280,34 +300,51 @@ class CallStream final : public LineStream {
   void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : followed_.empty() ? Owed::kNothing : Owed::kNews; }
 
   static uint64_t LineOf(const Call& head) { return uint64_t{head.group} << 1 | (head.kind == kGet ? 0 : 1); }
-  bool MaySend(const Call& head) const {
-    const auto found = owed_.find(LineOf(head));
-    return found == owed_.end() || found->second < (head.kind == kGet ? 1 : kChangesMax);
+  static size_t CallsOf(const Asked& asked) { return asked.callers.size() + asked.tickets.size(); }
+
+  // Takes what may go now out of `waiting_`.
+  std::vector<AskedRef> TakeReady() {
+    std::unordered_map<uint64_t, size_t> calls;
+    for (const AskedRef& asked : waiting_) calls[LineOf(asked->head)] += CallsOf(*asked);
+    std::erase_if(calls, [this](const auto& each) {
+      const auto owed = owed_.find(each.first);
+      // While one message with changes waits for the disk, another one is on its way, if that has as many.
+      return owed != owed_.end() && (each.first % 2 == 0 || owed->second.messages >= kChangesMax || each.second < owed->second.calls);
+    });
+    int64_t ready = 0;
+    for (const auto& [line, count] : calls) ready += static_cast<int64_t>(count);
+    gathered_ = ready;  // First: who leaves meanwhile looks at it.
+    if (ready == 0 || ready < *waking_) return {};
+    gathered_ = 0;
+    std::vector<AskedRef> together;
+    std::unordered_map<uint64_t, std::shared_ptr<size_t>> messages;
+    std::erase_if(waiting_, [&](const AskedRef& asked) {
+      const uint64_t line = LineOf(asked->head);
+      if (!calls.contains(line)) return false;
+      auto& message = messages[line];
+      if (message == nullptr) {
+        message = std::make_shared<size_t>(0);
+        ++owed_[line].messages;
+      }
+      ++owed_[line].calls;
+      ++*(asked->message = message);
+      together.push_back(asked);
+      return true;
+    });
+    return together;
   }
 
   void SendAll(std::unique_lock<std::mutex>* lock) {
     if (ended_) {
       for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
       waiting_.clear();
-      Tell();
+      Tell(lock);
     }
     if (sending_) return;
     sending_ = true;
     while (!ended_) {
       CallMessage message;
-      std::vector<AskedRef> together;
-      std::unordered_map<uint64_t, std::shared_ptr<size_t>> lines;
-      for (auto each = waiting_.begin(); each != waiting_.end();) {
-        const auto [line, first] = lines.try_emplace(LineOf((*each)->head), nullptr);
-        if (first && MaySend((*each)->head)) line->second = std::make_shared<size_t>(0);
-        if (line->second == nullptr) {
-          ++each;
-          continue;
-        }
-        (*each)->message = line->second;
-        together.push_back(std::move(*each));
-        each = waiting_.erase(each);
-      }
+      const auto together = TakeReady();
       std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
       if (holders_ == 0 || written_bytes_ >= kHeldMax) {
         written.swap(written_);
@@ -319,10 +356,8 @@ class CallStream final : public LineStream {
       for (const AskedRef& asked : together) {
         asked->head.number = ++last_;
         sent_[last_] = asked;
-        ++*asked->message;
       }
       NoteOwed();
-      for (const auto& [line, message_left] : lines) owed_[line] += message_left != nullptr;
       lock->unlock();
       for (const AskedRef& asked : together) {
         std::string keys;
@@ -363,6 +398,19 @@ class CallStream final : public LineStream {
     return true;
   }
 
+  void TakeWritten(uint64_t line, const std::vector<uint64_t>& indexes, News* news) {
+    std::unique_lock lock(mutex_);
+    const auto found = lines_.find(line);
+    if (found == lines_.end()) return;
+    const auto pipeline = found->second;
+    lock.unlock();
+    if (pipeline->Hear(indexes)) {
+      pipeline->Send();
+    } else {
+      news->written.push_back(line);
+    }
+  }
+
   void TakeAnswer(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> payload) {
     AskedRef asked;
     {
@@ -372,10 +420,9 @@ class CallStream final : public LineStream {
       asked = std::move(found->second);
       sent_.erase(found);
       NoteOwed();
-      if (--*asked->message == 0) {
-        const auto owed = owed_.find(LineOf(asked->head));
-        if (--owed->second == 0) owed_.erase(owed);
-      }
+      const auto owed = owed_.find(LineOf(asked->head));
+      --owed->second.calls;
+      if (--*asked->message == 0 && --owed->second.messages == 0) owed_.erase(owed);
     }
     bool good = answer.outcome != kElsewhere;
     if (good && asked->table != nullptr) {
@@ -393,17 +440,15 @@ class CallStream final : public LineStream {
   }
   void Finish(const AskedRef& asked, Asked::State state) {
     if (!asked->tickets.empty()) told_.push_back(asked);
-    finished_.emplace_back(asked, state);
+    asked->state = state;
+    answered_.insert(answered_.end(), asked->callers.begin(), asked->callers.end());
   }
-  // Those who have finished may know it. What wakes each must stand there before any of them looks.
-  void Tell() {
-    AskedRef next;
-    for (auto each = finished_.rbegin(); each != finished_.rend(); ++each) {
-      if (each->first->callers > 0) each->first->next = std::exchange(next, each->first);
-    }
-    for (const auto& [asked, state] : finished_) asked->state.Set(state);
-    finished_.clear();
-    if (next != nullptr) next->state.Wake(1);
+  void Tell(std::unique_lock<std::mutex>* lock) {
+    if (answered_.empty()) return;
+    const auto answered = std::exchange(answered_, {});
+    lock->unlock();
+    Caller::Tell(answered);
+    lock->lock();
   }
 
   const std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
@@ -413,8 +458,11 @@ class CallStream final : public LineStream {
   std::unordered_map<uint64_t, AskedRef> sent_;  // by their numbers
   std::unordered_map<uint64_t, FollowedRef> followed_;      // by their numbers
   std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these
-  std::unordered_map<uint64_t, size_t> owed_;   // messages under way, by group, look-ups and changes apart
-  std::vector<std::pair<AskedRef, Asked::State>> finished_;  // those who do not know it yet
+  const Waking waking_ = std::make_shared<Waking::element_type>(0);
+  std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
+  std::unordered_map<uint64_t, UnderWay> owed_;  // by group, look-ups and changes apart
+  std::unordered_map<uint64_t, std::shared_ptr<Pipeline>> lines_;
+  std::vector<CallerRef> answered_;              // They do not know it yet.
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait
   std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
   int64_t written_bytes_ = 0;                                            // of these

@@ -4,47 +4,18 @@
 // Thread safety: one thread takes, another one adds, and any may end it.
 #pragma once
 
-#include <linux/futex.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-
-#include <atomic>
-#include <cmath>
+#include <algorithm>
 #include <cstdint>
-#include <ctime>
 #include <deque>
-#include <limits>
 #include <memory>
 #include <mutex>
 #include <utility>
 
 #include "arrow/buffer.h"
+#include "callers.hpp"
 #include "calls.hpp"
 
 namespace marble {
-
-// A number that others wait for. None of them takes a lock when it changes, and a signal ends their waiting.
-class Turn {
- public:
-  // Waits for `slice_s` at most, while it is what it `was`. Returns what it is.
-  int32_t Wait(int32_t was, double slice_s) {
-    const timespec slice{static_cast<time_t>(slice_s), static_cast<long>((slice_s - std::floor(slice_s)) * 1e9)};
-    if (value_ == was) syscall(SYS_futex, &value_, FUTEX_WAIT_PRIVATE, was, &slice, nullptr, 0);
-    return value_;
-  }
-  // Who waits may know it only when he is woken.
-  void Set(int32_t value) { value_ = value; }
-  void Wake(int32_t count) { syscall(SYS_futex, &value_, FUTEX_WAKE_PRIVATE, count, nullptr, nullptr, 0); }
-  void Next() {
-    ++value_;
-    Wake(1);
-  }
-  operator int32_t() const { return value_; }
-
- private:
-  std::atomic<int32_t> value_ = 0;
-};
-static_assert(sizeof(std::atomic<int32_t>) == sizeof(int32_t));
 
 class Followed {
  public:

@@ -21,7 +21,6 @@
 #include <mutex>
 #include <string>
 #include <string_view>
-#include <unordered_map>
 #include <utility>
 #include <vector>
 
@@ -29,6 +28,7 @@
 #include "arrow/flight/client.h"
 #include "arrow/ipc/api.h"
 #include "arrow/util/byte_size.h"
+#include "callers.hpp"
 #include "flight_objects.hpp"
 #include "line_stream.hpp"
 
@@ -92,7 +92,8 @@ class Pipeline {
     int64_t bytes = 0;
     double deadline = 0;
     bool open = false;  // an attempt may have taken effect, or may do so still
-    std::vector<uint64_t> tickets;
+    std::vector<uint64_t> tickets;   // of all its writes,
+    std::vector<CallerRef> callers;  // and in the same places who blocks for them, if anybody
   };
   struct Answer {
     std::vector<uint64_t> tickets;
@@ -120,15 +121,15 @@ class Pipeline {
     return closing_ ? -1 : found;
   }
 
-  // Takes a write in and returns its ticket; 0 if the stream closes. `blocks`: its caller waits by `Wait`.
-  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, bool blocks) {
+  CallerRef NewCaller() const { return std::make_shared<Caller>(waking_); }
+  // Takes a write in and returns its ticket; 0 if the stream closes. `caller`: who blocks for it; null: nobody.
+  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller) {
     const std::lock_guard lock(mutex_);
     if (closing_) return 0;
     const uint64_t ticket = ++last_ticket_;
-    waiting_.push_back({std::move(rows), bytes, ticket, deadline});
+    waiting_.push_back({std::move(rows), bytes, ticket, deadline, std::move(caller)});
     ++count_;
     bytes_ += bytes;
-    if (blocks) callers_.try_emplace(ticket);
     if (!attached_) work_.notify_one();
     return ticket;
   }
@@ -142,28 +143,6 @@ class Pipeline {
     std::unique_lock lock(mutex_);
     SendAll(&lock, false);
     EndWriting(&lock);
-  }
-
-  // Waits for the answer to a write that blocks, for `slice_s` at most: 1 it is written at `index`, 0 not yet, -1 it failed.
-  int Wait(uint64_t ticket, double slice_s, uint64_t* index) {
-    std::unique_lock lock(mutex_);
-    const auto found = callers_.find(ticket);
-    if (found == callers_.end()) return -1;
-    Caller& caller = found->second;
-    if (!caller.changed.wait_for(lock, std::chrono::duration<double>(slice_s), [&] { return caller.state != 0; })) return 0;
-    *index = caller.index;
-    return caller.state;
-  }
-  // Whoever waited by `Wait` does so no more, and has Python's lock. All who have their answers want that next, so each wakes the next one when he
-  // has it: else they would wait once more.
-  void EndWaiting(uint64_t ticket) {
-    const std::lock_guard lock(mutex_);
-    callers_.erase(ticket);
-    const auto place = std::find(answered_.begin(), answered_.end(), ticket);
-    if (place == answered_.end()) return;
-    const bool woken = place == answered_.begin();
-    answered_.erase(place);
-    if (woken && !answered_.empty()) callers_.at(answered_.front()).changed.notify_one();
   }
 
   // -- the stream's own thread ---------------------------------------------------------------------------------------
@@ -194,9 +173,12 @@ class Pipeline {
     const std::lock_guard lock(mutex_);
     return attached_ && shared_ != nullptr && !ended_ && !closing_;
   }
+  // For those who do not block. Who does goes on from now, and not before those before him have their answers.
   std::vector<Answer> TakeAnswers() {
-    const std::lock_guard lock(mutex_);
-    return std::exchange(answers_, {});
+    std::unique_lock lock(mutex_);
+    auto answers = std::exchange(answers_, {});
+    TellCallers(&lock);
+    return answers;
   }
 
   void Attach(std::shared_ptr<arrow::ipc::RecordBatchWriter> writer,
@@ -216,11 +198,16 @@ class Pipeline {
     kind_ = kind;
     Begin(&lock, session, sequence, gather_max);
   }
-  // So many more writes are durable, at these indexes. False: more than are owed.
+  // So many more writes are durable, at these indexes. False: `TakeAnswers` is to follow.
   bool Hear(const std::vector<uint64_t>& indexes) {
-    const std::lock_guard lock(mutex_);
+    std::unique_lock lock(mutex_);
     last_heard_ = Now();
-    return indexes.size() <= sent_.size() && (TakeAnswers(indexes), true);
+    if (indexes.size() > sent_.size()) {
+      Cancel();
+      return true;
+    }
+    TakeAnswers(&lock, indexes);
+    return answers_.empty();
   }
   // The line has ended. `refused`: nothing of what has no answer was done, nor will be.
   void EndLine(bool refused) {
@@ -266,7 +253,7 @@ class Pipeline {
     const std::lock_guard lock(mutex_);
     std::vector<Message> found(std::make_move_iterator(again_.begin()), std::make_move_iterator(again_.end()));
     again_.clear();
-    for (Write& write : waiting_) found.push_back({0, 0, std::move(write.rows), write.bytes, write.deadline, false, {write.ticket}});
+    for (Write& write : waiting_) found.push_back({0, 0, std::move(write.rows), write.bytes, write.deadline, false, {write.ticket}, {write.caller}});
     waiting_.clear();
     return found;
   }
@@ -277,8 +264,10 @@ class Pipeline {
   }
   // `message` has its answer, or its error (index 0). Returns the tickets of those who do not block.
   std::vector<uint64_t> Settle(const Message& message, uint64_t index) {
-    const std::lock_guard lock(mutex_);
-    return Leave(message, index);
+    std::unique_lock lock(mutex_);
+    auto others = Leave(message, index);
+    TellCallers(&lock);
+    return others;
   }
   // Waits, without a stream, until `seconds` have passed or there is no use in waiting.
   void Pause(double seconds) {
@@ -330,11 +319,7 @@ class Pipeline {
     int64_t bytes;
     uint64_t ticket;
     double deadline;
-  };
-  struct Caller {
-    std::condition_variable changed;
-    int state = 0;  // as `Wait` returns it
-    uint64_t index = 0;
+    CallerRef caller;
   };
 
   void Begin(std::unique_lock<std::mutex>* lock, uint64_t session, uint64_t sequence, int64_t gather_max) {
@@ -353,7 +338,8 @@ class Pipeline {
     if (!attached_ || ended_ || renews_) return false;
     if (sent_.size() < kGatherAfter) {
       // Each message costs three nodes the same, however much is in it.
-      const bool enough = sent_.empty() || gather_max_ == 0 || 2 * static_cast<int64_t>(waiting_.size()) >= count_;
+      const auto gathered = static_cast<int64_t>(waiting_.size());
+      const bool enough = gather_max_ == 0 || closing_ || gathered >= (sent_.empty() ? 0 : count_ - gathered) + *waking_;
       return !again_.empty() || (!waiting_.empty() && (enough || waiting_.front().bytes > kGatherWriteMax));
     }
     if (reads) return false;
@@ -448,6 +434,7 @@ class Pipeline {
       message->bytes += (*writes)[i].bytes;
       message->deadline = std::min(message->deadline, (*writes)[i].deadline);
       message->tickets.push_back((*writes)[i].ticket);
+      message->callers.push_back(std::move((*writes)[i].caller));
     }
     writes->erase(writes->begin(), writes->begin() + static_cast<std::ptrdiff_t>(count));
   }
@@ -471,16 +458,24 @@ class Pipeline {
       ended_ = true;
       return;
     }
-    TakeAnswers(indexes);
+    TakeAnswers(lock, indexes);
     SendAll(lock, true);
     EndWriting(lock);
   }
-  void TakeAnswers(const std::vector<uint64_t>& indexes) {
+  void TakeAnswers(std::unique_lock<std::mutex>* lock, const std::vector<uint64_t>& indexes) {
     for (const uint64_t index : indexes) {
       auto tickets = Leave(sent_.front(), index);
       sent_.pop_front();
       if (!tickets.empty()) answers_.push_back({std::move(tickets), index});
     }
+    if (answers_.empty()) TellCallers(lock);
+  }
+  void TellCallers(std::unique_lock<std::mutex>* lock) {
+    if (answered_.empty()) return;
+    const auto answered = std::exchange(answered_, {});
+    lock->unlock();
+    Caller::Tell(answered);
+    lock->lock();
   }
 
   // `message` is on its way no more; returns who does not block.
@@ -488,18 +483,13 @@ class Pipeline {
     count_ -= static_cast<int64_t>(message.tickets.size());
     bytes_ -= message.bytes;
     if (crowd_ > 0) room_.notify_all();
-    if (callers_.empty()) return message.tickets;
     std::vector<uint64_t> others;
-    for (const uint64_t ticket : message.tickets) {
-      const auto found = callers_.find(ticket);
-      if (found == callers_.end()) {
-        others.push_back(ticket);
-        continue;
+    for (size_t i = 0; i < message.tickets.size(); ++i) {
+      if (message.callers[i] == nullptr) {
+        others.push_back(message.tickets[i]);
+      } else {
+        answered_.emplace_back(message.callers[i])->index = index;
       }
-      found->second.state = index > 0 ? 1 : -1;
-      found->second.index = index;
-      if (answered_.empty()) found->second.changed.notify_one();
-      answered_.push_back(ticket);
     }
     return others;
   }
@@ -534,8 +524,8 @@ class Pipeline {
   std::deque<Message> again_;   // sent in an earlier stream
   std::deque<Message> sent_;    // the open stream owes their answers
   std::vector<Answer> answers_;
-  std::unordered_map<uint64_t, Caller> callers_;
-  std::deque<uint64_t> answered_;  // those of them who have their answers, of whom the first is awake
+  const Waking waking_ = std::make_shared<Waking::element_type>(0);
+  std::vector<CallerRef> answered_;  // They do not know it yet.
   std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
   std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
   std::shared_ptr<LineStream> shared_;  // in the place of both

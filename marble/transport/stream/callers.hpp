@@ -1,0 +1,142 @@
+// Threads that wait for answers. All who have one want Python's lock next, so few of them are awake at a time: the others would only sleep a second time.
+//
+// Ownership: a caller is shared by its thread and by who answers it. Thread safety: all of it; nobody makes a call of the system with the mutex.
+// Invariant: a caller that has its answer is woken when all before it have left, or finds the answer by itself at the end of its slice.
+#pragma once
+
+#include <linux/futex.h>
+#include <sched.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <chrono>
+#include <cmath>
+#include <cstdint>
+#include <ctime>
+#include <deque>
+#include <memory>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+namespace marble {
+
+// A number that one thread waits for. It takes no lock when that changes, and a signal ends its waiting.
+class Turn {
+ public:
+  // Waits for `slice_s` at most, while it is what it `was`.
+  void Wait(int32_t was, double slice_s) {
+    const timespec slice{static_cast<time_t>(slice_s), static_cast<long>((slice_s - std::floor(slice_s)) * 1e9)};
+    if (value_ == was) syscall(SYS_futex, &value_, FUTEX_WAIT_PRIVATE, was, &slice, nullptr, 0);
+  }
+  void Next() {
+    ++value_;
+    syscall(SYS_futex, &value_, FUTEX_WAKE_PRIVATE, 1, nullptr, nullptr, 0);
+  }
+  operator int32_t() const { return value_; }
+
+ private:
+  std::atomic<int32_t> value_ = 0;
+};
+static_assert(sizeof(std::atomic<int32_t>) == sizeof(int32_t));
+
+class Caller;
+using CallerRef = std::shared_ptr<Caller>;
+
+// How many callers of one stream have their answers, and still wait for their turn. What others ask meanwhile may as well gather: these would only wait
+// behind them.
+using Waking = std::shared_ptr<std::atomic<int64_t>>;
+
+class Caller {
+ public:
+  explicit Caller(Waking waking) : waking_(std::move(waking)) {}
+
+  uint64_t index = 0;  // of a write; 0: it failed
+
+  // These have their answers, which stand where they will look.
+  static void Tell(const std::vector<CallerRef>& callers) {
+    if (callers.empty()) return;
+    Queue& queue = *callers.front()->queue_;
+    std::unique_lock lock(queue.mutex);
+    for (const CallerRef& caller : callers) {
+      if (caller->left_) continue;
+      ++*caller->waking_;
+      caller->answered_ = true;
+      queue.asleep.push_back(caller);
+    }
+    queue.Wake(&lock, kAwakeMax);
+  }
+
+  bool answered() const { return answered_; }
+  // For a moment: then its thread looks whether Python has a signal to handle, a Ctrl-C say. Comes without Python's lock.
+  void Wait() {
+    queue_->busy_cpu = kNoCpu;
+    if (answered_) return;
+    {
+      // Now, since this thread leaves its processor to them.
+      std::unique_lock lock(queue_->mutex);
+      queue_->Wake(&lock, kAwakeMax);
+    }
+    turn_.Wait(0, kSliceS);
+    if (answered_) LetPass();
+  }
+  // It waits no more, answered or not, and has Python's lock. Its stream is to look whether something may be sent then.
+  void Leave() {
+    std::unique_lock lock(queue_->mutex);
+    left_ = true;
+    if (answered_) --*waking_;
+    if (woken_ == Clock::time_point{}) return;
+    --queue_->awake;
+    // A thread that computes keeps the lock for 5 ms each time that it gets it, which is between any two who come alone.
+    queue_->Wake(&lock, Clock::now() - woken_ < kCrowded ? 1 : SIZE_MAX);
+  }
+
+ private:
+  using Clock = std::chrono::steady_clock;
+  static constexpr size_t kAwakeMax = 3;  // One has the lock, one is next, and one gets up.
+  static constexpr int kNoCpu = -1;
+  static constexpr auto kPassing = std::chrono::microseconds(15);
+  static constexpr double kSliceS = 0.05;
+  static constexpr auto kCrowded = std::chrono::milliseconds(2);
+
+  struct Queue {
+    std::mutex mutex;
+    std::deque<CallerRef> asleep;
+    size_t awake = 0;                    // They wake the next ones.
+    std::atomic<int> busy_cpu = kNoCpu;  // where the last one went for the lock, unless he waits again: a hint
+
+    void Wake(std::unique_lock<std::mutex>* lock, size_t most) {
+      std::vector<CallerRef> next;
+      for (; !asleep.empty() && awake < most; asleep.pop_front()) {
+        if (asleep.front()->left_) continue;
+        next.emplace_back(std::move(asleep.front()))->woken_ = Clock::now();
+        ++awake;
+      }
+      lock->unlock();
+      for (const CallerRef& caller : next) caller->turn_.Next();
+    }
+  };
+  // The one before may soon be back with his next call, and give the lock up. To wait for that costs less than to sleep and be woken.
+  void LetPass() {
+    const int here = sched_getcpu();
+    const auto until = Clock::now() + kPassing;
+    for (int cpu = kNoCpu; !queue_->busy_cpu.compare_exchange_strong(cpu, here); cpu = kNoCpu) {
+      if (cpu == here || Clock::now() > until) return;
+    }
+  }
+  // That of the module which makes a caller. It outlives threads that the end of the program does not wait for.
+  static Queue* Shared() {
+    static auto* const queue = new Queue;
+    return queue;
+  }
+
+  Queue* const queue_ = Shared();
+  const Waking waking_;
+  Turn turn_;
+  std::atomic<bool> answered_ = false;
+  bool left_ = false;  // This and the next are guarded by the queue.
+  Clock::time_point woken_;
+};
+
+}  // namespace marble
