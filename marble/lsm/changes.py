@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 
 from marble._core import entry_batch
@@ -31,7 +30,7 @@ from marble.model.changes import ALTER, DELETE, DELETE_RANGE, DROP, WRITE, chang
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
-_Indexes = npt.NDArray[np.int64]
+_INDEX_TYPE: Final = pa.int64()
 
 CERTAIN: Final = KnownOutcomes(frozenset(), {}, {})
 """Of plain writes that were sure to take effect."""
@@ -50,7 +49,7 @@ class TableChanges:
         self.become(info)
         self._operation = ""
         self._rows: list[pa.RecordBatch] = []
-        self._indexes: list[_Indexes] = []
+        self._indexes: list[pa.Array] = []
         self._replaced: list[pa.RecordBatch] = []
 
     def become(self, info: TableInfo) -> None:
@@ -80,7 +79,7 @@ class TableChanges:
     def _none_before(self) -> tuple[None, ...]:
         return (None,) if self.before else ()
 
-    def add_rows(self, rows: pa.RecordBatch, indexes: int | _Indexes, replaced: RowsInOrder | None = None) -> None:
+    def add_rows(self, rows: pa.RecordBatch, indexes: int | pa.Array, replaced: RowsInOrder | None = None) -> None:
         """`rows` of the table's schema were written, by one entry or each by its own. They `replaced` the next rows of these."""
         self._add(WRITE, rows, indexes, None if replaced is None else replaced.take(rows.num_rows))
 
@@ -132,7 +131,7 @@ class TableChanges:
         return parts[0] if len(parts) == 1 else pa.concat_batches(parts)
 
     def _add(
-        self, operation: str, rows: pa.RecordBatch, indexes: int | _Indexes, replaced: pa.RecordBatch | None = None
+        self, operation: str, rows: pa.RecordBatch, indexes: int | pa.Array, replaced: pa.RecordBatch | None = None
     ) -> None:
         if not rows.num_rows:
             return
@@ -140,7 +139,9 @@ class TableChanges:
             self._flush()
             self._operation = operation
         self._rows.append(rows)
-        self._indexes.append(np.full(rows.num_rows, indexes, np.int64) if isinstance(indexes, int) else indexes)
+        self._indexes.append(
+            _indexes(np.full(rows.num_rows, indexes, np.int64), rows) if isinstance(indexes, int) else indexes
+        )
         if self.before:
             self._replaced.append(null_rows(self.info.lookup_schema, rows.num_rows) if replaced is None else replaced)
 
@@ -151,7 +152,7 @@ class TableChanges:
         if not self._rows:
             return
         rows = self._rows[0] if len(self._rows) == 1 else pa.concat_batches(self._rows)
-        indexes = np.concatenate(self._indexes)
+        indexes = self._indexes[0] if len(self._indexes) == 1 else pa.concat_arrays(self._indexes)
         self._rows, self._indexes = [], []
         before = None
         if self.before:
@@ -159,7 +160,12 @@ class TableChanges:
             self._replaced = []
             gone = former.column(self.info.key[0]).is_null()
             before = pa.StructArray.from_arrays(former.columns, fields=list(former.schema), mask=gone)
-        self._parts.append(self._codec.change_rows(self._schema, rows, before, self._operation, pa.array(indexes)))
+        self._parts.append(self._codec.change_rows(self._schema, rows, before, self._operation, indexes))
+
+
+def _indexes(numbers: object, rows: pa.RecordBatch) -> pa.Array:
+    """Those of `rows`, out of memory that has one of 64 bits for each. `pyarrow.array` would look for pandas first."""
+    return pa.Array.from_buffers(_INDEX_TYPE, rows.num_rows, [None, pa.py_buffer(numbers)], 0)
 
 
 def changes_in(
@@ -227,10 +233,10 @@ def _add_run(
     refused: frozenset[int],
     replaced: RowsInOrder | None,
 ) -> None:
-    indexes = np.frombuffer(written_at, np.uint64, rows.num_rows).astype(np.int64)
+    indexes = _indexes(written_at, rows)
     if refused:
-        taken = ~np.isin(indexes, np.fromiter(refused, np.int64, len(refused)))
-        rows, indexes = rows.filter(pa.array(taken)), indexes[taken]
+        taken = pa.array(~np.isin(indexes.to_numpy(), np.fromiter(refused, np.int64, len(refused))))
+        rows, indexes = rows.filter(taken), indexes.filter(taken)
     if rows.num_rows:
         changes.add_rows(rows, indexes, replaced)
 
