@@ -72,6 +72,8 @@ WORK: Final = {
     "batch": Work("1,000 rows a write, a thread each", {1: 0, 8: 0}),
     "delete": Work("of one row", {1: 0.9, 16: 0.9}, beside="write"),
     "row": Work("a transaction that writes one row", {1: 0.9, 16: 0.9}, beside="write"),
+    "get_of_64": Work("as get, in 64 partitions", {1: 0, 16: 0}, beside="get"),
+    "write_of_64": Work("as write, into 64 partitions", {1: 0, 16: 0}, beside="write"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),
     "order": Work("ten items leave their stock for an order, a tenth of them with one from elsewhere", {1: 0, 16: 0}),
     "lease": Work("taken and given back", {1: 1, 16: 2}),

@@ -3,7 +3,7 @@
     python bench/marble_load.py URL WORK CALLERS SECONDS ROWS
 
 It says ``start`` when the measured time begins, and then what came of it. `Step`s are one call each, `CALLERS` of them at a time. With
-a directory as `URL` the database is in this process. ``fill`` writes all `ROWS` and ends.
+a directory as `URL` the database is in this process. ``fill`` writes all `ROWS` and ends. ``WORK_of_64`` has a table with 64 partitions.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ def run_threads(steps: Sequence[Step], seconds: float) -> None:
     for thread in threads:
         thread.start()
     report(taken, seconds)
+    threads[0].join()
 
 
 async def run_tasks(steps: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> None:
@@ -122,10 +123,12 @@ def run_futures(begin: Callable[[], Any], in_flight: int, seconds: float) -> Non
 class Calls:
     """What callers do with `db`. A method that takes a caller's number is a kind of work, and gives that caller's `Step`."""
 
-    def __init__(self, db: marble.Database, rows: int) -> None:
+    def __init__(self, db: marble.Database, rows: int, partitions: int | None = None) -> None:
         self.db = db
         self.rows = rows
-        self.table = db.create_table("bench", SCHEMA, key=["id"], exist_ok=True)
+        self.table = db.create_table(
+            f"bench{partitions or ''}", SCHEMA, key=["id"], partitions=partitions, exist_ok=True
+        )
         self.count = itertools.count(1)
         self.singles = [rows_from(i * STRIDE % rows, 1) for i in range(4096)]
 
@@ -260,8 +263,10 @@ def main() -> None:
         asyncio.run(run_aio(url, callers, seconds, rows))
         return
     embedded = not url.startswith("grpc")
-    calls = Calls(marble.open(tempfile.mkdtemp(dir=url)) if embedded else marble.connect(url), rows)
-    if embedded or work == "fill":
+    work, _, partitions = work.partition("_of_")
+    db = marble.open(tempfile.mkdtemp(dir=url)) if embedded else marble.connect(url)
+    calls = Calls(db, rows, int(partitions) if partitions else None)
+    if embedded or work == "fill" or (partitions and calls.table.count_rows() < rows):
         calls.fill()
     if work == "write_async":
         run_futures(lambda: calls.table.write_async(calls.next_row()), callers, seconds)

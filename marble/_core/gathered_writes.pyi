@@ -1,7 +1,7 @@
 """Small writes of this process on their way to the log: those that wait at the same time share an entry."""
 
 from collections.abc import Callable
-from typing import Generic, Self, TypeVar, final
+from typing import Any, Generic, Self, TypeVar, final
 
 import pyarrow as pa
 
@@ -19,12 +19,12 @@ class GatheredWrites(Generic[_F]):
     nbytes: int
 
     def __new__(cls, bytes_max: int, entry_bytes_max: int, future: Callable[[], _F]) -> Self: ...
-    def add(self, table: PlainTable, batch: object) -> _F | None:
+    def add(self, table: PlainTable, batch: object, term: int | None = None, lane: object = None) -> _F | None:
         """Take in a write, and return its future. None: it is not small and right, there is no
-        room, or all was taken; nothing has changed then."""
+        room, or all was taken; nothing has changed then. Only those of one `lane`, which has one `term`, share an entry."""
 
-    def take(self) -> list[tuple[int, pa.RecordBatch, list[_F]]]:
-        """For each entry: the table's id, the rows, and the futures that share its fate."""
+    def take(self) -> list[tuple[int, pa.RecordBatch, list[_F], int | None, Any]]:
+        """For each entry: the table's id, the rows, the futures that share its fate, their term and their lane."""
 
     @property
     def taken(self) -> bool:

@@ -46,6 +46,7 @@ cdef class _Shared:
     cdef PlainTable table
     cdef vector[shared_ptr[CRecordBatch]] parts
     cdef list futures
+    cdef object term, lane
     cdef int64_t nbytes
 
 
@@ -63,7 +64,7 @@ cdef class GatheredWrites:
         # Joined rows take no more than twice what they took apart, beside what is counted for columns.
         self._entry_bytes_max = min(entry_bytes_max, 1024 * 1024) // 2
 
-    def add(self, PlainTable table not None, batch):
+    def add(self, PlainTable table not None, batch, term=None, lane=None):
         cdef shared_ptr[CRecordBatch] rows
         cdef _Shared last
         if self._entries is None or not is_batch(batch):
@@ -82,10 +83,11 @@ cdef class GatheredWrites:
         # What makes objects may run anything, and so let another thread take all of this. What follows makes none.
         cdef _Shared fresh = _Shared.__new__(_Shared)
         fresh.table, fresh.futures, fresh.nbytes = table, [], own
+        fresh.term, fresh.lane = term, lane
         if self._entries is None:
             return None
         last = <_Shared>self._entries[-1] if self._entries else None
-        if last is None or last.table is not table or last.nbytes + nbytes > self._entry_bytes_max:
+        if last is None or last.table is not table or last.lane is not lane or last.nbytes + nbytes > self._entry_bytes_max:
             last = fresh
             self._entries.append(last)
         last.parts.push_back(rows)
@@ -105,7 +107,7 @@ cdef class GatheredWrites:
             joined = ConcatenateRecordBatches(each.parts)
             take_gil(released)
             raise_status(joined.status())
-            found.append((each.table.core.id, wrap_batch(joined.ValueOrDie()), each.futures))
+            found.append((each.table.core.id, wrap_batch(joined.ValueOrDie()), each.futures, each.term, each.lane))
         return found
 
     @property

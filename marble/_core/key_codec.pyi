@@ -69,6 +69,9 @@ class KeyCodec:
         `by`: how many partitions divide the keys, or with which keys ranges of them begin, the first before all.
         """
 
+    def partition_of_values(self, values: tuple[object, ...], partitions: int) -> int:
+        """The same of one key, given as Python's values; -1 where `encode_values` has no answer, or some are missing."""
+
     def change_rows(
         self, schema: pa.Schema, rows: pa.RecordBatch, before: pa.Array | None, operation: str, indexes: pa.Array
     ) -> pa.RecordBatch:

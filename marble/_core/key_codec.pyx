@@ -56,6 +56,7 @@ cdef extern from "key_codec.hpp" namespace "marble" nogil:
 
 cdef extern from "key_value.hpp" namespace "marble":
     cbool encode_key_start "marble::EncodeKeyStart"(const CKeyCodec& codec, object values, string* key) except +
+    cbool encode_key "marble::EncodeKey"(const CKeyCodec& codec, object values, string* key) except +
     PyObject* c_type_of_all "marble::TypeOfAll"(object values) noexcept
 
 
@@ -66,6 +67,7 @@ cdef extern from "partition.hpp" namespace "marble" nogil:
         const CKeyColumn& keys, const vector[string]& starts, vector[int64_t]* rows, vector[int64_t]* ends) except +
     CResult[int64_t] one_partition "marble::OnePartition"(const CKeyCodec& codec, const CRecordBatch& rows, int64_t partitions) except +
     CResult[int64_t] one_range "marble::OneRange"(const CKeyCodec& codec, const CRecordBatch& rows, const vector[string]& starts) except +
+    int64_t PartitionOfKey(const string& key, int64_t partitions) noexcept
     cbool c_all_within "marble::AllWithin"(const CKeyColumn& keys, string_view lower, const string_view* upper) noexcept
 
 
@@ -190,6 +192,10 @@ cdef class KeyCodec:
             raise_status(place.status())
             found.append(place.ValueOrDie())
         return found
+
+    def partition_of_values(self, tuple values not None, int64_t partitions):
+        cdef string key
+        return PartitionOfKey(key, partitions) if partitions > 0 and encode_key(self.codec.get()[0], values, &key) else -1
 
     def change_rows(self, schema, rows, before, str operation not None, indexes):
         cdef shared_ptr[CSchema] c_schema

@@ -55,6 +55,8 @@ inline int64_t PartitionOf(uint64_t hash, int64_t partitions) noexcept {
   return static_cast<int64_t>((hash >> 32) * static_cast<uint64_t>(partitions) >> 32);
 }
 
+inline int64_t PartitionOfKey(const std::string& key, int64_t partitions) noexcept { return PartitionOf(HashKey(key), partitions); }
+
 // The place in which `place_of` finds the key of each row of `rows`, whose columns are found by their names; -1: they have several.
 template <typename PlaceOf>
 arrow::Result<int64_t> OnePlace(const KeyCodec& codec, const arrow::RecordBatch& rows, PlaceOf place_of) {

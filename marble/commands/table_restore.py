@@ -18,7 +18,7 @@ from marble.commands.backup import taken_out
 from marble.commands.data_commands import open_place
 from marble.database.backend import PartitionedBackend
 from marble.database.divisions import division_beside
-from marble.database.partitions import Part
+from marble.database.single_rows import Part
 from marble.database.values import pieces
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload

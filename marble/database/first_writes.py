@@ -74,7 +74,11 @@ class FirstWrites:
                 return write.answer
             if self._pool is None:
                 self._pool = ThreadPoolExecutor(THREADS_MAX, "marble-partition-first")
-            self._pool.submit(self._go, place, find)
+            try:
+                self._pool.submit(self._go, place, find)
+            except RuntimeError:
+                # The program's main thread has ended, and pools with it. Others may go on.
+                threading.Thread(target=self._go, args=(place, find), name="marble-partition-first").start()
             self._waiting[place] = deque([write])
         return write.answer
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from marble.database.partitions import Part, Partitions
+from marble.database.partitions import Partitions
+from marble.database.single_rows import Part
 from marble.errors import UsageError
 from marble.model.leases import LeaseRequest
 from marble.model.schema import TableInfo

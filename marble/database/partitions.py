@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -44,6 +44,7 @@ from marble.database.joint_changes import GroupPart, change_all
 from marble.database.key_routing import FIRST, KeyRouting, divided, index_of, own_index
 from marble.database.merging import merged
 from marble.database.outcomes import PartialOutcomes
+from marble.database.single_rows import Part, SingleRows
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, to_promise
@@ -95,14 +96,6 @@ class _Answer(Protocol):
 A = TypeVar("A", bound=_Answer)
 
 
-class Part(NamedTuple):
-    """One partition: who has its rows, the table as it is known there, and the partition's number."""
-
-    backend: Backend
-    info: TableInfo
-    number: int
-
-
 class PartitionPlace(NamedTuple):
     """Where one partition of a table is.
 
@@ -133,6 +126,7 @@ class Partitions:
         self._parts: dict[tuple[int, int], dict[int, Part]] = {}
         """By the home of their tables and their number, then by the id of the definition that somebody knows."""
         self._gatherings: dict[int, WriteGathering] = {}
+        self._single_rows: dict[int, SingleRows] = {}
         self.timeout_s: float | None = getattr(catalog, "timeout_s", None)
         """How long a call may take, if that depends on the network; see `marble.runtime.deadlines.in_time`."""
         self._write_s = WRITE_TIMEOUT_S if self.timeout_s is None else self.timeout_s
@@ -272,7 +266,8 @@ class Partitions:
 
     def _each(self, act: Callable[[N], T], numbers: Sequence[N], at_once: bool = False) -> list[T]:
         """What `act` gives for each partition, several at a time, or all of them. Raises the first error."""
-        if len(numbers) < 2:
+        # When the program's main thread has ended, pools take nothing any more; other threads may go on.
+        if len(numbers) < 2 or not threading.main_thread().is_alive():
             return [act(number) for number in numbers]
         if at_once:
             with ThreadPoolExecutor(len(numbers), "marble-partition-moment") as threads:
@@ -284,6 +279,39 @@ class Partitions:
             if self._pool is None:
                 self._pool = ThreadPoolExecutor(CALLS_MAX, "marble-partition")
             return self._pool
+
+    # -- single rows ---------------------------------------------------------------------------------------------------
+
+    def writer(self, table: TableInfo) -> SingleRows | None:
+        """The short ways into `table`, and out of it. There are none where keys move between partitions."""
+        found = self._single_rows.get(table.id)
+        if found is not None or table.partitioning is None or table.partitioning.ranges is not None:
+            return found
+        home, id_, ids = table.home, table.id, [each.id for each in table.definitions]
+
+        def is_settled() -> bool:
+            return all(gathering is None or gathering.is_settled for gathering in map(self._gatherings.get, ids))
+
+        made = SingleRows(
+            table,
+            self._codec(table),
+            lambda number: self._parts.get((home, number), {}).get(id_),
+            is_settled,
+            partial(self._check_there, table),
+        )
+        return self._single_rows.setdefault(id_, made)
+
+    def get_row(
+        self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
+    ) -> dict[str, Any] | Literal[False] | None:
+        """See `marble.database.backend.InProcessBackend`."""
+        rows = self.writer(table)
+        return False if rows is None else rows.get_row(names, key, consistency)
+
+    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`."""
+        rows = self.writer(table)
+        return None if rows is None else rows.ask_row(key)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 

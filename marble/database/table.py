@@ -713,10 +713,14 @@ class Table:
 
     def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
-        known = None
-        if isinstance(self._backend, CountingBackend):
-            known = self._backend.count_rows(self.info, check_consistency(consistency))
+        known = self._known_count(consistency)
         return self.scan([self.key[0]], consistency=consistency).count_rows() if known is None else known
+
+    def _known_count(self, consistency: Consistency) -> int | None:
+        """None: the rows are to be counted."""
+        if not isinstance(self._backend, CountingBackend):
+            return None
+        return self._backend.count_rows(self.info, check_consistency(consistency))
 
 
 def delete_range(table: TableInfo, prefix: object, between: object) -> TableChange:

@@ -115,6 +115,11 @@ class WriteGathering:
         self._process = os.getpid()
         self._pending = PendingWrites()
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all writes have their answers."""
+        return self._pending.is_empty
+
     def settle(self) -> None:
         """Wait until all writes from before the call have ended; see `marble.runtime.settling`."""
         self._pending.settle(left_s(self._timeout_s))

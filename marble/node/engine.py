@@ -34,7 +34,7 @@ from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.pending_requests import PendingRequests
 from marble.replica.driver import Driver
-from marble.replica.futures import Offer, promise
+from marble.replica.futures import Offer, OfferStream, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, MachineJob, ScrubJob, WriteJob
 from marble.runtime.env import Clock
@@ -271,10 +271,12 @@ class Engine:
             self._metrics.counter("proposals_refused").add(1)
             raise
 
-    def gather(self, group: int, table: PlainTable, batch: object) -> LazyFuture | None:
+    def gather(
+        self, group: int, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None
+    ) -> LazyFuture | None:
         """Have a small write proposed together with others. None: it must go another way. Raises as `offer`."""
         self._check_space()
-        return self.inbox.gather(table, batch, lambda gathered: self._offer_gathered(group, gathered))
+        return self.inbox.gather(table, batch, lambda gathered: self._offer_gathered(group, gathered), term, lane)
 
     def _check_space(self) -> None:
         if self._log.lacks_space:

@@ -16,7 +16,7 @@ from marble._core.entry_batch import Proposal, encode_payload
 from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, UnavailableError
-from marble.replica.futures import Committed, Offer
+from marble.replica.futures import Committed, Offer, OfferStream
 from marble.runtime.lazy_future import LazyFuture
 from marble.types import EntryKind
 
@@ -96,18 +96,26 @@ class Inbox:
             self.actions.put(action)
 
     def gather(
-        self, table: PlainTable, batch: object, take: Callable[[GatheredWrites[LazyFuture]], None]
+        self,
+        table: PlainTable,
+        batch: object,
+        take: Callable[[GatheredWrites[LazyFuture]], None],
+        term: int | None = None,
+        lane: OfferStream | None = None,
     ) -> LazyFuture | None:
-        """Begin to gather with the write of `batch`, until `take` runs. None: it must go another way. Raises as `offer`."""
+        """Begin to gather with the write of `batch`, until `take` runs. None: it must go another way. Raises as `offer`.
+
+        `term`, `lane`: as of an `Offer`; a lane has one term.
+        """
         with self.lock:
             self._check_running()
             gathered = self.gathered
-            if gathered is not None and (future := gathered.add(table, batch)) is not None:
+            if gathered is not None and (future := gathered.add(table, batch, term, lane)) is not None:
                 return future
             self._seal()
             self._check_room(0)
             fresh = GatheredWrites(GATHERED_BYTES_MAX, self._entry_bytes_max, LazyFuture)
-            future = fresh.add(table, batch)
+            future = fresh.add(table, batch, term, lane)
             if future is not None:
                 # Others may add to it once it has its place.
                 self.actions.put(lambda: take(fresh))
@@ -119,9 +127,9 @@ class Inbox:
         with self.lock:
             self._bytes += 1  # So that something waits all the time.
         offers = []
-        for table, rows, futures in gathered.take():
+        for table, rows, futures, term, lane in gathered.take():
             proposal = Proposal(EntryKind.WRITE, table, encode_payload(rows))
-            offers.append(Offer(proposal, SharedOutcome(futures), None, None, now))
+            offers.append(Offer(proposal, SharedOutcome(futures), term, lane, now))
         with self.lock:
             self._bytes += sum(offer.proposal.nbytes for offer in offers) - 1 - self._sealed.pop(gathered, 0)
         return offers

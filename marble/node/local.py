@@ -215,11 +215,9 @@ class LocalBackend:
         return self.propose(EntryKind.DELETE, table.id, body, term, stamp, lane)
 
     def writer(self, table: TableInfo) -> LocalWriter | None:
-        return (
-            None
-            if table.local or self.group != GROUP or self.only_read
-            else LocalWriter(self.node, self.machine, table, self._check_open)
-        )
+        if table.local or self.only_read:
+            return None
+        return LocalWriter(self.node, self.group, self.machine, table, self._check_open)
 
     @property
     def entry_bytes_max(self) -> int:
@@ -293,12 +291,11 @@ class LocalBackend:
 
     def find(self, name: str) -> TableInfo | None:
         # A table of this node is found without asking others, who may not be there.
-        own = [] if self.own is None else self.own.tables()
-        mine = next((_placed(info, True) for info in own if info.name == name), None)
-        if mine is None or any(info.name == name for info in self.machine.tables()):
-            return next((info for info in self.tables() if info.name == name), None)
         self._check_open()
-        return mine
+        mine = None if self.own is None else self.own.catalog.by_name.get(name)
+        if mine is None or name in self.machine.catalog.by_name:
+            self.confirm()
+        return self.machine.catalog.by_name.get(name) or (mine and _placed(mine, True))
 
     def view(
         self, table: TableInfo, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None

@@ -20,7 +20,7 @@ from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.machine import TableMachine
 from marble.model.schema import TableInfo
-from marble.node.node import Node
+from marble.node.node import GROUP, Node
 
 
 class LocalWriter:
@@ -29,8 +29,11 @@ class LocalWriter:
     `check_open` raises if the database was closed.
     """
 
-    def __init__(self, node: Node, machine: TableMachine, table: TableInfo, check_open: Callable[[], None]) -> None:
+    def __init__(
+        self, node: Node, group: int, machine: TableMachine, table: TableInfo, check_open: Callable[[], None]
+    ) -> None:
         self._node = node
+        self._group = group
         self._inbox = node.inbox
         self._entry_bytes_max = node.options.entry_bytes_max
         self._check_open = check_open
@@ -42,7 +45,7 @@ class LocalWriter:
 
     def write_async(self, batch: object) -> Future[int] | None:
         """The future of the index at which `batch` is written; None if it must go another way."""
-        if self._plain is None:
+        if self._plain is None or self._group != GROUP:
             return None
         gathered = self._inbox.gathered
         if gathered is not None and (future := gathered.add(self._plain, batch)) is not None:
@@ -61,7 +64,7 @@ class LocalWriter:
         return self._change(self._plain_keys, keys, timeout_s)
 
     def _change(self, plain: PlainTable | None, batch: pa.RecordBatch, timeout_s: float) -> int:
-        replicator = self._node.replicator()
+        replicator = self._node.replicator(self._group)
         if plain is None or replicator is None or self._inbox.has_offers or self._node.lacks_space:
             return 0
         written = replicator.write(plain, self._entry_bytes_max, self._known_at, batch)
@@ -88,7 +91,7 @@ class LocalWriter:
     def _await(self, index: int, term: int, timeout_s: float) -> int:
         unknown = f"entry {index} of term {term} was not decided in time: it may still take effect"
         try:
-            outcome = self._node.outcome_of(index, term)
+            outcome = self._node.outcome_of(index, term, self._group)
         except MarbleError as error:
             raise OutcomeUnknownError(unknown) from error
         try:

@@ -354,19 +354,21 @@ class Node:
         """Whether writes wait because the disk is full."""
         return self._log.lacks_space
 
-    def gather(self, table: PlainTable, batch: object) -> LazyFuture | None:
+    def gather(
+        self, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None
+    ) -> LazyFuture | None:
         """Offer a small write to group 0, together with others. The future ends with its index, or as that of `propose`.
 
         None: it must be offered by itself. Raises UnavailableError if too much waits.
         """
-        return self._engine.gather(GROUP, table, batch)
+        return self._engine.gather(GROUP, table, batch, term, lane)
 
-    def outcome_of(self, index: int, term: int) -> Future[Committed]:
+    def outcome_of(self, index: int, term: int, group: int = GROUP) -> Future[Committed]:
         """What becomes of a write that this process has put into the log without the engine, which has heard of it since."""
 
         def claim() -> Future[Committed]:
-            self._groups.use(GROUP)
-            return self.requests(GROUP).claim(index, term)
+            self._groups.use(group)
+            return self.requests(group).claim(index, term)
 
         return self._engine.ask(claim)
 

@@ -14,7 +14,8 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.database import Backend
-from marble.database.partitions import Part, Partitions, bytes_there
+from marble.database.partitions import Partitions, bytes_there
+from marble.database.single_rows import Part
 from marble.database.values import is_number
 from marble.errors import UnauthenticatedError, UsageError
 from marble.lsm.machine import TableMachine

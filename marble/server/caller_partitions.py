@@ -81,7 +81,7 @@ class _Held(PartitionBackend):
 
     def find(self, name: str) -> TableInfo | None:
         # It came with the group.
-        return next((info for info in self.machine.tables() if info.name == name), None) or super().find(name)
+        return self.machine.catalog.by_name.get(name) or super().find(name)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return self.client().write(table, batch)

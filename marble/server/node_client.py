@@ -17,6 +17,8 @@ from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
+from marble._core.plain import plain_table
+from marble._core.plain_table import PlainTable
 from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
@@ -35,6 +37,7 @@ from marble.node.local import LocalBackend, PartitionBackend
 from marble.node.node import GROUP
 from marble.replica.futures import IndexFuture, OfferStream, promise
 from marble.runtime.settling import PendingWrites, is_telling
+from marble.server.node_writer import NodeWriter
 from marble.server.ordered_writes import Leading, OrderedWrites
 from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
@@ -137,6 +140,19 @@ class NodeClient(RemoteBackend):
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all writes have their answers."""
+        return self._pending.is_empty
+
+    def settle(self) -> None:
+        """Wait for those from before the call; see `marble.runtime.settling`."""
+        self._pending.settle(self._options.timeout_s)
+
+    def writer(self, table: TableInfo) -> NodeWriter | None:  # type: ignore[override]  # one `TableWriter` for another
+        client = super().writer(table)
+        return None if client is None else NodeWriter(table, self._leader, client, self._pending, self.write)
+
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         written = self._ordered(EntryKind.WRITE, table).write(batch)
         self._pending.add(written)
@@ -151,7 +167,7 @@ class NodeClient(RemoteBackend):
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.DELETE, table, keys)])
-        self._pending.settle(self._options.timeout_s)
+        self.settle()
         deleted = self._ordered(EntryKind.DELETE, table).write(keys)
         self._pending.add(deleted)
         return deleted
@@ -162,28 +178,32 @@ class NodeClient(RemoteBackend):
             with self._lock:
                 self._check_open()
                 client = super().write if kind is EntryKind.WRITE else super().delete
+                plain = plain_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
                 found = self._writes.setdefault(
                     (table.id, kind),
                     OrderedWrites(
-                        lambda: self._leading(kind, table.id), partial(client, table), self._options.timeout_s
+                        lambda: self._leading(kind, table.id, plain), partial(client, table), self._options.timeout_s
                     ),
                 )
         return found
 
-    def _leading(self, kind: EntryKind, table: int) -> Leading | None:
+    def _leading(self, kind: EntryKind, table: int, plain: PlainTable | None) -> Leading | None:
+        """`plain`: the table, if small writes may share an entry."""
         leader = self._leader()
         term = 0 if leader is None else leader.replica.leading_term
         if leader is None or not term:
             return None
-        propose = leader.propose
 
         def offer(batch: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
-            return propose(kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture())
+            gathered = None if plain is None else leader.node.gather(plain, batch, term, lane)
+            return gathered or leader.propose(
+                kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture()
+            )
 
         return Leading(term, offer)
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
-        self._pending.settle(self._options.timeout_s)
+        self.settle()
         client = super().change
         answer: Future[int] = promise()
         try:

@@ -6,9 +6,11 @@ Rule 1: what has gone out before comes first. While anything is under way, a wri
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 
 import pyarrow as pa
 
+from marble._core.plain import plain_table
 from marble.client.table_writer import RemoteWriter
 from marble.database.backend import TableWriter
 from marble.errors import NotLeaderError, UnavailableError
@@ -31,6 +33,8 @@ class NodeWriter:
         Writes whoever leads.
     pending
         What has no answer yet.
+    send
+        Takes the way that keeps the order.
     """
 
     def __init__(
@@ -39,11 +43,14 @@ class NodeWriter:
         leader: Callable[[], PartitionBackend | None],
         client: RemoteWriter,
         pending: PendingWrites,
+        send: Callable[[TableInfo, pa.RecordBatch], Future[int]],
     ) -> None:
         self._table = table
         self._leader = leader
         self._client = client
         self._pending = pending
+        self._send = send
+        self._plain = plain_table(table)
         self._here: tuple[PartitionBackend, LocalWriter | None] | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
@@ -65,5 +72,7 @@ class NodeWriter:
         except (NotLeaderError, UnavailableError):
             return 0  # Nothing was written, and it may lead no more.
 
-    def write_async(self, batch: object) -> None:
-        """Others may follow before it has an answer."""
+    def write_async(self, batch: object) -> Future[int] | None:
+        # Others may follow before it has an answer.
+        rows = None if self._plain is None else self._plain.rows_of(batch)
+        return None if rows is None else self._send(self._table, rows)

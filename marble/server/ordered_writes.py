@@ -21,7 +21,8 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
-from marble.replica.futures import OfferStream, promise
+from marble.replica.futures import OfferStream
+from marble.runtime.lazy_future import LazyFuture
 from marble.transport.stream import limits
 
 Send = Callable[[pa.RecordBatch], Future[int]]
@@ -75,11 +76,12 @@ class OrderedWrites:
 
     def write(self, batch: pa.RecordBatch) -> Future[int]:
         """Send `batch`; the future ends with its index, or an error. Raises UnavailableError if there is no room in time."""
-        future: Future[int] = promise()
+        future: Future[int] = LazyFuture()
         deadline = time.monotonic() + self._timeout_s
-        with self._state:
-            if not self._state.wait_for(self._has_room, self._timeout_s):
-                raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")
+        if self._waiting:
+            with self._state:
+                if not self._state.wait_for(self._has_room, self._timeout_s):
+                    raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")
         with self._order:
             with self._state:
                 if self._stopped:

@@ -23,7 +23,7 @@ END_S: Final = 1.0
 
 
 class NodePartition(NodeClient, RemotePartition):
-    """One partition for the process of a node. Whoever closes a database leaves it to the others: it ends with the server.
+    """One partition, or the tables without any, for the process of a node. All its databases share it, and it ends with the server.
 
     Parameters
     ----------
@@ -56,9 +56,6 @@ class NodePartition(NodeClient, RemotePartition):
     def drop_table(self, table: TableInfo) -> int:
         client = super().drop_table
         return self._change(lambda leader: leader.drop_table(table), lambda: client(table))
-
-    def writer(self, table: TableInfo) -> None:
-        """Its leader may be this node."""
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> None:
         """The rows may be here."""

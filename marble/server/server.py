@@ -17,9 +17,8 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import json
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
@@ -28,21 +27,17 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
-from marble.client.client import known_to_leader
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
-from marble.database import Backend, Database
-from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
+from marble.database import Database
+from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.leases import LeaseRequest
-from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend, check_all_here
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
-from marble.server.partition_clients import PartitionClients
 from marble.server.running import STOP_GRACE_S, RunningServer
+from marble.server.server_tables import LeaderTables, ServerTables
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
-from marble.transport.wire.json_values import encode_json
 from marble.types import Change, ChangeKind, EntryKind, Members, Role, Transition
 from marble.web.health import Check
 
@@ -121,39 +116,6 @@ class _Phase(enum.Enum):
     INITIALIZED = "start"
     STARTED = ""
     STOPPED = "create_raft_server"
-
-
-class _ServerBackend(LocalBackend):
-    """The tables for the process that embeds the server; closing them leaves the server running."""
-
-    ask_leader: Callable[[str, bytes, float | None], bytes]
-    partitions: PartitionClients
-
-    def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
-        """Leases are for all workers of the cluster, whoever leads."""
-        try:
-            return super().lease(request, timeout_s)
-        except NotLeaderError:
-            answer = json.loads(self.ask_leader("lease", payload.encode_lease(request).to_pybytes(), timeout_s))
-            return int(answer["value"])
-
-    def _wish(self, table: TableInfo, node: int, numbers: Sequence[int]) -> None:
-        try:
-            super()._wish(table, node, numbers)
-        except NotLeaderError:
-            body = {"name": table.name, "node": node, "partitions": numbers}
-            with known_to_leader("prefer_partitions"):
-                self.ask_leader("prefer_partitions", encode_json(body), None)
-
-    def partition(self, table: TableInfo, number: int) -> Backend:
-        """Its leader may be any node."""
-        return self.partitions.get(table.group(number))
-
-    def together(self, table: TableInfo) -> contextlib.AbstractContextManager[None]:
-        return self.partitions.together(table)
-
-    def close(self) -> None:
-        """Nothing is held: the server owns the node."""
 
 
 class RaftServer:
@@ -402,21 +364,21 @@ class RaftServer:
 
     @property
     def database(self) -> Database:
-        """The tables, for this process: reads on any node, writes while this node leads (else NotLeaderError).
+        """The tables, for this process: read here, and changed by whoever leads, in the order of the calls.
 
-        Tables of this node alone (``create_table(..., replicated=False)``) are written whoever leads.
+        Tables of this node alone (``create_table(..., replicated=False)``) need no leader.
         """
+        return Database(ServerTables(self._started("database"), self._machine))
+
+    @property
+    def leader_database(self) -> Database:
+        """As `database`, but tables without partitions are changed only while this node leads: else NotLeaderError, and nothing is done."""
         return Database(self.backend)
 
     @property
     def backend(self) -> LocalBackend:
-        """What carries out the calls on `database`."""
-        running = self._started("database")
-        lease_reads = running.node.options.lease_reads
-        backend = _ServerBackend(running.node, self._machine, running.local_tables, lease_reads=lease_reads)
-        backend.ask_leader = running.ask_leader
-        backend.partitions = running.partitions
-        return backend
+        """What carries out the calls on `leader_database`."""
+        return LeaderTables(self._started("database"), self._machine)
 
     # -- operating it ------------------------------------------------------------------------------------------------
 

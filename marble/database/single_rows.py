@@ -1,0 +1,134 @@
+"""What is about one partition of a table takes the short ways of a table without any.
+
+Rule 1: nothing here waits for a partition that is not known yet, and no write overtakes one that has no answer: these go the other way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Final, Literal, NamedTuple
+
+import pyarrow as pa
+
+from marble._core.key_codec import KeyCodec
+from marble._core.plain import plain_table
+from marble.database.backend import AskingBackend, Backend, Consistency, InProcessBackend, TableWriter, WritingBackend
+from marble.errors import UnavailableError
+from marble.model.schema import TableInfo
+
+WRITERS_MAX: Final = 4
+"""The writes of more callers than these are better gathered: partitions then share messages and syncs."""
+
+
+class Part(NamedTuple):
+    """One partition: who has its rows, the table as it is known there, and the partition's number."""
+
+    backend: Backend
+    info: TableInfo
+    number: int
+
+
+class _Ways(NamedTuple):
+    """Those that `part` has. To ask a protocol for them takes longer than to go them."""
+
+    part: Part
+    near: InProcessBackend | None
+    asking: AskingBackend | None
+    writer: TableWriter | None
+
+
+class SingleRows:
+    """Of one table whose partitions are chosen by a hash; a `marble.database.backend.TableWriter`. Thread-safe.
+
+    Parameters
+    ----------
+    table, codec
+        The table, and the columns that divide it.
+    known
+        Gives a partition by its number, if that takes no asking.
+    is_settled
+        Whether all writes that went the other way have their answers.
+    check_there
+        Raises if the table is gone.
+    """
+
+    def __init__(
+        self,
+        table: TableInfo,
+        codec: KeyCodec,
+        known: Callable[[int], Part | None],
+        is_settled: Callable[[], bool],
+        check_there: Callable[[], None],
+    ) -> None:
+        assert table.partitioning is not None
+        self._count = table.partitioning.count
+        self._places = [table.key.index(name) for name in table.partitioning.by]
+        self._key_length = len(table.key)
+        self._plain = plain_table(table)
+        self._codec = codec
+        self._known = known
+        self._is_settled = is_settled
+        self._check_there = check_there
+        self._ways: dict[int, _Ways] = {}
+        self._writers: list[None] = []
+        """One for each that is under way: a list needs no lock."""
+
+    def get_row(
+        self, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
+    ) -> dict[str, Any] | Literal[False] | None:
+        """See `marble.database.backend.InProcessBackend`."""
+        ways = self._ways_to(key)
+        if ways is None or ways.near is None:
+            return False
+        return ways.near.get_row(ways.part.info, names, key, consistency)
+
+    def ask_row(self, key: tuple[object, ...]) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`."""
+        ways = self._ways_to(key)
+        return None if ways is None or ways.asking is None else ways.asking.ask_row(ways.part.info, key)
+
+    def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
+        if self._plain is None or self._plain.rows_of(batch) is None:
+            return 0
+        return self._change(batch, lambda writer: writer.write(batch, timeout_s))
+
+    def write_async(self, batch: object) -> None:
+        """Others may follow, and go out with it."""
+
+    def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
+        return self._change(keys, lambda writer: writer.delete(keys, timeout_s))
+
+    def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
+        if len(self._writers) >= WRITERS_MAX or not self._is_settled():
+            return 0
+        ways = self._ways_of(self._codec.partition_of_each((batch,), self._count)[0])
+        if ways is None or ways.writer is None:
+            return 0
+        self._writers.append(None)
+        try:
+            return change(ways.writer)
+        except UnavailableError:
+            self._check_there()
+            raise
+        finally:
+            self._writers.pop()
+
+    def _ways_to(self, key: tuple[object, ...]) -> _Ways | None:
+        if len(key) != self._key_length:
+            return None
+        return self._ways_of(self._codec.partition_of_values(tuple([key[at] for at in self._places]), self._count))
+
+    def _ways_of(self, number: int) -> _Ways | None:
+        part = None if number < 0 else self._known(number)
+        ways = self._ways.get(number)
+        if part is None or (ways is not None and ways.part is part):
+            return part and ways
+        backend = part.backend
+        ways = self._ways[number] = _Ways(
+            part,
+            backend if isinstance(backend, InProcessBackend) else None,
+            backend if isinstance(backend, AskingBackend) else None,
+            backend.writer(part.info) if isinstance(backend, WritingBackend) else None,
+        )
+        return ways

@@ -1,0 +1,144 @@
+"""The tables for the process that embeds a server: read here, and changed by whoever leads.
+
+Rule 1: what nobody else could lead, the node's own tables and those of a cluster of one, is changed here as in `marble.open`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Concatenate, ParamSpec, TypeVar
+
+import pyarrow as pa
+
+from marble.client.client import known_to_leader
+from marble.database import Backend
+from marble.database.backend import TableWriter
+from marble.errors import MarbleError, NotLeaderError
+from marble.lsm import payload
+from marble.lsm.machine import TableMachine
+from marble.model.joint_changes import JointStep
+from marble.model.leases import LeaseRequest
+from marble.model.requests import TableChange, TableCondition
+from marble.model.schema import TableInfo
+from marble.node.local import LocalBackend
+from marble.node.node import GROUP
+from marble.server.partition_clients import NodePartition
+from marble.server.running import RunningServer
+from marble.transport.wire.json_values import encode_json
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class LeaderTables(LocalBackend):
+    """Those without partitions are changed only while this node leads. Closing them leaves the server running."""
+
+    def __init__(self, running: RunningServer, machine: TableMachine) -> None:
+        super().__init__(running.node, machine, running.local_tables, lease_reads=running.node.options.lease_reads)
+        self._partitions = running.partitions
+        self._ask_leader = running.ask_leader
+
+    def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
+        """Leases are for all workers of the cluster, whoever leads."""
+        try:
+            return super().lease(request, timeout_s)
+        except NotLeaderError:
+            answer = json.loads(self._ask_leader("lease", payload.encode_lease(request).to_pybytes(), timeout_s))
+            return int(answer["value"])
+
+    def _wish(self, table: TableInfo, node: int, numbers: Sequence[int]) -> None:
+        try:
+            super()._wish(table, node, numbers)
+        except NotLeaderError:
+            body = {"name": table.name, "node": node, "partitions": numbers}
+            with known_to_leader("prefer_partitions"):
+                self._ask_leader("prefer_partitions", encode_json(body), None)
+
+    def partition(self, table: TableInfo, number: int) -> Backend:
+        """Its leader may be any node."""
+        return self._partitions.get(table.group(number))
+
+    def together(self, table: TableInfo) -> contextlib.AbstractContextManager[None]:
+        return self._partitions.together(table)
+
+    def close(self) -> None:
+        """Nothing is held: the server owns the node."""
+
+
+def _of_catalog(method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[Concatenate[ServerTables, P], T]:
+    """`method`, which changes what tables there are, done by whoever leads."""
+
+    @functools.wraps(method)
+    def change(self: ServerTables, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        self._anywhere.settle()
+        try:
+            return method(self, *args, **kwargs)
+        except NotLeaderError:
+            done: T = getattr(self._anywhere, method.__name__)(*args, **kwargs)
+        # Reads that ask nobody are to find it, too.
+        with contextlib.suppress(MarbleError):
+            self.confirm()
+        return done
+
+    return change
+
+
+class ServerTables(LeaderTables):
+    """All are changed whoever leads, in one order for all databases of this process."""
+
+    def __init__(self, running: RunningServer, machine: TableMachine) -> None:
+        super().__init__(running, machine)
+        self._anywhere: NodePartition = running.partitions.get(GROUP)
+
+    def changes_here(self, table: TableInfo) -> bool:
+        """Whether nobody else could change `table`, and nothing is on its way to others. A node that has stopped says so itself."""
+        return table.local or (self.replica.alone and self._anywhere.is_settled) or not self.node.is_running
+
+    def writer(self, table: TableInfo) -> _Writer | None:  # type: ignore[override]  # one `TableWriter` for another
+        here, anywhere = super().writer(table), None if table.local else self._anywhere.writer(table)
+        if here is None or anywhere is None:
+            return None
+        return _Writer(lambda: here if self.changes_here(table) else anywhere)
+
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+        return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch)
+
+    def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
+        return super().delete(table, keys) if self.changes_here(table) else self._anywhere.delete(table, keys)
+
+    def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
+        here = self.changes_here((conditions[0] if conditions else changes[0]).table)
+        return super().change(changes, conditions) if here else self._anywhere.change(changes, conditions)
+
+    def change_jointly(
+        self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
+    ) -> tuple[int, int]:
+        self._anywhere.settle()
+        return self._anywhere.change_jointly(step, changes, conditions)
+
+    create_table = _of_catalog(LocalBackend.create_table)
+    create_partitioned = _of_catalog(LocalBackend.create_partitioned)
+    alter_table = _of_catalog(LocalBackend.alter_table)
+    alter_jointly = _of_catalog(LocalBackend.alter_jointly)
+    index_table = _of_catalog(LocalBackend.index_table)
+    drop_table = _of_catalog(LocalBackend.drop_table)
+
+
+class _Writer:
+    """The `TableWriter` that `now` gives."""
+
+    def __init__(self, now: Callable[[], TableWriter]) -> None:
+        self._now = now
+
+    def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
+        return self._now().write(batch, timeout_s)
+
+    def write_async(self, batch: object) -> Future[int] | None:
+        return self._now().write_async(batch)
+
+    def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
+        return self._now().delete(keys, timeout_s)

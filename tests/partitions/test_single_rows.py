@@ -1,0 +1,148 @@
+"""Single rows of tables with partitions take the short ways, and these keep the order."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from server.cluster import PATIENT, WAIT_S, Cluster
+
+import marble
+import marble.aio
+from marble.database.partitions import Partitions
+from marble.errors import UsageError
+
+SCHEMA = pa.schema([("shop", pa.string()), ("id", pa.int32()), ("count", pa.int64())])
+KEYS = [(shop, number) for shop in ("a", "bü", "") for number in range(-4, 8)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("single_rows"), **PATIENT)
+    yield cluster
+    cluster.stop()
+
+
+def url_of(cluster: Cluster) -> str:
+    return "grpc://" + ",".join(cluster.config.endpoints.values())
+
+
+@pytest.fixture(params=["embedded", "remote", "serving"])
+def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[marble.Database]:
+    if request.param == "embedded":
+        found = marble.open(tmp_path / "db")
+    else:
+        cluster: Cluster = request.getfixturevalue("cluster")
+        found = marble.connect(url_of(cluster)) if request.param == "remote" else cluster.servers[1].database
+    with found:
+        yield found
+        for info in found.tables():
+            found.drop_table(info.name)
+
+
+def row(key: tuple[str, int], count: int) -> dict[str, object]:
+    return {"shop": key[0], "id": key[1], "count": count}
+
+
+@pytest.mark.parametrize("by", [["shop"], ["id"], ["id", "shop"]], ids="+".join)
+def test_both_ways_find_the_same_partition(db: marble.Database, by: list[str]) -> None:
+    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=by)
+    table.write([row(key, 1) for key in KEYS])
+    assert [table.get(key) for key in KEYS] == [row(key, 1) for key in KEYS]
+    for key in KEYS[::2]:
+        table.write(row(key, 2))
+    for key in KEYS[1::2]:
+        table.delete(key)
+    assert table.get_many(KEYS[::2]).to_pylist() == [row(key, 2) for key in KEYS[::2]]
+    assert table.count_rows() == len(KEYS) // 2
+    assert table.get(KEYS[1]) is None
+    for wrong in ("a", ("a", 1, 1), ("a", 2**40), (1, "a"), ("a", None)):
+        with pytest.raises(UsageError):
+            table.get(wrong)
+
+
+def test_the_long_ways_are_not_needed(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=["id"])
+    long: list[str] = []
+    for name in ("write", "delete", "get_many"):
+        way = getattr(Partitions, name)
+        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (long.append(name), way(*args))[1])
+    for count in range(4):
+        long.clear()
+        for key in KEYS:
+            table.write(row(key, count))
+            assert table.get(key) == row(key, count)
+            table.delete(key)
+    # A partition that wakes takes them once.
+    assert max(map(long.count, ("write", "delete", "get_many"))) < len(KEYS) // 2
+
+
+def test_what_is_waited_for_overtakes_nothing(db: marble.Database) -> None:
+    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=["id"])
+
+    def work(key: tuple[str, int]) -> None:
+        for count in range(0, 40, 4):
+            sent = [table.write_async(row(key, count + more)) for more in range(3)]
+            if count % 8:
+                table.write(row(key, count + 3))
+            else:
+                table.delete(key)
+            for each in sent:
+                each.result(WAIT_S)
+            assert table.get(key) == (row(key, count + 3) if count % 8 else None)
+
+    work(KEYS[0])
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(work, KEYS[:8]))
+
+
+def test_a_table_that_was_altered_or_dropped_is_not_taken_for_the_former(db: marble.Database) -> None:
+    former = db.create_table("t", SCHEMA, ["shop", "id"], partitions=2)
+    for count in range(3):
+        former.write(row(KEYS[0], count))
+    db.table("t").alter(add={"note": pa.string()})
+    former.write(row(KEYS[0], 3))
+    assert former.get(KEYS[0]) == row(KEYS[0], 3) | {"note": None}
+    db.drop_table("t")
+    for call in (lambda: former.write(row(KEYS[0], 4)), lambda: former.get(KEYS[0])):
+        with pytest.raises(UsageError, match="dropped"):
+            call()
+
+
+def test_tasks_look_up_and_count_without_a_scan(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Partitions, "scan")
+
+    async def run() -> None:
+        async with marble.aio.connect(url_of(cluster)) as db:
+            table = await db.create_table("of_tasks", SCHEMA, ["shop", "id"], partitions=3)
+            await table.write([row(key, 1) for key in KEYS])
+            for _ in range(2):
+                assert await asyncio.gather(*map(table.get, KEYS)) == [row(key, 1) for key in KEYS]
+            assert await table.count_rows() == len(KEYS)
+
+    asyncio.run(run())
+
+
+OUTLIVES = """
+import sys, threading, marble, pyarrow as pa
+
+def work():
+    threading.main_thread().join()
+    table.write([{"id": number} for number in range(20)])
+    print(table.get_many(range(20)).num_rows, table.count_rows())
+
+table = marble.connect(sys.argv[1]).create_table("outlives", pa.schema([("id", "int64")]), ["id"], partitions=3)
+threading.Thread(target=work).start()
+"""
+
+
+def test_a_thread_goes_on_when_the_main_thread_has_ended(cluster: Cluster) -> None:
+    command = [sys.executable, "-P", "-c", OUTLIVES, url_of(cluster)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
+    assert done.stdout == "20 20\n", done.stderr
