@@ -23,6 +23,9 @@ class GatheredWrites(Generic[_F]):
         """Take in a write, and return its future. None: it is not small and right, there is no
         room, or all was taken; nothing has changed then. Only those of one `lane`, which has one `term`, share an entry."""
 
+    def join(self, batch: object, future: object) -> bool:
+        """As `add`, into the entry of the last write, whose `future` stands for both. False: that is another one, or as None there."""
+
     def take(self) -> list[tuple[int, pa.RecordBatch, list[_F], int | None, Any]]:
         """For each entry: the table's id, the rows, the futures that share its fate, their term and their lane."""
 

@@ -10,6 +10,7 @@ Invariants:
 cimport cython
 from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t
+from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.vector cimport vector
 from pyarrow.includes.libarrow cimport CRecordBatch
@@ -39,6 +40,10 @@ cdef int64_t ENTRY_BYTES = 4096
 cdef int64_t OBJECT_BYTES = 1024
 
 
+cdef int64_t own_bytes(const CRecordBatch& rows) noexcept:
+    return ENTRY_BYTES + COLUMN_BYTES * CountColumns(rows)
+
+
 @cython.final
 cdef class _Shared:
     """The writes that will be one entry."""
@@ -64,37 +69,56 @@ cdef class GatheredWrites:
         # Joined rows take no more than twice what they took apart, beside what is counted for columns.
         self._entry_bytes_max = min(entry_bytes_max, 1024 * 1024) // 2
 
-    def add(self, PlainTable table not None, batch, term=None, lane=None):
-        cdef shared_ptr[CRecordBatch] rows
-        cdef _Shared last
+    cdef shared_ptr[CRecordBatch] _rows(self, PlainTable table, batch) except *:
+        """Null: they are not small and right, or there is no room."""
+        cdef shared_ptr[CRecordBatch] rows, none
         if self._entries is None or not is_batch(batch):
-            return None
+            return none
         rows = unwrap_batch(batch).ValueOrDie()
         cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
-        cdef int64_t own = ENTRY_BYTES + COLUMN_BYTES * CountColumns(rows.get()[0])
-        if nbytes > WRITE_BYTES_MAX or nbytes + own > self._entry_bytes_max or self.nbytes + nbytes + OBJECT_BYTES > self._bytes_max:
-            return None
+        if (nbytes > WRITE_BYTES_MAX or nbytes + own_bytes(rows.get()[0]) > self._entry_bytes_max
+                or self.nbytes + nbytes + OBJECT_BYTES > self._bytes_max):
+            return none
         cdef CResult[shared_ptr[CRecordBatch]] aligned = aligned_batch(rows)
         raise_status(aligned.status())
         rows = aligned.ValueOrDie()
-        if not table.core.Fits(rows.get()[0]):
+        return rows if table.core.Fits(rows.get()[0]) else none
+
+    cdef cbool _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows) noexcept:
+        cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
+        if not entry.parts.empty() and entry.nbytes + nbytes > self._entry_bytes_max:
+            return False
+        entry.parts.push_back(rows)
+        entry.nbytes += nbytes
+        self.nbytes += nbytes + OBJECT_BYTES
+        return True
+
+    def add(self, PlainTable table not None, batch, term=None, lane=None):
+        cdef _Shared last
+        cdef shared_ptr[CRecordBatch] rows = self._rows(table, batch)
+        if rows.get() == NULL:
             return None
         future = self._future()
         # What makes objects may run anything, and so let another thread take all of this. What follows makes none.
         cdef _Shared fresh = _Shared.__new__(_Shared)
-        fresh.table, fresh.futures, fresh.nbytes = table, [], own
+        fresh.table, fresh.futures, fresh.nbytes = table, [], own_bytes(rows.get()[0])
         fresh.term, fresh.lane = term, lane
         if self._entries is None:
             return None
         last = <_Shared>self._entries[-1] if self._entries else None
-        if last is None or last.table is not table or last.lane is not lane or last.nbytes + nbytes > self._entry_bytes_max:
+        if last is None or last.table is not table or last.lane is not lane or not self._add_to(last, rows):
             last = fresh
+            self._add_to(last, rows)
             self._entries.append(last)
-        last.parts.push_back(rows)
         last.futures.append(future)
-        last.nbytes += nbytes
-        self.nbytes += nbytes + OBJECT_BYTES
         return future
+
+    def join(self, batch, future):
+        cdef _Shared last = <_Shared>self._entries[-1] if self._entries else None
+        if last is None or last.futures[-1] is not future:
+            return False
+        cdef shared_ptr[CRecordBatch] rows = self._rows(last.table, batch)
+        return rows.get() != NULL and self._add_to(last, rows)
 
     def take(self):
         cdef _Shared each

@@ -130,6 +130,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         void Send()
         cbool Sync()
         void Accept(cbool accepts, uint64_t time_us)
+        void Rest(cbool asleep)
         void EndClients()
         void Watch(int by)
         uint64_t answered()

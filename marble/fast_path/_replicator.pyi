@@ -107,6 +107,9 @@ class Replicator:
     def accept(self, accepts: bool, time_us: int) -> None:
         """Whether clients' writes may be taken without Python for now, and what time it is for them. For who holds the state."""
 
+    def rest(self, asleep: bool) -> None:
+        """Whether the group sleeps: no tick looks then, so the engine is to hear of the next entry at once. For who holds the state."""
+
     def watch(self, by: int) -> None:
         """`by` more wait for whatever is committed next, so the engine is to hear of it at once; -1: one waits no longer."""
 

@@ -218,6 +218,9 @@ cdef class Replicator:
     def accept(self, cbool accepts, uint64_t time_us):
         self.core.get().Accept(accepts, time_us)
 
+    def rest(self, cbool asleep):
+        self.core.get().Rest(asleep)
+
     def end_clients(self):
         with nogil:
             self.core.get().EndClients()

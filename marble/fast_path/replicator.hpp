@@ -143,6 +143,13 @@ class Replicator final : public GroupEnd {
     accepts_ = accepts;
     ahead_us_ = static_cast<int64_t>(time_us) - SteadyUs();
   }
+  // Whether the group sleeps. Then no tick looks, so the engine is to hear of the next entry; and of thousands of groups none may keep any.
+  void Rest(bool asleep) {
+    asleep_ = asleep;
+    if (!asleep) return;
+    if (follower_) follower_->log.Forget(follower_->log.last() + 1);
+    if (leader_ && leader_->recent.kept()) leader_->recent.Skip(leader_->commit());
+  }
   uint64_t Append(const std::vector<const ProposalData*>& entries, uint64_t time_us) {
     const uint64_t first = leader_->last() + 1;
     for (const ProposalData* entry : entries) {
@@ -477,7 +484,8 @@ class Replicator final : public GroupEnd {
   // Up to where entries may be applied here: they are committed, and on this disk, which may come later.
   uint64_t Applicable() const { return std::min(leader_->commit(), leader_->log.persisted()); }
   bool HasNews() const {
-    if (!leader_->commits() && leader_->log.told() < leader_->log.last()) return true;  // The core sends them.
+    // The core wakes by them, or sends them.
+    if ((asleep_ || !leader_->commits()) && leader_->log.told() < leader_->log.last()) return true;
     return watching_ > 0 || (!awaited_.empty() && awaited_.front() <= Applicable()) ||
            leader_->commit() >= leader_->log.told() + kUntoldMax || leader_->log.bytes() >= kUntoldBytesMax;
   }
@@ -816,8 +824,9 @@ class Replicator final : public GroupEnd {
   // The leader has committed up to `index`.
   void Commit(std::unique_lock<std::mutex>* lock, uint64_t index) {
     const bool news = follower_->Commit(index) && (watching_ > 0 || follower_->commit() >= follower_->log.told() + kUntoldMax);
+    const bool wakes = asleep_ && follower_->log.told() < follower_->log.last();
     lock->unlock();
-    if (news) News();
+    if (news || wakes) News();
   }
 
   const uint32_t group_, node_;
@@ -848,7 +857,7 @@ class Replicator final : public GroupEnd {
   uint64_t other_ = 0;                                // the last entry that changed tables or sessions, as far as is known
   uint64_t held_ = 0;                                 // the last one that may hold rows, or let them go
   std::atomic<uint64_t> answered_ = 0;
-  bool accepts_ = false;
+  bool accepts_ = false, asleep_ = false;
   int64_t ahead_us_ = 0;  // of the log's time before `SteadyUs`
   uint64_t lend_ = 0;
   bool writing_ = false, told_ = false, heard_ = false;

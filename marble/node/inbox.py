@@ -122,6 +122,11 @@ class Inbox:
                 self.gathered = fresh
             return future
 
+    def join(self, batch: object, future: object) -> bool:
+        """Let `batch` share the entry, and the `future`, of the write that was gathered last. False: it must go another way."""
+        gathered = self.gathered
+        return gathered is not None and gathered.join(batch, future)
+
     def take(self, gathered: GatheredWrites[LazyFuture], now: float) -> list[Offer]:
         """What was gathered, as offers that wait from now on."""
         with self.lock:

@@ -2,7 +2,8 @@
 
 While one leader leads one term and its followers are in step, replication decides nothing. The core then lends the end of its log,
 and hears, before every other input, of all that has happened since (`absorb`): so it decides everything on the state that there is.
-Whoever lends ends that with the first input that changes more than positions.
+Whoever lends ends that with the first input that changes more than positions. A group that sleeps stays lent: reads leave it asleep, and
+entries wake it.
 
 Rule 1: what is absorbed is what the core itself would have made of the same messages, but for the messages it would have sent.
 Rule 2: nothing counts as committed because the borrower says so: the core counts anew what each voter has.
@@ -42,8 +43,7 @@ def is_steady(state: State) -> bool:
     """Whether nothing but positions will change by what comes next, as far as can be told."""
     log = state.log
     if (
-        state.quiesced
-        or state.must_sync
+        state.must_sync
         or state.proposed
         or log.restoring
         or log.has_change_to_apply
@@ -73,6 +73,7 @@ def absorb(state: State, done: Done) -> None:
     """Take in what was done. The state is lent, and was not changed since but by this."""
     log = state.log
     for span in done.entries:
+        state.wake()
         log.append(span)
         # Its write is under way, or done: it is reported as any other. The disk has each of them whole or not at all.
         number = state.last_write + 1

@@ -54,6 +54,7 @@ class Borrower(Protocol):
     def reaches(self) -> bool: ...
     def take_heard(self) -> bool: ...
     def accept(self, accepts: bool, time_us: int) -> None: ...
+    def rest(self, asleep: bool) -> None: ...
     def send(self) -> None: ...
     def sync(self) -> bool: ...
 
@@ -99,7 +100,7 @@ class Lending:
         self._peers: set[int] = set()
         self._matches: dict[int, int] = {}
         """What each peer has, as far as the borrower knows."""
-        self._held = False
+        self._held = self._asleep = False
         self._results: list[tuple[int, Sequence[Result]]] = []
         """What was applied while the borrower is held, which cannot hear of it then."""
         self._owed = 0
@@ -170,6 +171,9 @@ class Lending:
         if self._lent is None and not self._raft.writing and self._useful():
             self._begin()
         if self._held:
+            if self._asleep != self._raft.quiesced:
+                self._asleep = self._raft.quiesced
+                self._borrower.rest(self._asleep)
             if self.leads:
                 self._borrower.accept(self._accepts(), time_us())
             self._release()

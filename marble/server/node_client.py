@@ -151,7 +151,7 @@ class NodeClient(RemoteBackend):
 
     def writer(self, table: TableInfo) -> NodeWriter | None:  # type: ignore[override]  # one `TableWriter` for another
         client = super().writer(table)
-        return None if client is None else NodeWriter(table, self._leader, client, self._pending, self.write)
+        return None if client is None else NodeWriter(table, self._leader, client, self._pending, self._writes)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         written = self._ordered(EntryKind.WRITE, table).write(batch)
@@ -200,7 +200,7 @@ class NodeClient(RemoteBackend):
                 kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture()
             )
 
-        return Leading(term, offer)
+        return Leading(term, offer, leader.node.inbox.join)
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self.settle()

@@ -5,12 +5,11 @@ Rule 1: what has gone out before comes first. While anything is under way, a wri
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
 import pyarrow as pa
 
-from marble._core.plain import plain_table
 from marble.client.table_writer import RemoteWriter
 from marble.database.backend import TableWriter
 from marble.errors import NotLeaderError, UnavailableError
@@ -18,6 +17,8 @@ from marble.model.schema import TableInfo
 from marble.node.local import PartitionBackend
 from marble.node.local_writes import LocalWriter
 from marble.runtime.settling import PendingWrites
+from marble.server.ordered_writes import OrderedWrites
+from marble.types import EntryKind
 
 
 class NodeWriter:
@@ -33,8 +34,8 @@ class NodeWriter:
         Writes whoever leads.
     pending
         What has no answer yet.
-    send
-        Takes the way that keeps the order.
+    writes
+        The ways that keep the order, by table and kind.
     """
 
     def __init__(
@@ -43,14 +44,13 @@ class NodeWriter:
         leader: Callable[[], PartitionBackend | None],
         client: RemoteWriter,
         pending: PendingWrites,
-        send: Callable[[TableInfo, pa.RecordBatch], Future[int]],
+        writes: Mapping[tuple[int, EntryKind], OrderedWrites],
     ) -> None:
         self._table = table
         self._leader = leader
         self._client = client
         self._pending = pending
-        self._send = send
-        self._plain = plain_table(table)
+        self._writes = writes
         self._here: tuple[PartitionBackend, LocalWriter | None] | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
@@ -74,5 +74,5 @@ class NodeWriter:
 
     def write_async(self, batch: object) -> Future[int] | None:
         # Others may follow before it has an answer.
-        rows = None if self._plain is None else self._plain.rows_of(batch)
-        return None if rows is None else self._send(self._table, rows)
+        ordered = self._writes.get((self._table.id, EntryKind.WRITE))
+        return None if ordered is None else ordered.join(batch)

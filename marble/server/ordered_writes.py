@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -26,22 +26,36 @@ from marble.runtime.lazy_future import LazyFuture
 from marble.transport.stream import limits
 
 Send = Callable[[pa.RecordBatch], Future[int]]
+Join = Callable[[object, Future[int]], bool]
 
 
 class Leading(NamedTuple):
-    """This node leads: in which term, and what takes a write under that alone, in a stream without gaps."""
+    """This node leads: in which term, and what takes a write under that alone, in a stream without gaps.
+
+    ``join``: as `marble.node.inbox.Inbox.join`.
+    """
 
     term: int
     offer: Callable[[pa.RecordBatch, int, OfferStream], Future[int]]
+    join: Join = lambda batch, sent: False
 
 
 @dataclass(slots=True, eq=False)
 class _Write:
     number: int
     batch: pa.RecordBatch
-    future: Future[int]
+    futures: list[Future[int]]
     deadline: float
     refusal: MarbleError | None = None
+    joined: list[pa.RecordBatch] = field(default_factory=list)
+    """Rows of later ones that went out with it, each with one of the `futures`."""
+
+    def end(self, error: BaseException | None, index: int = 0) -> None:
+        for future in self.futures:
+            if error is None:
+                future.set_result(index)
+            else:
+                future.set_exception(error)
 
 
 class OrderedWrites:
@@ -62,7 +76,11 @@ class OrderedWrites:
         self._client = client
         self._timeout_s = timeout_s
         self._order = threading.RLock()  # Who hears of an outcome while others are sent may write, too.
-        self._state = threading.Condition()
+        self._lock = threading.RLock()
+        self._state = threading.Condition(self._lock)
+        self._join: Join | None = None
+        self._last: tuple[_Write, Future[int]] | None = None
+        """The latest write, and what it was sent as, while that has no outcome."""
         self._count = 0
         self._waiting: deque[_Write] = deque()
         self._waiting_bytes = 0
@@ -87,7 +105,8 @@ class OrderedWrites:
                 if self._stopped:
                     raise UnavailableError("the server has stopped: nothing was written")
                 self._count += 1
-                write = _Write(self._count, batch, future, deadline)
+                self._last = None
+                write = _Write(self._count, batch, [future], deadline)
                 send = self._way() if self._thread is None else None
                 if send is None:
                     self._waiting.append(write)
@@ -97,6 +116,18 @@ class OrderedWrites:
                 self._under_way += 1
             self._send(send, write)
         return future
+
+    def join(self, batch: object) -> Future[int] | None:
+        """As `write`, of what nobody has looked at, if it can share the entry of the latest write. None: it cannot."""
+        with self._lock:
+            if self._last is None or self._join is None or self._stopped:
+                return None
+            write, sent = self._last
+            if not self._join(batch, sent):
+                return None
+            write.joined.append(batch)
+            write.futures.append(future := LazyFuture())
+            return future
 
     def stop(self, timeout_s: float) -> None:
         """Take no more, and wait up to `timeout_s` seconds for what is under way. Idempotent."""
@@ -123,6 +154,7 @@ class OrderedWrites:
             return None
         if not self._under_way:
             self._term, self._lane = term, OfferStream()
+        self._join = None if leading is None else leading.join
         if leading is None:
             return self._client
         offer, lane = leading.offer, self._lane
@@ -143,6 +175,9 @@ class OrderedWrites:
         except Exception as error:
             self._hear(write, here, error, 0)
             return
+        with self._lock:
+            if write.number == self._count:
+                self._last = write, sent
         sent.add_done_callback(
             lambda done: self._hear(write, here, done.exception(), 0 if done.exception() else done.result())
         )
@@ -151,17 +186,18 @@ class OrderedWrites:
         again = here and isinstance(error, NotLeaderError | UnavailableError)
         with self._state:
             self._under_way -= 1
+            if write.number == self._count:
+                self._last = None
             if again:
+                write.batch, write.joined = pa.concat_batches([write.batch, *write.joined]), []
                 assert isinstance(error, MarbleError)
                 write.refusal = error
                 self._refused.append(write)
                 self._mend()
             if not self._under_way:
                 self._state.notify_all()
-        if error is None:
-            write.future.set_result(index)
-        elif not again:
-            write.future.set_exception(error)
+        if not again:
+            write.end(error, index)
 
     # -- its own thread ------------------------------------------------------------------------------------------------
 
@@ -178,7 +214,7 @@ class OrderedWrites:
                 self._waiting_bytes += sum(write.batch.nbytes for write in refused)
                 late = self._take_late()
             for write in late:
-                write.future.set_exception(
+                write.end(
                     write.refusal or UnavailableError("the write could not be sent in time: nothing was written; retry")
                 )
             if self._send_waiting():

@@ -76,6 +76,8 @@ class SimulatedReplicator:
     changed
         Called when the kernel has taken in a write, or committed something, before anybody else hears of it: the witness asks the
         leader's core.
+    look
+        Lets the core know what was done, as the engine does when it is told of news.
     chance
         Whether something happens that happens now and then.
     breaks
@@ -92,6 +94,7 @@ class SimulatedReplicator:
         after: Callable[[Callable[[], object]], None],
         missing: Callable[[Callable[[], object]], None],
         changed: Callable[[], None],
+        look: Callable[[], None],
         chance: Callable[[float], bool],
         breaks: Callable[[], bool],
     ) -> None:
@@ -102,10 +105,11 @@ class SimulatedReplicator:
         self._after = after
         self._missing = missing
         self._changed = changed
+        self._look = look
         self._chance = chance
         self._breaks = breaks
         self._kernel: FastPathLeader | FastPathFollower | None = None
-        self._held = self._heard = self._heard_lately = False
+        self._held = self._heard = self._heard_lately = self._asleep = False
         self._peers: set[int] = set()
         self._time_us = self._other = 0
         """And the last entry that may have changed what is known of tables."""
@@ -208,6 +212,9 @@ class SimulatedReplicator:
 
     def accept(self, accepts: bool, time_us: int) -> None:
         self._time_us = time_us
+
+    def rest(self, asleep: bool) -> None:
+        self._asleep = asleep
 
     def reaches(self) -> bool:
         return True
@@ -343,6 +350,8 @@ class SimulatedReplicator:
             self._log.sync()
             kernel.persisted(kernel.given_index)
             news |= self._advance()
+            if self._asleep:
+                self._after(self._look)
         return news
 
     def _advance(self) -> bool:

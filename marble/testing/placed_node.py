@@ -161,6 +161,7 @@ class PlacedProcess:
             lambda written: loop.after(loop.between(20, 3000), node.go_on, self, written),
             lambda missed: loop.after(LOST_US, node.go_on, self, missed),
             lambda: None,
+            partial(self._look, group),
             loop.chance,
             lambda: node.cluster.faulty and loop.chance(0.01),
         )
@@ -171,6 +172,10 @@ class PlacedProcess:
                 pending.add_writes(index, term, [borrower.claim(index)], node.monotonic())
 
         return lambda raft: Lending(group, raft, self.log, borrower, 4096, left=left)
+
+    def _look(self, group: int) -> None:
+        if group in self.groups:  # It may have ended since.
+            self.groups.use(group)
 
     def _post(self, envelope: Envelope) -> None:
         self._send(envelope.message.to, [envelope])

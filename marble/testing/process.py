@@ -135,6 +135,7 @@ class SimulatedProcess:
                 lambda written: self._loop.after(self._loop.between(20, 3000), self._if_alive, self._life, written),
                 lambda missed: self._loop.after(LOST_US, self._if_alive, self._life, missed),
                 lambda: self._look(group),
+                lambda: self._look(group),
                 self._loop.chance,
                 lambda: self._loop.chance(self._context.plan.network.breaks),
             )

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, WAIT_S, Cluster
+from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 
 import marble
 import marble.aio
@@ -146,3 +146,26 @@ def test_a_thread_goes_on_when_the_main_thread_has_ended(cluster: Cluster) -> No
     command = [sys.executable, "-P", "-c", OUTLIVES, url_of(cluster)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
     assert done.stdout == "20 20\n", done.stderr
+
+
+def test_look_ups_leave_partitions_asleep_and_a_write_wakes_all_their_replicas(cluster: Cluster) -> None:
+    with marble.connect(url_of(cluster)) as db:
+        table = db.create_table("asleep", SCHEMA, ["shop", "id"], partitions=1)
+        nodes = [server.backend.node for server in cluster.servers.values()]
+        group = table.info.group(0)
+
+        def all_sleep() -> bool:
+            return all(node.status(group)["quiesced"] for node in nodes)
+
+        def read_asleep(count: int) -> bool:
+            eventually(all_sleep, "sleep")
+            assert [table.get(KEYS[0]) for _ in range(5)] == [row(KEYS[0], count)] * 5
+            return all_sleep()
+
+        for count in range(3):
+            index = table.write(row(KEYS[0], count))
+            # Asking the engines would wake them: a tick has to.
+            eventually(
+                lambda index=index: all(node.machines[group].applied_index >= index for node in nodes), "the row"
+            )
+            eventually(lambda count=count: read_asleep(count), "look-ups that wake nobody")

@@ -192,6 +192,20 @@ def test_nothing_is_steady_while_more_than_positions_change(deed: Callable[[Raft
     assert not raft.steady
 
 
+def test_a_group_that_sleeps_stays_lent_and_wakes_by_entries_alone() -> None:
+    config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=3, random=random.Random(1), quiesce_ticks=4)
+    raft = lead(Raft(config, MemoryStorage(voters=GROUP)))
+    assert all(raft.lend_peer(peer) for peer in (2, 3))
+    for _ in range(4):
+        raft.tick()
+        settle(raft)
+    raft.absorb(Done([], 1, 1, {2: 1, 3: 1}))
+    assert raft.quiesced
+    assert raft.steady
+    raft.absorb(Done([EntrySpan.of(2, [1])], 1, 1, {2: 1, 3: 1}))
+    assert not raft.quiesced
+
+
 def test_who_confirms_entries_that_others_sent_needs_no_heartbeat_in_a_group_that_may_sleep() -> None:
     config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=3, random=random.Random(1), quiesce_ticks=100)
     raft = lead(Raft(config, MemoryStorage(voters=GROUP)))
