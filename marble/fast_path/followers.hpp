@@ -43,8 +43,12 @@ struct Follower {
   uint64_t since;  // it knows everything up to this entry
   std::vector<uint32_t> tables;
   CalledFollowers* stream;
-  bool called = false;
-  bool told = false;  // that it waits
+  bool called = false;  // else nothing that is committed behind `since` concerns it
+  bool told = false;    // that it waits
+
+  void Call() {
+    if (!std::exchange(called, true)) stream->Call(number);
+  }
 };
 
 class TableFollowers {
@@ -63,9 +67,7 @@ class TableFollowers {
   void Call(uint32_t table) {
     const bool any = table == RecentEntries::kAnyTable;
     const auto [first, last] = any ? std::pair{by_table_.begin(), by_table_.end()} : by_table_.equal_range(table);
-    for (auto each = first; each != last; ++each) {
-      if (!std::exchange(each->second->called, true)) each->second->stream->Call(each->second->number);
-    }
+    for (auto each = first; each != last; ++each) each->second->Call();
   }
 
  private:

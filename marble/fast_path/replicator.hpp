@@ -293,6 +293,8 @@ class Replicator final : public GroupEnd {
     auto changes = leader_->recent.After(follower->since, follower->tables);
     if (changes.ok() && changes->entries != nullptr) {
       follower->since = changes->index;
+      // They end before one that it has to ask for elsewhere.
+      if (changes->index < leader_->recent.last()) follower->Call();
       answered_ = std::max<uint64_t>(answered_, changes->index);
       const std::lock_guard counting(counts_mutex_);
       counts_.followed_bytes += PayloadBytes(*changes->entries);
