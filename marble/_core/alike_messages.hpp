@@ -62,11 +62,7 @@ class AlikeMessages {
     if (known == nullptr || !IsZero(*body, known->end)) return nullptr;
     std::vector<std::shared_ptr<arrow::ArrayData>> columns;
     columns.reserve(known->columns.size());
-    for (const Column& column : known->columns) {
-      std::vector<std::shared_ptr<arrow::Buffer>> buffers;
-      for (const auto& place : column.buffers) buffers.push_back(place ? arrow::SliceBuffer(body, place->first, place->second) : nullptr);
-      columns.push_back(arrow::ArrayData::Make(column.type, known->rows, std::move(buffers), column.nulls));
-    }
+    for (const Column& column : known->columns) columns.push_back(Read(column, body));
     auto batch = arrow::RecordBatch::Make(schema, known->rows, std::move(columns));
     return batch->Validate().ok() ? batch : nullptr;
   }
@@ -76,18 +72,7 @@ class AlikeMessages {
     if (body.size() > kAlikeBytesMax) return;
     Known known{metadata.ToString(), body.size(), end, batch.num_rows(), {}};
     for (const auto& data : batch.column_data()) {
-      if (!data->child_data.empty() || data->dictionary != nullptr || data->offset != 0) return;
-      Column column{data->type, data->null_count, {}};
-      for (const auto& buffer : data->buffers) {
-        if (buffer == nullptr) {
-          column.buffers.emplace_back();
-          continue;
-        }
-        const int64_t start = buffer->data() - body.data();
-        if (start < 0 || start + buffer->size() > body.size()) return;
-        column.buffers.emplace_back(std::pair(start, buffer->size()));
-      }
-      known.columns.push_back(std::move(column));
+      if (!Learn(*data, body, &known.columns.emplace_back())) return;
     }
     known_.Add(std::move(known));
   }
@@ -95,8 +80,9 @@ class AlikeMessages {
  private:
   struct Column {
     std::shared_ptr<arrow::DataType> type;
-    int64_t nulls;
+    int64_t rows, nulls;
     std::vector<std::optional<std::pair<int64_t, int64_t>>> buffers;  // where each lies in the body, and its size
+    std::vector<Column> children;
   };
   struct Known {
     std::string metadata;
@@ -104,12 +90,35 @@ class AlikeMessages {
     std::vector<Column> columns;
   };
 
+  static std::shared_ptr<arrow::ArrayData> Read(const Column& column, const std::shared_ptr<arrow::Buffer>& body) {
+    std::vector<std::shared_ptr<arrow::Buffer>> buffers;
+    buffers.reserve(column.buffers.size());
+    for (const auto& place : column.buffers) buffers.push_back(place ? arrow::SliceBuffer(body, place->first, place->second) : nullptr);
+    auto data = arrow::ArrayData::Make(column.type, column.rows, std::move(buffers), column.nulls);
+    for (const Column& child : column.children) data->child_data.push_back(Read(child, body));
+    return data;
+  }
+  // False: not all of `data` lies in `body`.
+  static bool Learn(const arrow::ArrayData& data, const arrow::Buffer& body, Column* column) {
+    if (data.dictionary != nullptr || data.offset != 0) return false;
+    *column = {data.type, data.length, data.null_count, {}, {}};
+    for (const auto& buffer : data.buffers) {
+      column->buffers.emplace_back();
+      if (buffer == nullptr) continue;
+      const int64_t start = buffer->size() == 0 ? 0 : buffer->data() - body.data();
+      if (start < 0 || start + buffer->size() > body.size()) return false;
+      column->buffers.back() = {start, buffer->size()};
+    }
+    const auto learns = [&](const auto& child) { return Learn(*child, body, &column->children.emplace_back()); };
+    return std::all_of(data.child_data.begin(), data.child_data.end(), learns);
+  }
+
   static bool IsOf(const Known& known, const arrow::Schema& schema) {
     if (static_cast<size_t>(schema.num_fields()) != known.columns.size()) return false;
     for (int i = 0; i < schema.num_fields(); ++i) {
       const auto& type = schema.field(i)->type();
       const auto& other = known.columns[static_cast<size_t>(i)].type;
-      if (type != other && !type->Equals(*other)) return false;
+      if (type != other && !type->Equals(*other, /*check_metadata=*/true)) return false;
     }
     return true;
   }

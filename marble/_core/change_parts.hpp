@@ -42,14 +42,12 @@ struct ChangePart {
   bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
 };
 
-inline std::shared_ptr<Schema> SchemaOfParts(bool conditional) {
+inline const std::shared_ptr<Schema>& SchemaOfParts(bool conditional) {
   const auto field = [](const char* name, std::shared_ptr<arrow::DataType> type) { return arrow::field(name, std::move(type), false); };
-  arrow::FieldVector fields = {field("kind", arrow::uint8()), field("table", arrow::uint32()), field("payload", arrow::binary())};
-  if (conditional) {
-    fields.push_back(field("columns", arrow::list(field("item", arrow::utf8()))));
-    fields.push_back(field("since", arrow::uint64()));
-  }
-  return arrow::schema(std::move(fields));
+  static const auto kPlain = arrow::schema({field("kind", arrow::uint8()), field("table", arrow::uint32()), field("payload", arrow::binary())});
+  static const auto kWithConditions = arrow::schema({kPlain->field(0), kPlain->field(1), kPlain->field(2),
+                                                     field("columns", arrow::list(field("item", arrow::utf8()))), field("since", arrow::uint64())});
+  return conditional ? kWithConditions : kPlain;
 }
 
 inline Status FindColumns(const arrow::ListArray& lists, int64_t row, ChangePart* part) {
@@ -89,9 +87,8 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     return parts;
   }
   if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return Status::Invalid("an entry of kind ", int{kind});
-  static const std::shared_ptr<Schema> kSchemas[] = {SchemaOfParts(false), SchemaOfParts(true)};
   const bool conditional = kind != kTransaction;
-  ARROW_ASSIGN_OR_RAISE(const auto batch, DecodePayload(std::move(payload), kSchemas[conditional]));
+  ARROW_ASSIGN_OR_RAISE(const auto batch, DecodePayload(std::move(payload), SchemaOfParts(conditional)));
   ARROW_RETURN_NOT_OK(batch->ValidateFull());
   if (batch->num_rows() == 0 || batch->num_rows() > kPartsMax) return Status::Invalid(batch->num_rows(), " parts");
   for (const auto& column : batch->columns()) {
@@ -116,14 +113,12 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
   return parts;
 }
 
-// The payload that `PartsOf` reads. `conditional`: as that of an entry with conditions.
-inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>& parts, bool conditional) {
-  static const std::shared_ptr<Schema> kSchemas[] = {SchemaOfParts(false), SchemaOfParts(true)};
+inline Result<std::shared_ptr<Buffer>> EncodePartsAnew(const std::vector<ChangePart>& parts, bool conditional) {
   arrow::UInt8Builder kinds;
   arrow::UInt32Builder tables;
   arrow::BinaryBuilder payloads;
   const auto names = std::make_shared<arrow::StringBuilder>();
-  arrow::ListBuilder columns(arrow::default_memory_pool(), names, kSchemas[1]->field(3)->type());
+  arrow::ListBuilder columns(arrow::default_memory_pool(), names, SchemaOfParts(true)->field(3)->type());
   arrow::UInt64Builder since;
   for (const ChangePart& part : parts) {
     ARROW_RETURN_NOT_OK(kinds.Append(part.kind));
@@ -142,7 +137,48 @@ inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>
     ARROW_RETURN_NOT_OK(columns.Finish(&arrays[3]));
     ARROW_RETURN_NOT_OK(since.Finish(&arrays[4]));
   }
-  return EncodePayload(*RecordBatch::Make(kSchemas[conditional], static_cast<int64_t>(parts.size()), std::move(arrays)));
+  return EncodePayload(*RecordBatch::Make(SchemaOfParts(conditional), static_cast<int64_t>(parts.size()), std::move(arrays)));
+}
+
+// The payload that `PartsOf` reads. `conditional`: as that of an entry with conditions. A thread mostly sends the same again with other values, which
+// then take the place of the former ones.
+inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>& parts, bool conditional) {
+  struct Known {
+    bool conditional;
+    std::vector<ChangePart> parts;  // without payloads,
+    std::vector<int64_t> sizes;     // which had these
+    std::string payload;
+    int64_t payloads_at, since_at;
+  };
+  const auto is_alike = [&](const Known& each) {
+    if (each.conditional != conditional || each.parts.size() != parts.size()) return false;
+    for (size_t i = 0; i < parts.size(); ++i) {
+      const ChangePart &part = parts[i], &other = each.parts[i];
+      if (part.kind != other.kind || part.table != other.table || part.payload->size() != each.sizes[i] || part.columns != other.columns) return false;
+    }
+    return true;
+  };
+  static thread_local KnownOnes<Known> alike;
+  if (const Known* known = alike.Find(is_alike)) {
+    ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> payload, arrow::AllocateBuffer(static_cast<int64_t>(known->payload.size())));
+    uint8_t* const to = payload->mutable_data();
+    std::memcpy(to, known->payload.data(), known->payload.size());
+    int64_t at = known->payloads_at;
+    for (size_t i = 0; i < parts.size(); at += known->sizes[i++]) {
+      std::memcpy(to + at, parts[i].payload->data(), static_cast<size_t>(known->sizes[i]));
+      if (conditional) std::memcpy(to + known->since_at + i * sizeof(uint64_t), &parts[i].since, sizeof(uint64_t));
+    }
+    return payload;
+  }
+  ARROW_ASSIGN_OR_RAISE(auto payload, EncodePartsAnew(parts, conditional));
+  const auto is_empty = [](const ChangePart& part) { return part.payload->size() == 0; };
+  if (payload->size() > kAlikeBytesMax || parts.empty() || std::any_of(parts.begin(), parts.end(), is_empty)) return payload;
+  ARROW_ASSIGN_OR_RAISE(const auto read, DecodePayload(payload, SchemaOfParts(conditional)));
+  const auto place_of = [&](int column, int buffer) { return read->column_data(column)->buffers[static_cast<size_t>(buffer)]->data() - payload->data(); };
+  Known known{conditional, parts, {}, payload->ToString(), place_of(2, 2), conditional ? place_of(4, 1) : 0};
+  for (ChangePart& part : known.parts) known.sizes.push_back(std::exchange(part.payload, nullptr)->size());
+  alike.Add(std::move(known));
+  return payload;
 }
 
 // What is added to a column of `type`: integers may be negative, whatever the column. Null: that is not for here.

@@ -403,8 +403,13 @@ def test_payloads_that_are_alike_are_read_and_written_as_arrow_does() -> None:
         assert entry_batch.decode_payload(payload, schema).equals(batch)
 
 
-def test_what_a_thread_has_read_before_changes_no_answer() -> None:
-    batch = pa.record_batch({"a": [1, 2, None], "b": ["x", "", "y"]})
+@pytest.mark.parametrize(
+    "columns",
+    [{"a": [1, 2, None], "b": ["x", "", "y"]}, {"a": [["x"], [], None], "b": [{"c": 1}, None, {"c": None}]}],
+    ids=["flat", "nested"],
+)
+def test_what_a_thread_has_read_before_changes_no_answer(columns: dict[str, list[object]]) -> None:
+    batch = pa.record_batch(columns)
     good = entry_batch.encode_payload(batch).to_pybytes()
     bad = [good[:at] + bytes([good[at] ^ flip]) + good[at + 1 :] for at in range(len(good)) for flip in (0x01, 0x80)]
     assert outcome(good, batch.schema) == str(batch.to_pylist())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 from math import inf, nan
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from marble._core.entry_batch import Proposal, build
 from marble._core.lsm import Reader
-from marble._core.small_changes import apply_step
+from marble._core.small_changes import apply_step, encode_parts
 from marble.errors import UnavailableError
 from marble.lsm import machine, payload
 from marble.lsm.files import TableFiles
@@ -213,3 +214,21 @@ def test_changes_do_the_same_whoever_makes_them(seed: int, stored: bool, monkeyp
     alone = History(seed, stored, together=False)
     assert together.results == alone.results
     assert together.state() == alone.state()
+
+
+def test_what_a_thread_has_encoded_before_changes_no_payload() -> None:
+    draw = random.Random(5)
+    for _ in range(1500):
+        conditional = draw.random() < 0.7
+        parts = [
+            (
+                draw.choice([3, 67]),
+                draw.choice([1, 1, 1, 2]),
+                pa.py_buffer(draw.randbytes(draw.choice([64, 64, 64, 128]))),
+                draw.choice([(), (), (), ("a",), ("b",)]),
+                draw.getrandbits(63),
+            )
+            for _ in range(draw.choice([1, 1, 2]))
+        ]
+        with ThreadPoolExecutor(1) as fresh:
+            assert encode_parts(parts, conditional) == fresh.submit(encode_parts, parts, conditional).result()
