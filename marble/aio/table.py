@@ -166,7 +166,7 @@ class Table:
 
     async def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
-        known = await self._calls.run(self._plain._known_count, consistency)
+        known = await self._calls.run_long(lambda: True, self._plain._known_count, consistency)
         return await self.scan([self.key[0]], consistency=consistency).count_rows() if known is None else known
 
     def scan(

@@ -104,7 +104,7 @@ def test_a_scan_ends_when_it_is_cancelled(connect: Connect, monkeypatch: pytest.
                     read.append(True)
 
             monkeypatch.setattr(database.Scan, "_batches", lambda *_: Batches(SCHEMA, endless()))
-            uses: list[Coroutine[Any, Any, Any]] = [table.scan().to_table(), table.count_rows()]
+            uses: list[Coroutine[Any, Any, Any]] = [table.scan().to_table(), table.scan().count_rows()]
             for use in uses:
                 task = asyncio.create_task(use)
                 await wait_until(lambda: len(read) > 2, "some rows")

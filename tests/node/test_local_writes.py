@@ -290,7 +290,7 @@ def test_what_the_core_says_of_a_write_is_what_its_caller_hears(db: Database, mo
         node.requests().claim(99, 1)  # as when the engine has failed
     writer = table._writer
     assert isinstance(writer, LocalWriter)
-    monkeypatch.setattr(node, "outcome_of", lambda index, term: decided)
+    monkeypatch.setattr(node, "outcome_of", lambda index, term, group: decided)
     with pytest.raises(OutcomeUnknownError):
         writer._await(5, 1, 0.01)
     decided.set_exception(UnavailableError("nothing was written"))
