@@ -97,7 +97,7 @@ class SecurityConfig:
     secret_file
         File with the cluster's secret, 32 bytes or more, by which nodes recognise each other.
     token_file
-        File with the token that a program which embeds the node brings to other nodes, for partitions that they lead.
+        File with the token that a program which embeds the node brings to other nodes, for what they lead.
 
     Raises
     ------
