@@ -105,6 +105,11 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
     vector[shared_ptr[CBuffer]] SplitPackets(const shared_ptr[CBuffer]& message)
     CResult[shared_ptr[CBuffer]] JoinPackets(const vector[shared_ptr[CBuffer]]& packets)
 
+    cdef cppclass COutcome "marble::Replicator::Outcome":
+        uint64_t index
+        CCallAnswer answer
+        string why
+
     cdef cppclass CReplicator "marble::Replicator":
         CReplicator(uint32_t group, uint32_t node, CPeerStreams* streams, uint32_t lane, shared_ptr[CFrameAppender] segment,
                     CCallbacks callbacks)
@@ -126,7 +131,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         cbool Reaches()
         cbool TakeHeard()
         vector[uint64_t] Unapplied(uint64_t first, uint64_t last)
-        void Applied(uint64_t index, const CCallAnswer& outcome, string why)
+        void Applied(const vector[COutcome]& outcomes)
         void Send()
         cbool Sync()
         void Accept(cbool accepts, uint64_t time_us)

@@ -198,6 +198,7 @@ cdef class Replicator:
         return [(each.seconds, each.writes, each.bytes) for each in counts.answered], counts.messages, counts.followed_bytes
 
     def applied(self, uint64_t first, results):
+        cdef vector[COutcome] outcomes
         cdef CCallAnswer outcome
         cdef uint64_t index
         for index in self.core.get().Unapplied(first, first + <uint64_t>len(results) - 1):
@@ -207,7 +208,12 @@ cdef class Replicator:
             if result.error_code == UnavailableError.code:
                 # It was not done, and may come again: elsewhere it waits for who holds its rows.
                 outcome.outcome, failed = kElsewhere, False
-            self.core.get().Applied(index, outcome, self.owner.explain(result) if failed else b"")
+            outcomes.resize(outcomes.size() + 1)
+            outcomes.back().index, outcomes.back().answer = index, outcome
+            if failed:
+                outcomes.back().why = self.owner.explain(result)
+        if not outcomes.empty():
+            self.core.get().Applied(outcomes)
 
     def reaches(self):
         return self.core.get().Reaches()

@@ -210,13 +210,24 @@ class Replicator final : public GroupEnd {
     for (auto each = unapplied_.lower_bound(first); each != unapplied_.end() && each->first <= last; ++each) indexes.push_back(each->first);
     return indexes;
   }
-  // One of them has been, and gave `outcome`; `why`: if it failed.
-  void Applied(uint64_t index, const CallAnswer& outcome, std::string why) {
+  // What one of them gave; `why`: if it failed.
+  struct Outcome {
+    uint64_t index = 0;
+    CallAnswer answer;
+    std::string why;
+  };
+  // These have been. All at once, so that a client gets them in one message.
+  void Applied(const std::vector<Outcome>& outcomes) {
     const std::lock_guard lock(mutex_);
-    const auto found = unapplied_.find(index);
-    if (found == unapplied_.end()) return;
-    Count(found->second.since, 1, found->second.bytes);
-    EndChange(found, outcome, std::move(why));
+    for (const auto& [index, answer, why] : outcomes) {
+      const auto found = unapplied_.find(index);
+      if (found == unapplied_.end()) continue;
+      Count(found->second.since, 1, found->second.bytes);
+      EndChange(found, answer, why);
+    }
+    for (ClientStream* client : clients_) {
+      if (!client->outcomes.empty()) client->Tell();
+    }
   }
 
   // Whether the leader was heard since this was last asked. Needs no holding.
@@ -640,7 +651,6 @@ class Replicator final : public GroupEnd {
     outcome.number = number;
     client->outcomes.emplace_back(outcome, std::move(why));
     --client->unapplied;
-    client->Tell();
     unapplied_.erase(each);
   }
   // Adds what this client can be told of changes that came as calls. Returns whether it is owed more.
