@@ -92,6 +92,8 @@ class RemoteChanges:
         # The first message says where it begins: what is written from now on comes.
         self._first = self._take()
         self.span = None if self._first is None else self._first.span
+        if self._first is not None:
+            self._waits()  # Nobody may ask for the next step for long.
 
     def __next__(self) -> ChangeStep:
         step, self._first = self._first or self._take(), None

@@ -110,9 +110,12 @@ def test_who_has_not_met_the_leader_follows_it_all_the_same(shared: Cluster, tab
     def follows_leader() -> bool:
         with marble.connect(f"grpc://{endpoints[shared.follower()]}", timeout_s=WAIT_S) as db:
             with db.table(table).changes() as changes:
-                return bool(changes._stream._reader[0] == endpoints[shared.leader()])
+                # Only the leader lets a call wait.
+                return (
+                    changes._stream._waiting is not None and db._backend._tracker.leader == endpoints[shared.leader()]
+                )
 
-    eventually(follows_leader, "a stream of the leader")  # which may change meanwhile
+    eventually(follows_leader, "a call at the leader")  # which may change meanwhile
 
 
 def test_a_lone_change_comes_from_a_follower_without_a_heartbeat(

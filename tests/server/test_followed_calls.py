@@ -175,6 +175,17 @@ def test_who_is_quiet_costs_no_node_a_thread(make_cluster: Callable[..., Cluster
         eventually(lambda: streams(cluster) == 0, "calls that wait again")
 
 
+def test_nor_does_who_never_asks_for_the_next_change(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster()
+    with connect(cluster) as db, ExitStack() as open_:
+        table = db.create_table("t", SCHEMA, key=["id"])
+        table.write(rows(0, 1))
+        idle = [open_.enter_context(table.changes()) for _ in range(20)]
+        eventually(lambda: streams(cluster) == 0, "the end of all streams")
+        last = table.write(rows(1, 2))
+        assert [next(each)[INDEX].to_pylist() for each in idle] == [[last]] * 20
+
+
 def test_partitions_that_sleep_cost_none_either(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     with connect(cluster) as db:
