@@ -257,9 +257,12 @@ cdef class CallStream:
     def get_async(self, CallTable table not None, tuple key not None):
         cdef string encoded
         cdef uint32_t row = 0
-        if self.ended or not encode_key(table.core.get().codec.get()[0], key, &encoded):
+        if not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return None
         future = LazyFuture()
+        # Only now: to make it may let `end` run.
+        if self.ended:
+            return None
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
