@@ -28,7 +28,7 @@ from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
-from marble.model.machine import SNAPSHOT_SCHEMA
+from marble.model.machine import FILES, SNAPSHOT_SCHEMA
 from marble.model.partitioning import FIRST_GROUP, Partitioning, partition_of
 from marble.replica.recovery import newest
 from marble.runtime.env import Files
@@ -42,8 +42,8 @@ DIVIDED: Final = "partitions"
 PREFERRED: Final = "preferred"
 """The one that says which nodes want to lead: those of the old cluster."""
 
-_OF_CATALOG: Final = ["machine", "level", "table", "altered", DIVIDED, "together", "sessions"]
-"""The sections on which it depends what becomes of a table's definition. Sessions: a repeated entry does nothing."""
+_OF_CONTENTS: Final = [FILES, "rows", "written", "deleted", "commands"]
+"""The sections that are large and have no bearing on a table's definition. Any other may have, and is read."""
 
 _OF_OLD_NODES: Final = (EntryKind.MOVE_PARTITIONS, EntryKind.PREFER_PARTITIONS)
 """Entries that mean nothing to new nodes."""
@@ -149,7 +149,7 @@ def read_refounding(
     after = 0 if info is None else info.index
     end = after + 1 if state is None else max(after, state.last_index) + 1
     rows = () if info is None else FileReader(files, snapshot_path(info)).rows()
-    told = (batch.filter(pc.is_in(batch.column("section"), pa.array(_OF_CATALOG))) for batch in rows)
+    told = (batch.filter(pc.invert(pc.is_in(batch.column("section"), pa.array(_OF_CONTENTS)))) for batch in rows)
     kept = [batch for batch in told if batch.num_rows]
     if not any(DIVIDED in batch.column("section").to_pylist() for batch in kept) and not any(
         _divides(head) for batch in log.replay(0, after + 1, end) for head in entry_batch.heads(batch)

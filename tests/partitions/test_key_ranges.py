@@ -5,11 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pyarrow as pa
 import pytest
+from replica.refounded import check_refounded
 from server.cluster import Cluster, eventually
 from server.ranged import PARTITIONS, SCHEMA, WAIT_S, ranges, some_rows
 
@@ -17,6 +19,7 @@ import marble
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
+from marble.commands.backup import backup, restore
 from marble.errors import CorruptionError, MovedError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -26,6 +29,7 @@ from marble.model.key_ranges import CLOSED, KeyRanges, KeySpan, Part
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
 from marble.node.range_splits import RangeSplits
+from marble.runtime.env import SystemFiles
 from marble.types import EntryKind
 
 
@@ -316,3 +320,18 @@ def change_unless_written_since(db: marble.Database, table: marble.Table, key: i
     with db.transaction() as transaction:
         transaction.require(table, key, unchanged_since=index)
         transaction.write(table, some_rows([key], 2))
+
+
+def test_rows_that_moved_into_a_range_are_restored_from_its_log(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    """Only the snapshot of group 0 says that the table has ranges, and so that their logs begin with closed tables."""
+    cluster, keys = make_cluster(1, range_bytes_max=16 * 1024), list(range(400))
+    with cluster.servers[1].database as db:
+        table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        cluster.servers[1]._started("").node.snapshot().result(WAIT_S)
+        table.write(some_rows(keys, 1))
+        eventually(lambda: len(ranges(db).starts) == 2 and ranges(db).split is None, "a split", WAIT_S)
+    backup(f"grpc://{cluster.config.endpoints[1]}", tmp_path / "backup")
+    restore(tmp_path / "backup", tmp_path / "new", "new", {1: "host:1"})
+    assert sorted(row["id"] for row in check_refounded({1: SystemFiles(tmp_path / "new")})["events"]) == keys
