@@ -496,8 +496,9 @@ class Engine:
         """Whether what `driver` could apply is left to the next tick.
 
         While a log is lent more is committed during each turn: no turn would end, and each entry would cost one.
+        A group that sleeps has no next tick.
         """
-        if driver.group not in self._caught_up:
+        if driver.group not in self._caught_up or driver.raft.quiesced:
             self._caught_up.add(driver.group)
             return False
         lent = driver.lending is not None and driver.lending.lent
