@@ -444,6 +444,8 @@ class Driver:
             assert self.snapshots is not None
             if self.snapshots.rebuilt(job):
                 # As if the entries up to there had been applied, all at once.
+                if self.lending is not None:
+                    self.lending.skipped()
                 self._replicated = dict(job.info.endpoints)
                 self.outcome.members_changed = True
                 # No peer may have the file that the entries between need: who joined or left in them is known from here alone.

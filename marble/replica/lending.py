@@ -161,6 +161,12 @@ class Lending:
         elif self.leads:
             self._borrower.applied(first, results)
 
+    def skipped(self) -> None:
+        """Entries have taken effect here without results. The lend ends, so that who waits for one asks again."""
+        self.enter()
+        if self.leads:
+            self._end()
+
     def settle(self, time_us: Callable[[], int]) -> None:
         """The core has decided: let the borrower go on, or end the lend, or begin one. `time_us`: what time it is for entries."""
         if self._lent is not None and self._held:

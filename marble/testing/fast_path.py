@@ -170,6 +170,7 @@ class SimulatedReplicator:
 
     def applied(self, first: int, results: Sequence[Result]) -> None:
         for index in [index for index in self._unapplied if index < first + len(results)]:
+            check(index >= first, "a call waits for the result of an entry that was passed over")
             result, future = results[index - first], self._unapplied.pop(index)
             try:
                 value = result.raise_for_error()

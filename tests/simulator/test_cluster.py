@@ -51,6 +51,12 @@ def test_a_fresh_seed_with_tables_in_files() -> None:
     simulate(SWARM_FILES, FRESH_SEED, STEPS)
 
 
+@pytest.mark.long
+def test_no_call_is_forgotten_by_a_leader_that_rebuilds_its_tables() -> None:
+    """In this history it passes over entries whose results callers wait for."""
+    assert simulate(SWARM_FILES, 686254302, 10_000).acknowledged > 10
+
+
 FAULTS = {
     "blackouts", "clock jumps", "cuts", "cut packets", "elections out of turn", "failed disk operations", "flapping cuts",
     "full disks", "kills", "late packets", "lost answers", "lost packets", "lost requests", "one-way cuts", "pauses",
