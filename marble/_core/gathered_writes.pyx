@@ -10,7 +10,6 @@ Invariants:
 cimport cython
 from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t
-from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.vector cimport vector
 from pyarrow.includes.libarrow cimport CRecordBatch
@@ -84,7 +83,7 @@ cdef class GatheredWrites:
         rows = aligned.ValueOrDie()
         return rows if table.core.Fits(rows.get()[0]) else none
 
-    cdef cbool _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows) noexcept:
+    cdef bint _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows) except -1:
         cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
         if not entry.parts.empty() and entry.nbytes + nbytes > self._entry_bytes_max:
             return False

@@ -443,13 +443,7 @@ class CallStream final : public LineStream {
     asked->state = state;
     answered_.insert(answered_.end(), asked->callers.begin(), asked->callers.end());
   }
-  void Tell(std::unique_lock<std::mutex>* lock) {
-    if (answered_.empty()) return;
-    const auto answered = std::exchange(answered_, {});
-    lock->unlock();
-    Caller::Tell(answered);
-    lock->lock();
-  }
+  void Tell(std::unique_lock<std::mutex>* lock) { Caller::Tell(&answered_, lock); }
 
   const std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
   const std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;

@@ -67,6 +67,14 @@ class Caller {
     }
     queue.Wake(&lock, kAwakeMax);
   }
+  // The same of all in `callers`, which is emptied. `lock` guards it, and is given up meanwhile.
+  static void Tell(std::vector<CallerRef>* callers, std::unique_lock<std::mutex>* lock) {
+    if (callers->empty()) return;
+    const auto answered = std::exchange(*callers, {});
+    lock->unlock();
+    Tell(answered);
+    lock->lock();
+  }
 
   bool answered() const { return answered_; }
   // For a moment: then its thread looks whether Python has a signal to handle, a Ctrl-C say. Comes without Python's lock.

@@ -470,13 +470,7 @@ class Pipeline {
     }
     if (answers_.empty()) TellCallers(lock);
   }
-  void TellCallers(std::unique_lock<std::mutex>* lock) {
-    if (answered_.empty()) return;
-    const auto answered = std::exchange(answered_, {});
-    lock->unlock();
-    Caller::Tell(answered);
-    lock->lock();
-  }
+  void TellCallers(std::unique_lock<std::mutex>* lock) { Caller::Tell(&answered_, lock); }
 
   // `message` is on its way no more; returns who does not block.
   std::vector<uint64_t> Leave(const Message& message, uint64_t index) {
