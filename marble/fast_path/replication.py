@@ -34,7 +34,7 @@ from marble.transport.wire.codec import Codec, Envelope
 from marble.transport.wire.errors import STREAM_ERRORS
 
 RETRY_S: Final = 1.0
-"""Between two attempts to open a stream to a peer."""
+"""Between a stream to a peer that failed and the next attempt."""
 
 TURN_S: Final = 1.0
 """How long the next message waits for the engine to take in the last one."""
@@ -119,6 +119,8 @@ class FastPathReplication:
         self._changed = threading.Condition(self._lock)
         self._wanted: frozenset[tuple[int, int]] = frozenset()
         """Peers and lanes."""
+        self._dismissed: set[tuple[int, int]] = set()
+        """Those that this node gave up since it last opened them: their end was no failure, so no pause follows."""
         self._threads: dict[tuple[int, int], threading.Thread] = {}
         self._streams: dict[tuple[int, int], FlightStream] = {}
         self._stopped = False
@@ -145,9 +147,11 @@ class FastPathReplication:
         with self._lock:
             if self._stopped or self._transport is None:
                 return
-            self._wanted = frozenset(
+            wanted = frozenset(
                 (peer, lane) for group, peers in led for peer in peers for lane in (lane_of(group), QUESTIONS)
             )
+            self._dismissed |= self._wanted - wanted
+            self._wanted = wanted
             for peer, lane in self._wanted - self._threads.keys():
                 name = f"marble-fast-path-{self._node}-{peer}-{lane}"
                 thread = threading.Thread(target=self._run, args=(peer, lane), name=name, daemon=True)
@@ -221,6 +225,7 @@ class FastPathReplication:
                 self._changed.wait_for(lambda: self._stopped or (peer, lane) in self._wanted)
                 if self._stopped:
                     return
+                self._dismissed.discard((peer, lane))
             try:
                 self._talk(peer, lane)
             except (*STREAM_ERRORS, MarbleError) as error:
@@ -230,7 +235,7 @@ class FastPathReplication:
                 # The fault is ours, and costs speed at most: there is the other way.
                 _log.exception("node %d lost its quick way to node %d, and tries again", self._node, peer)
             with self._lock:
-                self._changed.wait_for(lambda: self._stopped, RETRY_S)
+                self._changed.wait_for(lambda: self._stopped or (peer, lane) in self._dismissed, RETRY_S)
 
     def _talk(self, peer: int, lane: int) -> None:
         assert self._transport is not None

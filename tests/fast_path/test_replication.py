@@ -41,3 +41,28 @@ def test_a_fault_of_ours_costs_no_peer_its_stream_for_good(tmp_path: Path, monke
         assert transport.again.wait(WAIT_S)
     finally:
         fast_path.stop(WAIT_S)
+
+
+class Unwilling:
+    """A transport whose streams end at once."""
+
+    codec = Faulty.codec
+
+    def __init__(self) -> None:
+        self.asked = threading.Semaphore(0)
+
+    def open_fast_path(self, peer: int) -> None:
+        self.asked.release()
+
+
+def test_who_leads_again_opens_its_streams_without_a_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication, "RETRY_S", 3600.0)
+    transport, engine = Unwilling(), Any
+    fast_path = FastPathReplication(transport, 1, open_log(tmp_path), engine)
+    try:
+        for _ in range(3):
+            fast_path.lead([(0, [2])])
+            assert all(transport.asked.acquire(timeout=WAIT_S) for _lane in ("entries", "questions"))
+            fast_path.lead([])
+    finally:
+        fast_path.stop(WAIT_S)

@@ -73,14 +73,17 @@ def test_the_long_ways_are_not_needed(db: marble.Database, monkeypatch: pytest.M
     for name in ("write", "delete", "get_many"):
         way = getattr(Partitions, name)
         monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (long.append(name), way(*args))[1])
-    for count in range(4):
+
+    def all_go_the_short_way() -> bool:
         long.clear()
         for key in KEYS:
-            table.write(row(key, count))
-            assert table.get(key) == row(key, count)
+            table.write(row(key, 1))
+            assert table.get(key) == row(key, 1)
             table.delete(key)
-    # A partition that wakes takes them once.
-    assert max(map(long.count, ("write", "delete", "get_many"))) < len(KEYS) // 2
+        return not long
+
+    # A new partition takes them until its leader has streams to the others.
+    eventually(all_go_the_short_way, "a round without the long ways")
 
 
 def test_what_is_waited_for_overtakes_nothing(db: marble.Database) -> None:
