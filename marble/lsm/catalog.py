@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from marble.errors import UsageError, check
 from marble.model.alteration import Alteration, altered
+from marble.model.features import FEW_TABLES_MAX
 from marble.model.partitioning import TABLE_ID_MAX, Partitioning, is_divided_so
 from marble.model.schema import TableInfo, check_index, nearest
 from marble.model.table_options import DEFAULT_OPTIONS, TableOptions
@@ -28,7 +29,7 @@ GIVEN_ID_MAX: Final = (1 << 31) - 1
 INDEXES_MAX: Final = 32
 """Of one table."""
 
-TABLES_MAX: Final = 4096
+TABLES_MAX: Final = 16_384
 """Each table costs memory on every replica, used or not; part of the state machine, so the same on all."""
 
 
@@ -37,8 +38,8 @@ class Catalog:
     """All tables at one index. See the head of this file for its invariants."""
 
     next_id: int = 1
-    by_name: Mapping[str, TableInfo] = field(default_factory=lambda: MappingProxyType({}))
-    by_id: Mapping[int, TableInfo] = field(default_factory=lambda: MappingProxyType({}))
+    by_name: MappingProxyType[str, TableInfo] = field(default_factory=lambda: MappingProxyType({}))
+    by_id: MappingProxyType[int, TableInfo] = field(default_factory=lambda: MappingProxyType({}))
     by_former_id: Mapping[int, TableInfo] = field(default_factory=lambda: MappingProxyType({}))
     """The ids that tables had before they were altered, with what they are now."""
 
@@ -59,6 +60,8 @@ class Catalog:
         options: TableOptions = DEFAULT_OPTIONS,
         partitioning: Partitioning | None = None,
         id_: int | None = None,
+        *,
+        few: bool = False,
     ) -> tuple[Catalog, TableInfo]:
         """This catalog with one more table, whose definition `check_table` and `check_options` have returned.
 
@@ -68,7 +71,7 @@ class Catalog:
         Raises
         ------
         UsageError
-            If the name is taken by another definition, or there are `TABLES_MAX` tables.
+            If the name is taken by another definition, or there are `TABLES_MAX` tables; `FEW_TABLES_MAX`, if there may be only `few`.
         """
         existing = self.by_name.get(name)
         if existing is not None:
@@ -81,10 +84,17 @@ class Catalog:
             raise UsageError(f"table {name!r} exists already with another schema, key or options: choose another name")
         if len(self.by_name) >= TABLES_MAX:
             raise UsageError(f"table {name!r} cannot be created: there are {TABLES_MAX} tables already; drop one first")
+        if few and len(self.by_name) >= FEW_TABLES_MAX:
+            raise UsageError(
+                f"table {name!r} cannot be created: there are {FEW_TABLES_MAX} tables already; for more, all nodes must run this "
+                "marble when a table without partitions or keep_before is created: upgrade or start them, or drop a table"
+            )
         if partitioning is not None and not partitioning.home and self.next_id > TABLE_ID_MAX:
             raise UsageError(f"table {name!r} cannot have partitions: more than {TABLE_ID_MAX:,} tables were made here")
         info = TableInfo(self._free(name, id_), name, schema, tuple(key), options, partitioning=partitioning)
-        return self._with({**self.by_name, name: info}, info.id + 1), info
+        # Not by `_with`, which looks at each table: thousands are made one after the other.
+        by_name, by_id = self.by_name | {name: info}, self.by_id | {info.id: info}
+        return Catalog(info.id + 1, MappingProxyType(by_name), MappingProxyType(by_id), self.by_former_id), info
 
     def _free(self, name: str, id_: int | None) -> int:
         """The id that a definition of table `name` gets, if it can be `id_`; None: the next free one."""

@@ -59,12 +59,10 @@ class Damage:
     def _names(self) -> set[str]:
         return {file.name for tree in self._trees() for file in tree.below.levels}
 
-    def live(self) -> list[FileRef]:
-        """The files that the tables consist of."""
-        return [file.ref for tree in self._trees() for file in tree.below.levels]
-
     def found(self) -> list[FileRef]:
         """The files of the tables that are damaged or missing."""
+        if not self._store.damaged and not self._store.files.has_salvaged:
+            return []  # Each tick asks, and there may be thousands of tables.
         files = [file for tree in self._trees() for file in tree.below.levels]
         damaged = {file.name: file for file in files if file.name in self._store.damaged or file.damage is not None}
         return [file.ref for file in damaged.values()]

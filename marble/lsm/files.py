@@ -145,6 +145,9 @@ class TableFiles:
         This process has synced the directory since it began, and the one above it.
     """
 
+    has_salvaged = False
+    """Whether a file has ever been given out with its ``damage``."""
+
     def __init__(
         self,
         files: Files,
@@ -384,6 +387,7 @@ class TableFiles:
             return file
         except CorruptionError as error:
             described = {field: row[field] for field in FILES_SCHEMA.names if field != "level"}
+            self.has_salvaged = True
             return TableFile(**described, definition=definition or info.id, damage=error)
 
     def name_of(self, path: str) -> str | None:

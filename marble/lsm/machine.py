@@ -56,7 +56,7 @@ from marble.lsm.tree import ImmutableLayers, TableData, Tree
 from marble.lsm.view import TableView
 from marble.lsm.write_runs import RUN_MAX, SMALL_KINDS, Left, apply_changes, apply_run, begins_run
 from marble.model.alteration import Alteration, altered, carried
-from marble.model.features import LATEST_LEVEL, LEVEL_OF
+from marble.model.features import LATEST_LEVEL, LEVEL_OF, FeatureLevel
 from marble.model.joint_changes import HeldPart, Keys
 from marble.model.key_ranges import CLOSED, KeyRanges, moved
 from marble.model.leases import HeldLease, LeaseAction, Leases
@@ -127,6 +127,8 @@ class TableMachine:
         self._expiries: list[tuple[TableInfo, int]] = []
         """When there will be, although nothing is written: see `Store.next_expiries`."""
         self._frozen_bytes = self._debt_bytes = 0
+        self._live: list[FileRef] | None = None
+        """What `live` gives, until files come or go: each tick may ask, and there may be thousands of tables."""
         self._failed = False
         self._begun: tuple[int, list[Result]] | None = None
         """A run of entries in which a damaged file was met: where it begins, and the results so far."""
@@ -148,6 +150,8 @@ class TableMachine:
         self._feature_level = 0
         self._dated_from = 0
         """The entry from which on all replicas know of each row when it was written: see `marble.lsm.conditions`."""
+        self._definitions: dict[int, pa.Buffer] = {}
+        """See `TableState`."""
         self._appliers = self._appliers_by_kind()
         if files is not None:
             self.keep_in(files, policy)
@@ -207,6 +211,11 @@ class TableMachine:
     def is_blank(self) -> bool:
         """See `marble.model.machine.FeatureMachine`."""
         return self._catalog.next_id == 1
+
+    @property
+    def table_count(self) -> int:
+        """See `marble.model.machine.FeatureMachine`."""
+        return len(self._catalog.by_name)
 
     def lease(self, name: str) -> HeldLease | None:
         """The lease as the last entry about it left it; its time may be over. Any thread."""
@@ -491,6 +500,7 @@ class TableMachine:
                 replaced.write(self._store.files, unwritten)
             return self._store.flush(tables, trees, pace)
 
+        self._definitions = {id_: each for id_, each in self._definitions.copy().items() if id_ in state.tables}
         captured = TableState(
             state.applied_index,
             state.time_us,
@@ -502,6 +512,7 @@ class TableMachine:
             list(self.joint.state()),
             commands,
             flush,
+            self._definitions,
         )
         return captured if self._store is None else self._store.holding(captured)
 
@@ -529,7 +540,7 @@ class TableMachine:
         self._sessions, self._time_us = found.sessions, found.time_us
         self._feature_level, self._dated_from = found.level
         self._leases = found.leases
-        self._catalog = found.catalog
+        self._catalog, self._definitions = found.catalog, {}
         with self._lock:
             self._trees = found.trees
         self.joint.restore(found.joint)
@@ -639,7 +650,10 @@ class TableMachine:
 
     def live(self) -> list[FileRef]:
         """The files that the present state consists of."""
-        return [] if self._damage is None else self._damage.live()
+        with self._lock:
+            if self._live is None:
+                self._live = [file.ref for tree in self._trees.values() for file in tree.below.levels]
+            return [*self._live]
 
     def damaged(self) -> list[FileRef]:
         """The files of the present state that are damaged or missing."""
@@ -672,7 +686,7 @@ class TableMachine:
         store = self._store
         if store is None:
             return
-        trees = self._trees.values()
+        trees, self._live = self._trees.values(), None
         self._active_bytes = sum(tree.memory_bytes for tree in trees)
         self._frozen_bytes = sum(frozen.nbytes for tree in trees for frozen in tree.below.frozen)
         self._debt_bytes = sum(store.backlog_bytes(tree.below.levels) for tree in trees)
@@ -798,7 +812,8 @@ class TableMachine:
         partitioning: Partitioning | None = None,
         id_: int | None = None,
     ) -> int:
-        catalog, info = self._catalog.create(name, schema, key, options, partitioning, id_)
+        few = self._feature_level < FeatureLevel.MANY_TABLES
+        catalog, info = self._catalog.create(name, schema, key, options, partitioning, id_, few=few)
         if info.id not in self._trees:
             if self.begins_closed:
                 info = replace(info, span=CLOSED)
@@ -875,6 +890,7 @@ class TableMachine:
         self._catalog, info = self._catalog.drop(name)
         with self._lock:
             del self._trees[info.id]
+            self._live = None
         self._touched.add(info.id)
         self.outcomes.drop(index, info)
         return info.id

@@ -78,6 +78,10 @@ WRITTEN_SCHEMA: Final = pa.schema([pa.field("index", pa.uint64(), nullable=False
 PIECE_BYTES: Final = 4 * 1024 * 1024
 """About how many bytes of rows make one piece: large beside what a piece costs, small beside any heap."""
 
+GATHERED_FROM: Final = 100
+GATHERED_BYTES: Final = 256 * 1024
+"""The small pieces of so many tables are gathered: whoever writes or reads a batch pays for it as for a hundred rows."""
+
 FILES_PER_PIECE: Final = 4096
 """Rows of `FILES_SCHEMA` in one piece: a table of 128 GiB."""
 
@@ -135,6 +139,7 @@ class TableState:
 
     - ``tables`` has an item for each table of ``catalog``, by id.
     - ``sessions`` can be read once, and so can the whole.
+    - ``definitions`` keeps what `batches` has made of each table's, by id, for the next state: there may be thousands.
     - ``levels`` has what `flush` has returned.
     """
 
@@ -148,6 +153,7 @@ class TableState:
     joint: Sequence[pa.RecordBatch]
     commands: bytes
     flush: Flush
+    definitions: dict[int, pa.Buffer] = field(default_factory=dict)
     levels: Mapping[int, Levels] = field(default_factory=dict)
 
     def batches(self, pace: Pace | None = None) -> Iterator[pa.RecordBatch]:
@@ -171,8 +177,8 @@ class TableState:
         if self.level[0]:
             columns = [pa.array([number], pa.uint64()) for number in self.level]
             yield _piece("level", 0, encode_payload(pa.RecordBatch.from_arrays(columns, schema=LEVEL_SCHEMA)))
-        for id_ in sorted(tables):
-            yield from self._table(tables[id_], self.tables[id_])
+        pieces = (piece for id_ in sorted(tables) for piece in self._table(tables[id_], self.tables[id_]))
+        yield from pieces if len(tables) < GATHERED_FROM else _gathered(pieces)
         for batch in self.sessions:
             yield _piece("sessions", 0, encode_payload(batch))
         if self.leases is not None:
@@ -195,7 +201,9 @@ class TableState:
         return found
 
     def _table(self, info: TableInfo, data: Snapshot | TableData) -> Iterator[pa.RecordBatch]:
-        definition = payload.encode_create_table(info.name, info.schema, info.key, info.options)
+        if info.id not in self.definitions:
+            self.definitions[info.id] = payload.encode_create_table(info.name, info.schema, info.key, info.options)
+        definition = self.definitions[info.id]
         yield _piece("table", info.id, definition)
         if info.lineage is not None:
             yield _piece("altered", info.id, payload.encode_definitions(info))
@@ -224,18 +232,13 @@ class TableState:
             for batch, indexes, _ in memtable_versions([data], drop_tombstones=True):
                 yield from self._rows(info, batch, indexes)
             return
-        files = encode_files(self.levels[info.id].levels)
-        start = 0
-        for definition, written in itertools.groupby(file.definition for file in self.levels[info.id]):
-            end = start + sum(1 for _ in written)
-            for first in range(start, end, FILES_PER_PIECE):
-                part = files.slice(first, min(FILES_PER_PIECE, end - first))
-                yield _piece(FILES, definition, encode_payload(part))
-            start = end
+        levels = self.levels[info.id]
+        if levels:
+            yield from _files(levels)
         if data.below.frozen:
             return  # What was in memory has gone into a file just now.
         deleted = []
-        for batch, indexes, gone in memtable_versions([data.active], drop_tombstones=not files.num_rows):
+        for batch, indexes, gone in memtable_versions([data.active], drop_tombstones=not levels):
             living = pc.invert(gone)
             yield from self._rows(info, batch.filter(living), indexes.filter(living))
             keys = batch.select(list(info.key)).filter(gone)
@@ -255,6 +258,16 @@ class TableState:
             start += part.num_rows
 
 
+def _files(levels: Levels) -> Iterator[pa.RecordBatch]:
+    """Which files a table has, under the ids that it had when they were written."""
+    files, start = encode_files(levels.levels), 0
+    for definition, written in itertools.groupby(file.definition for file in levels):
+        end = start + sum(1 for _ in written)
+        for first in range(start, end, FILES_PER_PIECE):
+            yield _piece(FILES, definition, encode_payload(files.slice(first, min(FILES_PER_PIECE, end - first))))
+        start = end
+
+
 def _piece(section: str, table: int, data: pa.Buffer) -> pa.RecordBatch:
     offsets = pa.array([0, data.size], pa.int32()).buffers()[1]
     columns = [
@@ -263,6 +276,20 @@ def _piece(section: str, table: int, data: pa.Buffer) -> pa.RecordBatch:
         pa.Array.from_buffers(pa.binary(), 1, [None, offsets, data]),
     ]
     return pa.RecordBatch.from_arrays(columns, schema=SNAPSHOT_SCHEMA)
+
+
+def _gathered(pieces: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """The same rows in batches of about `GATHERED_BYTES`, or more."""
+    held: list[pa.RecordBatch] = []
+    nbytes = 0
+    for piece in pieces:
+        held.append(piece)
+        nbytes += piece.get_total_buffer_size()
+        if nbytes >= GATHERED_BYTES:
+            yield pa.concat_batches(held) if len(held) > 1 else piece
+            held, nbytes = [], 0
+    if held:
+        yield pa.concat_batches(held)
 
 
 def _cut(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

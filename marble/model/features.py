@@ -33,6 +33,7 @@ class FeatureLevel(enum.IntEnum):
     TABLES_THAT_LIE_TOGETHER = 12
     FLOATS_IN_PARTITIONS = 13
     TRANSACTIONS_OVER_PARTITIONS = 14
+    MANY_TABLES = 15
 
 
 LATEST_LEVEL: Final = max(FeatureLevel)
@@ -69,6 +70,9 @@ NOT_SAID: Final = "has not said whether it does"
 
 FIRST_TABLE_LEVEL: Final = FeatureLevel.CONDITIONS_AND_LEASES
 """What the creation of the first table asks for, if all members have it: see `marble.replica.feature_gate`."""
+
+FEW_TABLES_MAX: Final = 4096
+"""How many tables there can be below the level `MANY_TABLES`. It is part of the state machine, so the same on all."""
 
 GATED: Final = frozenset({*LEVEL_OF, EntryKind.CREATE_TABLE})
 """Kinds of which the leader has to say something before they are proposed: see `marble.replica.feature_gate.FeatureGate.admit`."""

@@ -164,6 +164,11 @@ class FeatureMachine(Protocol):
         """Whether there never was a table. Any thread."""
         ...
 
+    @property
+    def table_count(self) -> int:
+        """How many tables there are. Any thread."""
+        ...
+
 
 @runtime_checkable
 class StoredMachine(StateMachine, Protocol):

@@ -8,6 +8,7 @@ new format version.
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import difflib
 import re
@@ -230,6 +231,11 @@ def with_dictionaries(schema: pa.Schema, columns: Iterable[str]) -> pa.Schema:
 def nearest(name: str, names: Iterable[str]) -> str:
     """A hint for an error message: the known name most like `name`, or all of a few, or nothing."""
     known = list(names)
+    if len(known) > COLUMNS_MAX:
+        # Of thousands of tables only its neighbours in the alphabet: to compare all takes a node tenths of a second.
+        known.sort()
+        place = bisect.bisect(known, name)
+        known = known[max(0, place - 32) : place + 32]
     close = difflib.get_close_matches(name, known, n=1)
     if close:
         return f"; did you mean {close[0]!r}?"

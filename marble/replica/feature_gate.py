@@ -7,17 +7,20 @@ is appended and from then on. A node of an older marble cannot apply such an ent
 - A leader proposes the first entry of a level when each member has told it that level, and while no membership is on its way.
 - The creation of the first table says `FIRST_TABLE_LEVEL`, if all members have it: what begins with this marble needs no time of
   transition. An older marble does not look at where it stands, the number of a table in an entry that has none.
+  In the same way a creation says `FeatureLevel.MANY_TABLES` when there are almost as many tables as an older marble allows.
 - Who has less than the log needs does not come in: a change that would add it is refused, and so are its streams.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from marble._core.entry_batch import Proposal
 from marble.errors import UnavailableError, UsageError
 from marble.model.features import (
     ADVICE,
+    FEW_TABLES_MAX,
     FIRST_TABLE_LEVEL,
     LATEST_LEVEL,
     LEVEL_OF,
@@ -30,6 +33,9 @@ from marble.model.features import (
 from marble.model.machine import FeatureMachine, StateMachine
 from marble.raft.core import Raft
 from marble.types import Change, ChangeKind, EntryKind
+
+CREATIONS_AHEAD: Final = 256
+"""So many tables may be in the log and not yet applied, without one of them being refused for a limit that need not hold."""
 
 
 def same_marble(node: int) -> int | None:
@@ -65,13 +71,21 @@ class FeatureGate:
         if proposal.kind is not EntryKind.CREATE_TABLE:
             self.check(proposal.kind)
             return proposal
-        if self._machine is None or not self._machine.is_blank or self.needed:
+        level = self._level_for_table()
+        if level <= self.needed:
             return proposal
         try:
-            self._check(FIRST_TABLE_LEVEL)
+            self._check(level)
         except (UsageError, UnavailableError):
             return proposal
-        return Proposal(proposal.kind, FIRST_TABLE_LEVEL, proposal.payload, proposal.session, proposal.sequence)
+        return Proposal(proposal.kind, level, proposal.payload, proposal.session, proposal.sequence)
+
+    def _level_for_table(self) -> int:
+        """What the creation of one more table is to say, if all members have it."""
+        machine = self._machine
+        if machine is not None and machine.table_count >= FEW_TABLES_MAX - CREATIONS_AHEAD:
+            return FeatureLevel.MANY_TABLES
+        return FIRST_TABLE_LEVEL if machine is not None and machine.is_blank else FeatureLevel.FIRST
 
     def check(self, kind: EntryKind) -> None:
         """Raise unless an entry of `kind` may be proposed now; comes right before that, at the leader.

@@ -8,7 +8,6 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -404,9 +403,8 @@ class Actions:
         """The table with that name, if there is one; None: all."""
         if name is None:
             return self._machine.tables()
-        with contextlib.suppress(UsageError):
-            return [self._machine.table(str(name))]
-        return []
+        found = self._machine.catalog.by_name.get(str(name))
+        return [] if found is None else [found]
 
     # -- members and leadership --------------------------------------------------------------------------------------------
 

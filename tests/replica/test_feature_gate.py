@@ -17,7 +17,7 @@ from marble.logstore.options import LogOptions
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.conditions import ConditionKind
-from marble.model.features import LATEST_LEVEL, LEVEL_OF
+from marble.model.features import LATEST_LEVEL, LEVEL_OF, FeatureLevel
 from marble.raft.core import Raft, RaftConfig
 from marble.raft.messages import Message, MessageKind
 from marble.replica.driver import Driver
@@ -159,6 +159,33 @@ def test_what_begins_with_this_marble_needs_no_time_of_transition() -> None:
             leader.commit()
             leader.levels.update({2: LATEST_LEVEL, 3: LATEST_LEVEL})
             assert leader.machine.feature_level == level
+
+
+def test_there_are_more_tables_than_an_older_marble_allows_only_when_no_member_runs_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for module in ("lsm.catalog", "replica.feature_gate"):
+        monkeypatch.setattr(f"marble.{module}.FEW_TABLES_MAX", 3)
+    monkeypatch.setattr("marble.replica.feature_gate.CREATIONS_AHEAD", 1)
+
+    def tables_after(leader: Leader, names: str) -> int:
+        for name in names:
+            definition = payload.encode_create_table(name, pa.schema([("k", pa.int64())]), ["k"])
+            leader.driver.propose([leader.driver.gate.admit(Proposal(EntryKind.CREATE_TABLE, 0, definition))])
+            leader.turn()
+            leader.commit()
+        return leader.machine.table_count
+
+    mixed = Leader(n2=LATEST_LEVEL, n3=FeatureLevel.MANY_TABLES - 1)
+    assert tables_after(mixed, "abcde") == 3
+    mixed.levels[3] = LATEST_LEVEL
+    assert tables_after(mixed, "de") == 5
+    assert mixed.driver.gate.needed == FeatureLevel.MANY_TABLES
+
+    # Older nodes may join for as long as there are few.
+    new = Leader(n2=LATEST_LEVEL, n3=LATEST_LEVEL)
+    assert tables_after(new, "ab") == 2
+    assert new.driver.gate.needed < FeatureLevel.MANY_TABLES
 
 
 def test_what_a_lost_leadership_let_in_counts_no_more() -> None:
