@@ -101,6 +101,21 @@ class RemoteChanges:
             raise StopIteration
         return step
 
+    def rest(self, wake: Callable[[], None]) -> bool:
+        """See `marble.model.changes.RestingStream`."""
+        if self._waiting is None or self._closed.is_set():
+            return False
+        if self._first is None:
+            self._waiting.rest(wake)
+        else:
+            wake()
+        return True
+
+    def take_ready(self) -> ChangeStep | None:
+        """See `marble.model.changes.RestingStream`."""
+        step, self._first = self._first, None
+        return step or self._waited(0.0)
+
     def close(self) -> None:
         self._closed.set()
         reader, waiting = self._reader, self._waiting
@@ -112,8 +127,10 @@ class RemoteChanges:
     def _take(self) -> ChangeStep | None:
         """The next step, from whoever gives it; None at the end."""
         while not self._closed.is_set() and not self._client_closed.is_set():
+            reads = self._reader is not None
             if self._waits():
-                if (step := self._waited()) is not None:
+                # Where a call has taken the place of a stream, its taker may rest.
+                if (step := ChangeStep({}, self.index) if reads else self._waited(QUIET_S)) is not None:
                     return step
                 continue
             try:
@@ -159,10 +176,10 @@ class RemoteChanges:
         self._again = time.monotonic() + self._again_s
         self._again_s = min(2 * self._again_s, AGAIN_MAX_S)
 
-    def _waited(self) -> ChangeStep | None:
+    def _waited(self, patience_s: float) -> ChangeStep | None:
         """What the call has brought; None: a stream is to tell it."""
         assert self._waiting is not None
-        self.index, entries, goes_on = self._waiting.take(QUIET_S)
+        self.index, entries, goes_on = self._waiting.take(patience_s)
         if not goes_on:
             self._waiting = None
             self._wait_later()

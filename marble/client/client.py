@@ -28,7 +28,7 @@ from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.plain import plain_table
 from marble.client.call_streams import SILENT_S, CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
-from marble.client.endpoints import EndpointTracker, Presence
+from marble.client.endpoints import FAREWELL_S, EndpointTracker, Presence
 from marble.client.leader_client import (
     ATTEMPT_TIMEOUT_S,
     LONG_BYTES,
@@ -76,13 +76,13 @@ from marble.runtime.deadlines import in_time, left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.main_thread import interruptible
 from marble.runtime.settling import is_telling
-from marble.transport.link.pool import ClientPool
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.stream._calls import CallStream, CallTable, Followed
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
-from marble.transport.wire.calls import GROUP_HEADER, call_options
+from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import (
@@ -172,6 +172,8 @@ class RemoteBackend:
         Gives those of now, in place of those of `options`.
     presence
         What is known of the nodes elsewhere, too.
+    clients
+        Connections that it shares with others, in place of its own.
     """
 
     _group = 0
@@ -183,6 +185,7 @@ class RemoteBackend:
         options: ClientOptions,
         credentials: Callable[[], Credentials] | None = None,
         presence: Presence | None = None,
+        clients: GroupClients | None = None,
     ) -> None:
         self._tracker = EndpointTracker(endpoints, presence=presence or Presence(self._all_nodes))
         self._gather_bytes_max = 0
@@ -193,7 +196,7 @@ class RemoteBackend:
         self.timeout_s: float | None = options.timeout_s
         """See `marble.runtime.deadlines.in_time`."""
         self._lock = threading.Lock()
-        self._clients = ClientPool(credentials or options.credentials.current)
+        self._clients = clients or ClientPool(credentials or options.credentials.current)
         self._puts: dict[tuple[int, str], WriteStream] = {}
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
         self._closed = threading.Event()
@@ -204,8 +207,10 @@ class RemoteBackend:
         _live.add(self)
         self._own_calls = self._call_streams = CallStreams(self._client, self._start_watch)
         self._call_places: dict[int, _CallPlace] = {}
+        # A partition looks around only when none of its nodes can help.
+        refresh = None if isinstance(self, RemotePartition) else self._refresh
         self._watchdog = StreamWatchdog(
-            self._tracker, self._clients, self._closed, self._open_puts, self._refresh, self._own_calls.silent
+            self._tracker, self._clients, self._closed, self._open_puts, refresh, self._own_calls.silent
         )
 
     # -- writes ------------------------------------------------------------------------------------------------------
@@ -393,13 +398,13 @@ class RemoteBackend:
         assert table.partitioning is not None
         nodes = self._nodes()
         voters = [nodes[str(node)] for node in table.partitioning.voters[number] if str(node) in nodes]
-        options = self._options
-        header = GROUP_HEADER, str(table.group(number))
-        credentials = dataclasses.replace(options.credentials, headers=(header,))
+        assert isinstance(self._clients, ClientPool)
+        self._start_watch()  # It hears of new nodes for all partitions.
         made = RemotePartition(
             voters or list(nodes.values()),
-            dataclasses.replace(options, credentials=credentials),
+            self._options,
             presence=self._tracker.presence,
+            clients=GroupClients(self._clients, table.group(number)),
         )
         made.share(self._call_streams, table.group(number))
         return made
@@ -803,8 +808,11 @@ class RemoteBackend:
         if leader is None:
             return
         # The first that fails is the last: they all end by themselves, and nobody is to wait for them.
+        deadline = time.monotonic() + FAREWELL_S
         with contextlib.suppress(MarbleError):
             for session in filter(None, sessions):
+                if time.monotonic() > deadline:
+                    return
                 self._action(leader, "close_session", encode_json({"session": session}), CLOSE_SESSION_TIMEOUT_S)
 
     def _check_open(self, begins: bool = False) -> None:

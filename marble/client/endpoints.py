@@ -31,7 +31,7 @@ SEARCHES_MAX: Final = 8
 for silence, and look further."""
 
 FAREWELL_S: Final = 1.0
-"""For so long the partitions of a client that closes tell their leaders that its sessions end. The others' end by themselves."""
+"""For so long a client that closes tells leaders that its sessions end: it has one for each table. The others end by themselves."""
 
 
 class Presence:

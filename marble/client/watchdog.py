@@ -4,16 +4,20 @@ Rule 1: a node that is slow is waited for; one that does not even say that it is
 what it is sent and answers nothing, which no deadline of a call that may take its time notices soon.
 Rule 2: writes wait for who leads. One that does no longer passes them on, perhaps to somebody who is gone: who leads is looked up anew.
 
-One thread ("marble-client-watch"), from `start` until `closed` is set.
+One thread ("marble-client-watch") looks after all clients of a process, and their partitions, from the first `start` to the last `join`. It
+waits for nobody: nodes are asked by a thread that ends with the answers ("marble-client-probe").
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import pyarrow.flight as fl
@@ -23,7 +27,7 @@ from marble.client.leader_client import RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
-from marble.transport.link.pool import ClientPool
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S
 from marble.transport.stream.writes import WriteStream
@@ -33,7 +37,7 @@ REFRESH_S: Final = 10.0
 """How often a client with streams open asks which nodes there are. Those that it knows may all be removed in time."""
 
 WAIT_MAX_S: Final = 1.0
-"""How late the deadline of a stream may be noticed; somebody who does not answer may add `PROBE_TIMEOUT_S`."""
+"""How late the deadline of a stream may be noticed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +57,11 @@ class StreamWatchdog:
     tracker, clients
         The nodes, and the connections to them.
     closed
-        Ends the thread.
+        Ends the watch.
     puts
         Gives the streams of writes that are open.
     refresh
-        Called every `REFRESH_S`: asks which nodes there are.
+        Called every `REFRESH_S`: asks which nodes there are. None: somebody else does.
     silent
         Gives the streams of calls on which answers are owed for long, and to which nodes they lead.
     """
@@ -65,10 +69,10 @@ class StreamWatchdog:
     def __init__(
         self,
         tracker: EndpointTracker,
-        clients: ClientPool,
+        clients: ClientPool | GroupClients,
         closed: threading.Event,
         puts: Callable[[], Sequence[WriteStream]],
-        refresh: Callable[[], None],
+        refresh: Callable[[], None] | None,
         silent: Callable[[], Sequence[tuple[str, CallStream]]],
     ) -> None:
         self._tracker = tracker
@@ -80,20 +84,23 @@ class StreamWatchdog:
         self._lock = threading.Lock()
         self._waits: dict[fl.FlightStreamReader, _Wait] = {}
         self._failures = CurrentFailures()
-        self._thread: threading.Thread | None = None
+        self._probe: threading.Thread | None = None
+        self._refreshed = self._due = math.inf
 
     def start(self) -> None:
         """Begin, unless it has begun."""
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="marble-client-watch", daemon=True)
-            self._thread.start()
+        if self._due == math.inf:
+            self._refreshed = time.monotonic()
+            _rounds.add(self)
+            self._due = self._refreshed + min(REFRESH_S, WAIT_MAX_S)
 
     def join(self) -> None:
         """Wait for the end, once `closed` is set."""
-        if self._thread is not None:
-            # A Ctrl-C may have come while it was being started; then there is nothing to wait for.
-            with contextlib.suppress(RuntimeError):
-                self._thread.join()
+        _rounds.remove(self)
+        with self._lock:
+            probe = self._probe
+        if probe is not None:
+            probe.join()
 
     @contextlib.contextmanager
     def watched(self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None) -> Iterator[None]:
@@ -124,46 +131,67 @@ class StreamWatchdog:
         self._tracker.fell_silent(endpoint)
         self._clients.renew(endpoint)
 
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            attempt("the watch over a client's calls", self._look, self._failures)
+    def look(self, now: float) -> float:
+        """Do what is due, without waiting for anybody. Returns when to look again (``time.monotonic()``)."""
+        if now >= self._due and not self._closed.is_set():
+            self._due = now + min(REFRESH_S, WAIT_MAX_S)
+            attempt("the watch over a client's calls", partial(self._look, now), self._failures)
+        return math.inf if self._closed.is_set() else self._due
 
-    def _look(self) -> None:
-        wait_s = min(REFRESH_S, WAIT_MAX_S)
-        refresh = time.monotonic() + REFRESH_S
-        while not self._closed.wait(wait_s):
-            now = time.monotonic()
-            if now >= refresh:
-                self._refresh()
-                refresh = now = time.monotonic()
-                refresh += REFRESH_S
+    def _look(self, now: float) -> None:
+        with self._lock:
+            waits = dict(self._waits)
+        for reader, wait in waits.items():
+            if wait.deadline <= now:
+                reader.cancel()
+        puts = self._puts()
+        if self._probe is None and (questions := self._questions(now, waits, puts)):
             with self._lock:
-                waits = dict(self._waits)
-            for reader, wait in waits.items():
-                if wait.deadline <= now or (wait.endpoint is not None and self._is_gone(wait.endpoint, wait.since)):
-                    reader.cancel()
-            for endpoint, calls in self._silent():
-                if self._is_gone(endpoint, now - calls.silent_s):
-                    calls.cancel()
-            puts = self._puts()
-            for put in puts:
-                if (client := put.suspect(now)) is not None and not (self._is_there(client) and self._leads(client)):
-                    put.give_up_silent(now)
-            due = min((put.expire(now) for put in puts), default=now + WAIT_MAX_S)
-            wait_s = min(max(RETRY_WAIT_MIN_S, min(due, refresh) - now), WAIT_MAX_S)
+                if not self._closed.is_set():
+                    probe = threading.Thread(
+                        target=self._ask, args=[questions], name="marble-client-probe", daemon=True
+                    )
+                    probe.start()
+                    self._probe = probe
+        self._due = min([self._due, *(put.expire(now) for put in puts)])
 
-    def _is_gone(self, endpoint: str, since: float) -> bool:
-        """Whether the node that was asked something at `since` does not even say that it is there."""
-        if time.monotonic() - since < PROBE_AFTER_S or self._tracker.is_fresh(endpoint):
-            return False
+    def _questions(
+        self, now: float, waits: dict[fl.FlightStreamReader, _Wait], puts: Sequence[WriteStream]
+    ) -> list[Callable[[], None]]:
+        """What is to be found out now, and done about it."""
+        owed = [(wait.endpoint, wait.since, reader.cancel) for reader, wait in waits.items() if wait.deadline > now]
+        owed += [(endpoint, now - calls.silent_s, calls.cancel) for endpoint, calls in self._silent()]
+        questions: list[Callable[[], None]] = [
+            partial(self._cancel_if_gone, endpoint, cancel)
+            for endpoint, since, cancel in owed
+            if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint)
+        ]
+        questions += [partial(self._give_up_if_lost, put, client, now) for put in puts if (client := put.suspect(now))]
+        if self._refresh is not None and now >= self._refreshed + REFRESH_S:
+            self._refreshed = now
+            questions.append(self._refresh)
+        return questions
+
+    def _ask(self, questions: Sequence[Callable[[], None]]) -> None:
+        for question in questions:
+            if not self._closed.is_set():
+                attempt("a question of the watch over a client's calls", question, self._failures)
+        with self._lock:
+            self._probe = None
+
+    def _cancel_if_gone(self, endpoint: str, cancel: Callable[[], None]) -> None:
+        """End what waits for a node that does not even say that it is there."""
         try:
-            self.ping(endpoint, PROBE_TIMEOUT_S)
+            if not self._tracker.is_fresh(endpoint):
+                self.ping(endpoint, PROBE_TIMEOUT_S)
         except UnavailableError:
-            return True
+            cancel()
         except MarbleError:
-            # It is there, and has something against this client, which the call itself will be told.
-            return False
-        return False
+            pass  # It is there, and has something against this client, which the call itself will be told.
+
+    def _give_up_if_lost(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
+        if not (self._is_there(client) and self._leads(client)):
+            put.give_up_silent(since)
 
     def _is_there(self, client: fl.FlightClient) -> bool:
         """Whether the node at the other end answers, on the connection that it is asked about."""
@@ -184,3 +212,56 @@ class StreamWatchdog:
             return as_object(act(client, "status", b"", PROBE_TIMEOUT_S)).get("role") == "leader"
         except MarbleError:
             return True  # It is busy.
+
+
+class _Rounds:
+    """The thread that has all watchdogs look. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Begin without any, as a forked child does."""
+        self._lock = threading.Lock()
+        self._watchdogs: set[StreamWatchdog] = set()
+        self._running: tuple[threading.Thread, threading.Event] | None = None
+
+    def add(self, watchdog: StreamWatchdog) -> None:
+        with self._lock:
+            if self._running is None:
+                ended = threading.Event()
+                thread = threading.Thread(target=self._run, args=[ended], name="marble-client-watch", daemon=True)
+                try:
+                    thread.start()
+                except BaseException:
+                    ended.set()  # After a Ctrl-C it may run all the same.
+                    raise
+                self._running = thread, ended
+            self._watchdogs.add(watchdog)
+
+    def remove(self, watchdog: StreamWatchdog) -> None:
+        """Idempotent. With the last one the thread ends."""
+        with self._lock:
+            self._watchdogs.discard(watchdog)
+            if self._watchdogs or self._running is None:
+                return
+            (thread, ended), self._running = self._running, None
+        ended.set()
+        thread.join()
+
+    def _run(self, ended: threading.Event) -> None:
+        wait_s = min(REFRESH_S, WAIT_MAX_S)
+        while not ended.wait(wait_s):
+            wait_s = self._look()
+
+    def _look(self) -> float:
+        """For how long nothing is due after that."""
+        with self._lock:
+            watchdogs = [*self._watchdogs]
+        now = time.monotonic()
+        due = min((watchdog.look(now) for watchdog in watchdogs), default=math.inf)
+        return min(max(RETRY_WAIT_MIN_S, due - now), REFRESH_S, WAIT_MAX_S)
+
+
+_rounds = _Rounds()
+os.register_at_fork(after_in_child=_rounds.forget)

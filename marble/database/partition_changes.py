@@ -4,8 +4,9 @@ Rule 1: those of one partition come in the order of its log. Between partitions 
 `marble.model.followed_ranges` says who is followed when.
 Rule 2: what has been given out, and nothing else, counts in the position from which to go on.
 
-A thread ("marble-partition-changes") follows each partition, and holds at most one step that nobody has taken. They end with the last
-change, with `PartitionChanges.close`, and when nobody has the iterator any more.
+A client's partitions that have caught up rest: whoever iterates takes what comes for them. For each of the others there is a thread
+("marble-partition-changes"), which holds at most one step that nobody has taken. They end with the last change, with
+`PartitionChanges.close`, and when nobody has the iterator any more.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import pyarrow as pa
 from marble.database.backend import check_count
 from marble.database.changes import Changes
 from marble.errors import UsageError
-from marble.model.changes import ChangeStep, ChangeStream, change_schema
+from marble.model.changes import ChangeStep, ChangeStream, RestingStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
@@ -89,47 +90,50 @@ class _Found(NamedTuple):
     ranges: KeyRanges | None = None
 
 
-class _Threads:
-    """Those who follow the partitions, and what they have found. It knows nothing of the iterator, so that this can go."""
+class _Streams:
+    """Those of the partitions, and what has been found in them. It knows nothing of the iterator, so that this can go."""
 
     def __init__(self, keys: MovingKeys | None) -> None:
-        self.found: queue.SimpleQueue[_Found] = queue.SimpleQueue()
         self.closed = False
         self._keys = keys
+        self._found: queue.SimpleQueue[_Found | int] = queue.SimpleQueue()
+        """Or the number of a partition that has rested."""
         self._lock = threading.Lock()
         self._streams: list[ChangeStream] = []
+        self._resting: dict[int, RestingStream] = {}
+        """Those that can."""
         self._taken: dict[int, threading.Semaphore] = {}
+        """Of those that have a thread."""
 
-    def follow(self, number: int, begin: Callable[[], ChangeStream]) -> None:
-        """Follow partition `number` by what `begin` returns."""
-        with self._lock:
-            self._taken[number] = threading.Semaphore(0)
-        threading.Thread(
-            target=self._follow, args=(number, begin, self._taken[number]), name="marble-partition-changes", daemon=True
-        ).start()
+    def follow(self, number: int, stream: ChangeStream) -> None:
+        """Follow partition `number`."""
+        self._keep(number, stream)
+        self._go_on(number, stream)
 
-    def _follow(self, number: int, begin: Callable[[], ChangeStream], taken: threading.Semaphore) -> None:
-        try:
-            stream = begin()
-            with self._lock:
-                self._streams.append(stream)
-            if self.closed:
-                stream.close()
-            while not self.closed:
-                step = next(stream, None)
-                ranges = None
-                if self._keys is not None and step is not None and step.index is None and step.span is not None:
-                    ranges = self._keys.ranges(step.span.step // 2)
-                self.found.put(_Found(number, step, ranges))
-                if step is None:
-                    return
-                taken.acquire()
-        except Exception as error:
-            self.found.put(_Found(number, error))
+    def follow_later(self, number: int, begin: Callable[[], ChangeStream]) -> None:
+        """Follow partition `number` by what `begin` returns, which may take long."""
+        self._start(number, lambda: self._keep(number, begin()))
+
+    def next(self) -> _Found:
+        """What is found next, in any partition. `take` follows a step."""
+        while not isinstance(found := self._found.get(), _Found):
+            stream = self._resting[found]
+            try:
+                step = stream.take_ready()
+            except Exception as error:
+                return _Found(found, error)
+            if step is not None:
+                return _Found(found, step)
+            self._start(found, partial(_same, stream))
+        return found
 
     def take(self, number: int) -> None:
         """A step of partition `number` has been given out: the next one may come."""
-        self._taken[number].release()
+        taken = self._taken.get(number)
+        if taken is None:
+            self._go_on(number, self._resting[number])
+        else:
+            taken.release()
 
     def close(self) -> None:
         """On any thread. Idempotent."""
@@ -141,7 +145,53 @@ class _Threads:
         for taken in waiting:
             taken.release()
         # For whoever waits.
-        self.found.put(_Found(_CLOSED, None))
+        self._found.put(_Found(_CLOSED, None))
+
+    def _keep(self, number: int, stream: ChangeStream) -> ChangeStream:
+        with self._lock:
+            self._streams.append(stream)
+        if isinstance(stream, RestingStream):
+            self._resting[number] = stream
+        if self.closed:
+            stream.close()
+        return stream
+
+    def _go_on(self, number: int, stream: ChangeStream) -> None:
+        if not self._rests(number):
+            self._start(number, partial(_same, stream))
+
+    def _rests(self, number: int) -> bool:
+        stream = self._resting.get(number)
+        return stream is not None and stream.rest(partial(self._found.put, number))
+
+    def _start(self, number: int, begin: Callable[[], ChangeStream]) -> None:
+        threading.Thread(
+            target=self._follow, args=(number, begin), name="marble-partition-changes", daemon=True
+        ).start()
+
+    def _follow(self, number: int, begin: Callable[[], ChangeStream]) -> None:
+        taken = threading.Semaphore(0)
+        try:
+            stream = begin()
+            while True:
+                with self._lock:
+                    self._taken[number] = taken
+                if self.closed:
+                    return
+                step = next(stream, None)
+                ranges = None
+                if self._keys is not None and step is not None and step.index is None and step.span is not None:
+                    ranges = self._keys.ranges(step.span.step // 2)
+                self._found.put(_Found(number, step, ranges))
+                if step is None:
+                    return
+                taken.acquire()
+                with self._lock:
+                    del self._taken[number]
+                if self._rests(number):
+                    return
+        except Exception as error:
+            self._found.put(_Found(number, error))
 
 
 class FollowedPartitions:
@@ -153,15 +203,11 @@ class FollowedPartitions:
 
     def begin(self, begun: Mapping[int, ChangeStream], positions: dict[int, int | None]) -> None:
         self._positions = positions
-        self._left = 0
-        self._threads = _Threads(self._keys)
-        weakref.finalize(self, self._threads.close)
+        self._left = len(begun)
+        self._streams = _Streams(self._keys)
+        weakref.finalize(self, self._streams.close)
         for number, stream in begun.items():
-            self._follow(number, partial(_same, stream))
-
-    def _follow(self, number: int, begin: Callable[[], ChangeStream]) -> None:
-        self._left += 1
-        self._threads.follow(number, begin)
+            self._streams.follow(number, stream)
 
     @property
     def index(self) -> dict[int | str, int] | None:
@@ -173,8 +219,8 @@ class FollowedPartitions:
 
     def next_batches(self) -> dict[int, pa.RecordBatch]:
         """What comes next, by id of the table there. Raises StopIteration at the end."""
-        while self._left and not self._threads.closed:
-            number, step, ranges = self._threads.found.get()
+        while self._left and not self._streams.closed:
+            number, step, ranges = self._streams.next()
             if number == _CLOSED:
                 break
             if isinstance(step, Exception):
@@ -184,7 +230,7 @@ class FollowedPartitions:
                 self._left -= 1
                 continue
             batches = self._take(number, step, ranges)
-            self._threads.take(number)
+            self._streams.take(number)
             if batches:
                 return {id_: _with_partition(batch, number) for id_, batch in batches.items()}
         self.close()
@@ -197,7 +243,7 @@ class FollowedPartitions:
 
     def close(self) -> None:
         """End it; who waits for the next change gets no more. Any thread; idempotent."""
-        self._threads.close()
+        self._streams.close()
 
 
 class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a dict in the place of an index
@@ -240,7 +286,8 @@ class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a 
         assert self._keys is not None
         batch, begun = self._followed.take(number, step, ranges)
         for begin in begun:
-            self._follow(begin.partition, partial(self._keys.begin, begin))
+            self._left += 1
+            self._streams.follow_later(begin.partition, partial(self._keys.begin, begin))
         return {} if batch is None else {self._origin: batch}
 
 

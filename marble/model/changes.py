@@ -22,9 +22,9 @@ Rule 1: an entry is given out whole, in one batch. So the index up to which some
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import pyarrow as pa
 
@@ -147,4 +147,17 @@ class ChangeStream(Protocol):
 
     def close(self) -> None:
         """End it, also for who waits for a step. Any thread; idempotent."""
+        ...
+
+
+@runtime_checkable
+class RestingStream(ChangeStream, Protocol):
+    """One for which at times no thread need wait. Both calls are its taker's, and wait for nobody."""
+
+    def rest(self, wake: Callable[[], None]) -> bool:
+        """Have `wake` called once, on any thread, when there may be a step. False: a thread has to wait for it."""
+        ...
+
+    def take_ready(self) -> ChangeStep | None:
+        """The next step after `wake`, which may be empty. None: a thread has to wait for it."""
         ...

@@ -39,6 +39,7 @@ from marble.replica.futures import IndexFuture, OfferStream, promise
 from marble.runtime.settling import PendingWrites, is_telling
 from marble.server.node_writer import NodeWriter
 from marble.server.ordered_writes import Leading, OrderedWrites
+from marble.transport.link.pool import GroupClients
 from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
 
@@ -84,7 +85,7 @@ class NodeClient(RemoteBackend):
     ----------
     replicas
         What the node has.
-    endpoints, options, credentials, presence
+    endpoints, options, credentials, presence, clients
         As for `RemoteBackend`.
     """
 
@@ -95,11 +96,12 @@ class NodeClient(RemoteBackend):
         options: ClientOptions,
         credentials: Callable[[], Credentials],
         presence: Presence | None = None,
+        clients: GroupClients | None = None,
     ) -> None:
         self._near = replicas
         self._writes: dict[tuple[int, EntryKind], OrderedWrites] = {}
         self._pending = PendingWrites()
-        super().__init__(endpoints, options, credentials, presence)
+        super().__init__(endpoints, options, credentials, presence, clients)
 
     # -- where ---------------------------------------------------------------------------------------------------------
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from typing import Final
 
 from marble.client.call_streams import CallStreams
@@ -14,9 +13,8 @@ from marble.client.endpoints import Presence
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
 from marble.server.node_client import NodeClient, Replicas
-from marble.transport.link.pool import ClientPool
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
-from marble.transport.wire.calls import GROUP_HEADER
 
 END_S: Final = 1.0
 """How long what is being written may take when the server stops."""
@@ -37,6 +35,8 @@ class NodePartition(NodeClient, RemotePartition):
         What this process brings to other nodes.
     presence
         What is known of the nodes elsewhere, too.
+    clients
+        The connections to them.
     """
 
     def __init__(
@@ -46,12 +46,10 @@ class NodePartition(NodeClient, RemotePartition):
         endpoints: Collection[str],
         credentials: Callable[[], Credentials],
         presence: Presence,
+        clients: ClientPool,
     ) -> None:
         self._group = group
-        header = GROUP_HEADER, str(group)
-        super().__init__(
-            replicas, [*endpoints], ClientOptions(), lambda: replace(credentials(), headers=(header,)), presence
-        )
+        super().__init__(replicas, [*endpoints], ClientOptions(), credentials, presence, GroupClients(clients, group))
 
     def drop_table(self, table: TableInfo) -> int:
         client = super().drop_table
@@ -104,7 +102,7 @@ class PartitionClients:
             found = self._partitions.get(group)
             if found is None:
                 found = self._partitions[group] = NodePartition(
-                    self._replicas, group, self._others(), self._credentials, self._presence
+                    self._replicas, group, self._others(), self._credentials, self._presence, self._clients
                 )
                 found.share(self._streams, group)
             return found

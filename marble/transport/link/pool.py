@@ -10,14 +10,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import pyarrow.flight as fl
 
 from marble.config import parse_endpoint
 from marble.errors import UnavailableError
 from marble.transport.security.files import PLAIN, Credentials
-from marble.transport.wire.calls import connect
+from marble.transport.wire.calls import CallOptions, connect
 
 LOOK_S: Final = 1.0
 """How old the knowledge may be that one of several addresses takes connections."""
@@ -100,6 +100,43 @@ class ClientPool:
         with self._lock:
             self._closed = True
             self._clients = {}
+
+
+class GroupClients:
+    """As `ClientPool`, for the calls about one group: a connection for each of a thousand partitions would cost a thread, too."""
+
+    def __init__(self, pool: ClientPool, group: int) -> None:
+        self._pool = pool
+        self._group = group
+        self.renew = pool.renew
+
+    def get(self, endpoint: str) -> fl.FlightClient:
+        return _GroupClient(self._pool.get(endpoint), self._group)
+
+    def forget(self, client: fl.FlightClient) -> str | None:
+        return self._pool.forget(client.shared)
+
+    def close(self) -> None:
+        """The pool is its owner's to close."""
+
+
+class _GroupClient(NamedTuple):
+    """What marble's client needs of a `pyarrow.flight.FlightClient`."""
+
+    shared: fl.FlightClient
+    group: int
+
+    def do_action(self, action: fl.Action, options: CallOptions) -> Any:
+        return self.shared.do_action(action, options.for_group(self.group))
+
+    def do_get(self, ticket: fl.Ticket, options: CallOptions) -> Any:
+        return self.shared.do_get(ticket, options.for_group(self.group))
+
+    def do_exchange(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
+        return self.shared.do_exchange(descriptor, options.for_group(self.group))
+
+    def get_flight_info(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
+        return self.shared.get_flight_info(descriptor, options.for_group(self.group))
 
 
 def _takes_connections(address: str) -> bool:

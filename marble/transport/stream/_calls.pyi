@@ -1,6 +1,6 @@
 """A client's small calls to one node: see ``call_stream.hpp``."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Literal, Self, final
 
@@ -26,6 +26,9 @@ class Followed:
         """Entries of the log that changed the table, as a payload, or None if there were none for so long; the index up to which that is
         all; and whether the call goes on. Else what comes behind that is to be asked for in another way.
         """
+
+    def rest(self, wake: Callable[[], None]) -> None:
+        """Have `wake` called once, on any thread, when there is something to take."""
 
     def close(self) -> None:
         """Take no more. Any thread; idempotent."""

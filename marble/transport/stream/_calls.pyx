@@ -76,7 +76,9 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CBuffer] entries
 
     cdef cppclass CFollowed "marble::Followed":
+        uint64_t number
         cbool Begins(double slice_s)
+        cbool Rest()
 
     cdef cppclass CPartAnswer "marble::PartAnswer":
         uint64_t line, index
@@ -87,6 +89,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         vector[shared_ptr[CAsked]] asked
         vector[uint64_t] written
         vector[CPartAnswer] ended
+        vector[uint64_t] followed
         cbool empty()
 
     cdef cppclass CCallStream "marble::CallStream":
@@ -156,6 +159,14 @@ cdef class Followed:
 
     cdef shared_ptr[CCallStream] stream
     cdef shared_ptr[CFollowed] core
+    cdef dict resting  # Its stream's.
+
+    def rest(self, wake):
+        cdef uint64_t number = self.core.get().number
+        # First: who hears answers needs Python's lock to look there.
+        self.resting[number] = wake
+        if not self.core.get().Rest() and self.resting.pop(number, None) is not None:
+            wake()
 
     def begins(self, double patience_s):
         cdef cbool begun
@@ -172,6 +183,7 @@ cdef class Followed:
         return news.index, entries, news.state != CFollowedState.kEnded
 
     def close(self):
+        self.resting.pop(self.core.get().number, None)
         with nogil:
             self.stream.get().Leave(self.core)
 
@@ -188,12 +200,13 @@ cdef class CallStream:
     cdef shared_ptr[CCallStream] core
     cdef dict _futures
     cdef dict _lines  # Of plain writes: the pipelines, by their numbers.
+    cdef dict _resting  # What wakes those who follow tables and have no thread, by the numbers of their calls.
     cdef uint64_t _latest, _latest_line
     cdef readonly bint ended
 
     def __cinit__(self, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None):
         self.core = MakeCalls(writer.writer, reader.reader)
-        self._futures, self._lines = {}, {}
+        self._futures, self._lines, self._resting = {}, {}, {}
 
     def get_row(self, CallTable table not None, tuple key not None, double patience_s):
         cdef string encoded
@@ -251,7 +264,7 @@ cdef class CallStream:
         cdef Followed followed = Followed.__new__(Followed)
         with nogil:
             followed.core = self.core.get().Follow(group, tables, wanted, since)
-        followed.stream = self.core
+        followed.stream, followed.resting = self.core, self._resting
         return followed
 
     def get_async(self, CallTable table not None, tuple key not None):
@@ -302,6 +315,9 @@ cdef class CallStream:
         with nogil:
             news = self.core.get().Read()
         self._tell(news.asked)
+        for number in news.followed:
+            if (wake := self._resting.pop(number, None)) is not None:
+                wake()
         if not (news.written.empty() and news.ended.empty()):
             self.core.get().Hold()
             try:
@@ -345,6 +361,8 @@ cdef class CallStream:
         futures, self._futures = self._futures, {}
         for future, _ in futures.values():
             future.set_result(False)
+        while self._resting:
+            self._resting.popitem()[1]()
 
     def cancel(self):
         with nogil:

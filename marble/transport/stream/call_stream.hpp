@@ -208,8 +208,9 @@ class CallStream final : public LineStream {
     std::vector<AskedRef> asked;    // look-ups of those who do not wait
     std::vector<uint64_t> written;  // lines with answers for such
     std::vector<PartAnswer> ended;  // lines, and how they have
+    std::vector<uint64_t> followed;  // calls of those who rest, and have something to take
 
-    bool empty() const { return asked.empty() && written.empty() && ended.empty(); }
+    bool empty() const { return asked.empty() && written.empty() && ended.empty() && followed.empty(); }
   };
   News Read() {
     News news;
@@ -226,7 +227,7 @@ class CallStream final : public LineStream {
       std::map<uint64_t, std::vector<uint64_t>> written;
       for (auto& [answer, payload] : answers) {
         if (answer.outcome != kWritten) {
-          if (!TakeFollowed(answer, payload)) TakeAnswer(answer, std::move(payload));
+          if (!TakeFollowed(answer, payload, &news)) TakeAnswer(answer, std::move(payload));
         } else if (answer.index == kRefused || answer.index == kUnknown) {
           news.ended.push_back({answer.number, answer.index});
         } else {
@@ -387,14 +388,14 @@ class CallStream final : public LineStream {
     SendAll(&lock);
   }
   // False: it is not for who follows tables.
-  bool TakeFollowed(const CallAnswer& answer, const std::shared_ptr<arrow::Buffer>& payload) {
+  bool TakeFollowed(const CallAnswer& answer, const std::shared_ptr<arrow::Buffer>& payload, News* news) {
     const std::lock_guard lock(mutex_);
     const auto found = followed_.find(answer.number);
     if (found == followed_.end()) return answer.outcome == kQuiet;
     const FollowedRef followed = found->second;
     if (answer.outcome != kQuiet && answer.outcome != kDone) followed_.erase(found);
     NoteOwed();
-    followed->Add(answer, payload);
+    if (followed->Add(answer, payload)) news->followed.push_back(answer.number);
     return true;
   }
 

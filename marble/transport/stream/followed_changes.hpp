@@ -31,14 +31,18 @@ class Followed {
 
   uint64_t number = 0;  // of the call
 
-  void Add(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> entries) {
+  // Returns whether its taker rests, and is to be called now.
+  bool Add(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> entries) {
+    bool calls = false;
     {
       const std::lock_guard lock(mutex_);
+      const bool news = answer.outcome != kQuiet || answer.index > index_;
+      calls = news && std::exchange(rests_, false);
       const bool begins = answer.outcome == kQuiet || answer.outcome == kDone;
       // That nothing happens is no reason to wake anybody.
       if (answer.outcome == kQuiet && begun_) {
         quiet_ = answer.index;
-        return;
+        return calls;
       }
       begun_ = begun_ || begins;
       if (answer.outcome == kDone) {
@@ -50,6 +54,7 @@ class Followed {
       }
     }
     turn_.Next();
+    return calls;
   }
   void End() {
     {
@@ -65,8 +70,13 @@ class Followed {
     const std::lock_guard lock(mutex_);
     return begun_;
   }
+  // No thread waits for it from now on, until `Add` says otherwise or it ends. False: there is something to take.
+  bool Rest() {
+    const std::lock_guard lock(mutex_);
+    return rests_ = found_.empty() && !ended_;
+  }
   News Take(double slice_s) {
-    for (const bool waits : {true, false}) {
+    for (const bool waits : {slice_s > 0, false}) {
       const int32_t was = turn_;
       {
         const std::lock_guard lock(mutex_);
@@ -97,7 +107,7 @@ class Followed {
   std::deque<News> found_;
   uint64_t index_, quiet_ = 0;
   uint64_t taken_ = 0, told_ = 0;  // bytes: the taker's alone
-  bool begun_ = false, ended_ = false;
+  bool begun_ = false, ended_ = false, rests_ = false;
 };
 using FollowedRef = std::shared_ptr<Followed>;
 

@@ -29,6 +29,18 @@ def connect(endpoint: str, credentials: Credentials = PLAIN) -> flight.FlightCli
     return credentials.client(endpoint, CHANNEL_OPTIONS)
 
 
+class CallOptions(flight.FlightCallOptions):  # type: ignore[misc]
+    """Those of a call, which can be had for one group of the node."""
+
+    def __init__(self, timeout_s: float | None, headers: Sequence[tuple[bytes, bytes]]) -> None:
+        super().__init__(timeout=timeout_s, headers=headers)
+        self._given = timeout_s, headers
+
+    def for_group(self, group: int) -> CallOptions:
+        timeout_s, headers = self._given
+        return CallOptions(timeout_s, [*headers, (GROUP_HEADER.encode(), b"%d" % group)])
+
+
 def call_options(
     timeout_s: float | None,
     *,
@@ -36,7 +48,7 @@ def call_options(
     stamp: Stamp | None = None,
     authority: Sequence[tuple[bytes, bytes]] = (),
     definition: int | None = None,
-) -> flight.FlightCallOptions:
+) -> CallOptions:
     """Options of one call.
 
     Parameters
@@ -57,7 +69,7 @@ def call_options(
         headers.append((STAMP_HEADER.encode(), encode_stamp(stamp)))
     if definition is not None:
         headers.append((DEFINITION_HEADER.encode(), b"%d" % definition))
-    return flight.FlightCallOptions(timeout=timeout_s, headers=headers)
+    return CallOptions(timeout_s, headers)
 
 
 class CallHeaders(flight.ServerMiddleware):  # type: ignore[misc]

@@ -1,0 +1,77 @@
+"""Partitions cost a client no thread and no connection each, whatever it does with them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+
+import marble
+
+PARTITIONS = 48
+
+COUNTS = """
+import json, os, sys, time, marble
+
+def counts():
+    return [len(os.listdir(f"/proc/self/{what}")) for what in ("task", "fd")]
+
+def use(table):
+    with table.changes() as changes:
+        for number in range(200):
+            table.write({"id": number, "name": "a"})
+            assert table.get(number) == {"id": number, "name": "a"}
+            assert next(changes)["id"].to_pylist() == [number]
+        assert table.count_rows() == 200
+        return counts()
+
+with marble.connect(sys.argv[1]) as db:
+    print(json.dumps([use(db.table("few")), use(db.table("many"))]))
+"""
+
+
+def url_of(cluster: Cluster) -> str:
+    return "grpc://" + ",".join(cluster.config.endpoints.values())
+
+
+def test_many_cost_as_much_as_few(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1, **PATIENT)
+    with marble.connect(url_of(cluster)) as db:
+        db.create_table("few", SCHEMA, ["id"], partitions=2)
+        db.create_table("many", SCHEMA, ["id"], partitions=PARTITIONS)
+    command = [sys.executable, "-P", "-c", COUNTS, url_of(cluster)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S)
+    assert done.returncode == 0, done.stderr
+    few, many = json.loads(done.stdout)
+    # Sixteen threads ask several partitions at a time.
+    assert max(more - less for more, less in zip(many, few, strict=True)) < PARTITIONS * 3 // 4, (few, many)
+
+
+def test_who_follows_without_threads_misses_nothing_when_leaders_change(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3)
+    with marble.connect(url_of(cluster)) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=4)
+        with table.changes() as changes:
+            written = 0
+
+            def follows(count: int) -> None:
+                nonlocal written
+                table.write(rows(written, written + count))
+                came: list[int] = []
+                while len(came) < count:
+                    came += next(changes)["id"].to_pylist()
+                assert sorted(came) == list(range(written, written + count))
+                written += count
+
+            def rests() -> bool:
+                follows(40)
+                return not changes._streams._taken
+
+            eventually(rests, "partitions without threads")
+            cluster.stop_node(next(place.leader for place in db.partitions("t") if place.leader))
+            eventually(rests, "the same with other leaders")
+            follows(50_000)  # More than a leader keeps for calls.
+            eventually(rests, "the same after streams")
