@@ -7,9 +7,11 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
-from typing import Any
+from typing import Any, Final
 
 from marble.runtime.settling import EngineFuture
+
+_NOT_YET: Final[Any] = object()
 
 _making = threading.Lock()
 
@@ -25,40 +27,44 @@ class LazyFuture(EngineFuture):
     outcome after it.
     """
 
-    def __init__(self) -> None:
-        pass
+    # As long as nobody asks for its ``__dict__`` Python makes none, which would cost more than all the rest.
+    __init__ = object.__init__
+    _outcome: Any = _NOT_YET
+    _failure: BaseException | None = _NOT_YET
+    _first: Callable[[Future[Any]], object] | None = None
+    _is_made = False
 
     def __getattr__(self, name: str) -> Any:
         # Called for what is not there: an attribute of `Future`, before it was made.
         if name not in ("_condition", "_state", "_result", "_exception", "_waiters", "_done_callbacks"):
             raise AttributeError(name)
         with _making:
-            if "_condition" not in self.__dict__:
+            if not self._is_made:
                 made: Future[Any] = Future()
                 made.set_running_or_notify_cancel()
                 # In one step: nobody may meet half of it.
-                self.__dict__.update(made.__dict__)
+                self.__dict__.update(made.__dict__, _is_made=True)
         self._end()
         return self.__dict__[name]
 
     def set_result(self, result: Any) -> None:
         """Once only, as `set_exception`."""
-        self.__dict__["_outcome"] = result
-        self._call_first()
-        if "_condition" in self.__dict__:
+        self._outcome = result
+        if self._first is not None:
+            self._call_first()
+        if self._is_made:
             self._end()
 
     def set_exception(self, exception: BaseException | None) -> None:
-        self.__dict__["_failure"] = exception
+        self._failure = exception
         self._call_first()
-        if "_condition" in self.__dict__:
+        if self._is_made:
             self._end()
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
-        known = self.__dict__
-        if "_condition" in known or known.setdefault("_first", fn) is not fn:
+        if self._is_made or self.__dict__.setdefault("_first", fn) is not fn:
             super().add_done_callback(fn)
-        elif "_outcome" in known or "_failure" in known:
+        elif self.done():
             self._call_first()
 
     def _call_first(self) -> None:
@@ -73,27 +79,23 @@ class LazyFuture(EngineFuture):
         return False
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        known = self.__dict__
-        if "_outcome" in known:
+        if self._outcome is not _NOT_YET:
             return None
-        found: BaseException | None = known["_failure"] if "_failure" in known else super().exception(timeout)
-        return found
+        return super().exception(timeout) if self._failure is _NOT_YET else self._failure
 
     def result(self, timeout: float | None = None) -> Any:
-        known = self.__dict__
-        return known["_outcome"] if "_outcome" in known else super().result(timeout)
+        outcome = self._outcome
+        return super().result(timeout) if outcome is _NOT_YET else outcome
 
     def done(self) -> bool:
-        known = self.__dict__
-        return "_outcome" in known or "_failure" in known or super().done()
+        return self._outcome is not _NOT_YET or self._failure is not _NOT_YET
 
     def _end(self) -> None:
-        known = self.__dict__
         with contextlib.suppress(InvalidStateError):
-            if "_outcome" in known:
-                super().set_result(known["_outcome"])
-            elif "_failure" in known:
-                super().set_exception(known["_failure"])
+            if self._outcome is not _NOT_YET:
+                super().set_result(self._outcome)
+            elif self._failure is not _NOT_YET:
+                super().set_exception(self._failure)
 
 
 class ClientFuture(LazyFuture):

@@ -47,6 +47,7 @@ class NodeWriter:
         writes: Mapping[tuple[int, EntryKind], OrderedWrites],
     ) -> None:
         self._table = table
+        self._place = table.id, EntryKind.WRITE
         self._leader = leader
         self._client = client
         self._pending = pending
@@ -74,5 +75,5 @@ class NodeWriter:
 
     def write_async(self, batch: object) -> Future[int] | None:
         # Others may follow before it has an answer.
-        ordered = self._writes.get((self._table.id, EntryKind.WRITE))
+        ordered = self._writes.get(self._place)
         return None if ordered is None else ordered.join(batch)

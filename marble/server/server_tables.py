@@ -10,6 +10,7 @@ import functools
 import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
@@ -102,7 +103,7 @@ class ServerTables(LeaderTables):
         here, anywhere = super().writer(table), None if table.local else self._anywhere.writer(table)
         if here is None or anywhere is None:
             return None
-        return _Writer(lambda: here if self.changes_here(table) else anywhere)
+        return _Writer(partial(self.changes_here, table), here, anywhere)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch)
@@ -129,16 +130,23 @@ class ServerTables(LeaderTables):
 
 
 class _Writer:
-    """The `TableWriter` that `now` gives."""
+    """A `TableWriter`: the one for `here` while the table `changes_here`, else the one for `anywhere`."""
 
-    def __init__(self, now: Callable[[], TableWriter]) -> None:
-        self._now = now
+    def __init__(self, changes_here: Callable[[], bool], here: TableWriter, anywhere: TableWriter) -> None:
+        self._changes_here = changes_here
+        self._here = here
+        self._anywhere = anywhere
+
+    def _now(self) -> TableWriter:
+        return self._here if self._changes_here() else self._anywhere
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         return self._now().write(batch, timeout_s)
 
     def write_async(self, batch: object) -> Future[int] | None:
-        return self._now().write_async(batch)
+        # That one only takes what joins a write under way, whose way is the right one then. To ask takes longer than to join.
+        future = self._anywhere.write_async(batch)
+        return self._here.write_async(batch) if future is None and self._changes_here() else future
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         return self._now().delete(keys, timeout_s)
