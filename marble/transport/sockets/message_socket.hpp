@@ -7,7 +7,6 @@
 // Invariant: the socket is closed with this object, when nobody uses it any more; until then it is shut down at most.
 #pragma once
 
-#include <fcntl.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -55,7 +54,7 @@ class MessageSocket final : public MessageLink {
     head.bytes = static_cast<uint32_t>(bytes);
     parts.insert(parts.begin(), {&head, sizeof(head)});
     const std::lock_guard lock(writing_);
-    if (tls_ == nullptr ? SendParts(socket_, &parts) : Encrypt(parts)) return true;
+    if (tls_ == nullptr ? SendParts(socket_, &parts) : tls_->Write(parts)) return true;
     if (errno == EAGAIN) unread_ = true;
     Break();
     return false;
@@ -129,14 +128,8 @@ class MessageSocket final : public MessageLink {
 
   void ReadUntil(std::chrono::steady_clock::time_point end) override { end_of_time_ = end; }
   bool late() const override { return late_; }
-  void LimitReads(int milliseconds) override {
-    Limit(SO_RCVTIMEO, milliseconds);
-    read_ms_ = milliseconds == 0 ? -1 : milliseconds;
-  }
-  void LimitWrites(int milliseconds) override {
-    Limit(SO_SNDTIMEO, milliseconds);
-    write_ms_ = milliseconds == 0 ? -1 : milliseconds;
-  }
+  void LimitReads(int milliseconds) override { Limit(SO_RCVTIMEO, milliseconds); }
+  void LimitWrites(int milliseconds) override { Limit(SO_SNDTIMEO, milliseconds); }
   void Break() override { shutdown(socket_, SHUT_RDWR); }
 
  private:
@@ -147,35 +140,12 @@ class MessageSocket final : public MessageLink {
     uint16_t unused;
   };
   static_assert(sizeof(Head) == 8);
-  static constexpr size_t kInBytes = 64 << 10, kRecordMax = 16 << 10;
+  static constexpr size_t kInBytes = 64 << 10;
 
   template <typename Begin>
   bool BeginTls(Begin begin) {
-    fcntl(socket_, F_SETFL, fcntl(socket_, F_GETFL) | O_NONBLOCK);
     tls_ = std::make_unique<TlsSession>(socket_);
     return begin(tls_.get());
-  }
-  // Small parts go together: each write is a record with a seal of its own.
-  bool Encrypt(const std::vector<iovec>& parts) {
-    joined_.clear();
-    const auto leave = [this](const void* from, size_t bytes) {
-      for (size_t at = 0; at < bytes;) {
-        const ssize_t sent = tls_->Write(static_cast<const uint8_t*>(from) + at, bytes - at, write_ms_);
-        if (sent <= 0) return false;
-        at += static_cast<size_t>(sent);
-      }
-      return true;
-    };
-    for (const iovec& part : parts) {
-      const auto* bytes = static_cast<const uint8_t*>(part.iov_base);
-      if (joined_.size() + part.iov_len <= kRecordMax) {
-        joined_.insert(joined_.end(), bytes, bytes + part.iov_len);
-        continue;
-      }
-      if (!leave(joined_.data(), joined_.size()) || !leave(bytes, part.iov_len)) return false;
-      joined_.clear();
-    }
-    return leave(joined_.data(), joined_.size());
   }
   // Reads until `bytes` are in `in_`.
   bool Fill(size_t bytes) {
@@ -202,7 +172,7 @@ class MessageSocket final : public MessageLink {
         }
         LimitReads(static_cast<int>(std::min<int64_t>(left, INT32_MAX)));
       }
-      const ssize_t read = tls_ == nullptr ? recv(socket_, to, bytes, 0) : tls_->Read(to, bytes, read_ms_);
+      const ssize_t read = tls_ == nullptr ? recv(socket_, to, bytes, 0) : tls_->Read(to, bytes);
       if (read < 0 && (errno == EINTR || (errno == EAGAIN && end_of_time_ != std::chrono::steady_clock::time_point::max()))) continue;
       if (read <= 0) Fail(read == 0 ? "Connection reset by the other end" : std::strerror(errno));
       return read;
@@ -219,9 +189,7 @@ class MessageSocket final : public MessageLink {
   const int socket_;
   const int64_t bytes_max_;
   std::unique_ptr<TlsSession> tls_;  // null: nothing is encrypted
-  int read_ms_ = -1, write_ms_ = -1;
   std::mutex writing_;
-  std::vector<uint8_t> joined_;  // for who writes
   std::atomic<bool> unread_ = false;
   // Whoever receives has these.
   const std::unique_ptr<uint8_t[]> in_;  // what was never used takes no memory

@@ -2,27 +2,31 @@
 //
 // It is OpenSSL's, as Python's own module has it: found when it is needed, since libarrow_flight carries another one that it shows nobody.
 //
+// OpenSSL never has the socket: that blocks as it does without TLS, which wakes its reader sooner than to poll, and takes several records at once.
+//
 // Thread safety: one thread reads and one writes, at the same time. Both may have to wait for the socket, never for each other.
 #pragma once
 
 #include <dlfcn.h>
 #include <poll.h>
-#include <pthread.h>
-#include <signal.h>
+#include <sys/socket.h>
 
 #include <algorithm>
 #include <cerrno>
 #include <cstdint>
 #include <cstring>
-#include <ctime>
 #include <memory>
 #include <mutex>
+#include <new>
 #include <string>
 #include <utility>
+#include <vector>
+
+#include "send_parts.hpp"
 
 namespace marble {
 
-// The functions of libssl that are used here, since its headers need not be there when marble is built.
+// The functions of libssl and libcrypto that are used here, since their headers need not be there when marble is built.
 struct OpenSsl {
   using PskClient = unsigned (*)(void* ssl, const char* hint, char* name, unsigned name_max, unsigned char* key, unsigned key_max);
   using PskServer = unsigned (*)(void* ssl, const char* name, unsigned char* key, unsigned key_max);
@@ -39,7 +43,7 @@ struct OpenSsl {
   void (*SSL_free)(void* ssl);
   int (*SSL_set_ex_data)(void* ssl, int index, void* data);
   void* (*SSL_get_ex_data)(const void* ssl, int index);
-  int (*SSL_set_fd)(void* ssl, int socket);
+  void (*SSL_set_bio)(void* ssl, void* reads, void* writes);
   int (*SSL_connect)(void* ssl);
   int (*SSL_accept)(void* ssl);
   int (*SSL_read)(void* ssl, void* to, int bytes);
@@ -47,6 +51,16 @@ struct OpenSsl {
   int (*SSL_has_pending)(const void* ssl);
   int (*SSL_get_error)(const void* ssl, int result);
   void (*ERR_clear_error)();
+  void* (*BIO_meth_new)(int type, const char* name);
+  int (*BIO_meth_set_read)(void* method, int (*read)(void* bio, char* to, int bytes));
+  int (*BIO_meth_set_write)(void* method, int (*write)(void* bio, const char* from, int bytes));
+  int (*BIO_meth_set_ctrl)(void* method, long (*control)(void* bio, int command, long value, void* more));
+  void* (*BIO_new)(const void* method);
+  void (*BIO_set_init)(void* bio, int ready);
+  void (*BIO_set_data)(void* bio, void* data);
+  void* (*BIO_get_data)(void* bio);
+  void (*BIO_set_flags)(void* bio, int flags);
+  void (*BIO_clear_flags)(void* bio, int flags);
 
   // Null if there is none, or one that is too old.
   static const OpenSsl* Get() {
@@ -58,23 +72,24 @@ struct OpenSsl {
   static const OpenSsl* Find() {
     for (const char* version : {"3", "1.1"}) {
       void* library = dlopen(("libssl.so." + std::string(version)).c_str(), RTLD_NOW | RTLD_LOCAL);
-      void* errors = dlopen(("libcrypto.so." + std::string(version)).c_str(), RTLD_NOW | RTLD_LOCAL);
-      if (library == nullptr || errors == nullptr) continue;
+      if (library == nullptr) continue;
       auto* made = new OpenSsl{};
       bool whole = true;
-      const auto find = [&](auto* function, const char* name, void* where) {
-        *reinterpret_cast<void**>(function) = dlsym(where, name);
+      const auto find = [&](auto* function, const char* name) {
+        *reinterpret_cast<void**>(function) = dlsym(library, name);  // Also in the libcrypto that it needs.
         whole &= *function != nullptr;
       };
-#define MARBLE_FIND(name) find(&made->name, #name, library)
+#define MARBLE_FIND(name) find(&made->name, #name)
       MARBLE_FIND(TLS_method), MARBLE_FIND(SSL_CTX_new), MARBLE_FIND(SSL_CTX_free), MARBLE_FIND(SSL_CTX_ctrl);
       MARBLE_FIND(SSL_CTX_set_ciphersuites), MARBLE_FIND(SSL_CTX_set_num_tickets);
       MARBLE_FIND(SSL_CTX_set_psk_client_callback), MARBLE_FIND(SSL_CTX_set_psk_server_callback);
-      MARBLE_FIND(SSL_new), MARBLE_FIND(SSL_free), MARBLE_FIND(SSL_set_ex_data), MARBLE_FIND(SSL_get_ex_data), MARBLE_FIND(SSL_set_fd);
+      MARBLE_FIND(SSL_new), MARBLE_FIND(SSL_free), MARBLE_FIND(SSL_set_ex_data), MARBLE_FIND(SSL_get_ex_data), MARBLE_FIND(SSL_set_bio);
       MARBLE_FIND(SSL_connect), MARBLE_FIND(SSL_accept), MARBLE_FIND(SSL_read), MARBLE_FIND(SSL_write);
-      MARBLE_FIND(SSL_has_pending), MARBLE_FIND(SSL_get_error);
+      MARBLE_FIND(SSL_has_pending), MARBLE_FIND(SSL_get_error), MARBLE_FIND(ERR_clear_error);
+      MARBLE_FIND(BIO_meth_new), MARBLE_FIND(BIO_meth_set_read), MARBLE_FIND(BIO_meth_set_write), MARBLE_FIND(BIO_meth_set_ctrl);
+      MARBLE_FIND(BIO_new), MARBLE_FIND(BIO_set_init), MARBLE_FIND(BIO_set_data), MARBLE_FIND(BIO_get_data);
+      MARBLE_FIND(BIO_set_flags), MARBLE_FIND(BIO_clear_flags);
 #undef MARBLE_FIND
-      find(&made->ERR_clear_error, "ERR_clear_error", errors);
       if (whole) return made;
       delete made;
     }
@@ -82,35 +97,7 @@ struct OpenSsl {
   }
 };
 
-// OpenSSL writes in a way that ends programs whose other end has gone, unless they ignore this signal, as Python does if nobody tells it
-// otherwise. While this lives, the thread that made it gets none.
-class WithoutSigpipe {
- public:
-  WithoutSigpipe() {
-    struct sigaction now{};
-    sigset_t pending;
-    sigemptyset(&pipe_);
-    sigaddset(&pipe_, SIGPIPE);
-    needed_ = sigaction(SIGPIPE, nullptr, &now) == 0 && now.sa_handler != SIG_IGN && sigpending(&pending) == 0 && sigismember(&pending, SIGPIPE) == 0;
-    if (needed_) pthread_sigmask(SIG_BLOCK, &pipe_, &before_);
-  }
-  ~WithoutSigpipe() {
-    if (!needed_) return;
-    const int error = errno;
-    const timespec at_once{};
-    while (sigtimedwait(&pipe_, nullptr, &at_once) < 0 && errno == EINTR) continue;
-    pthread_sigmask(SIG_SETMASK, &before_, nullptr);
-    errno = error;
-  }
-  WithoutSigpipe(const WithoutSigpipe&) = delete;
-  WithoutSigpipe& operator=(const WithoutSigpipe&) = delete;
-
- private:
-  sigset_t pipe_, before_;
-  bool needed_;
-};
-
-// One end of a connection, on a socket that does not block. It begins with `Connect` or `Accept`.
+// One end of a connection, on a socket that blocks. It begins with `Connect` or `Accept`.
 class TlsSession {
  public:
   // Gives the secret of who says this name; empty: nobody has it.
@@ -120,7 +107,7 @@ class TlsSession {
     virtual std::string KeyOf(const std::string& name) = 0;
   };
 
-  explicit TlsSession(int socket) : socket_(socket) {}
+  explicit TlsSession(int socket) : socket_(socket), in_(new char[kInBytes]) {}
   ~TlsSession() {
     if (ssl_ != nullptr) lib_->SSL_free(ssl_);
     if (context_ != nullptr) lib_->SSL_CTX_free(context_);
@@ -158,72 +145,133 @@ class TlsSession {
   }
   const std::string& name() const { return name_; }
 
-  // As recv and send of a socket that blocks, with these limits in milliseconds; -1: none.
-  ssize_t Read(void* to, size_t bytes, int wait_ms) {
-    const ssize_t read = Repeat([&] { return lib_->SSL_read(ssl_, to, static_cast<int>(std::min(bytes, kMost))); }, wait_ms, drained_);
-    drained_ = read > 0 && static_cast<size_t>(read) < bytes && !HasMore();
-    return read;
+  // As recv.
+  ssize_t Read(void* to, size_t bytes) {
+    for (bool wants = !HasMore();; wants = true) {
+      if (const ssize_t came = wants ? Receive() : 1; came <= 0) return came;
+      const ssize_t read = Try([&] { return lib_->SSL_read(ssl_, to, static_cast<int>(std::min(bytes, kInBytes))); });
+      if (read != kWantsMore) return read;
+    }
   }
-  // Whether something has been read from the socket, but not from here.
+  // Whether something has been read from the socket, but not from here. The reader's.
   bool HasMore() {
     const std::lock_guard lock(mutex_);
-    return lib_->SSL_has_pending(ssl_) == 1;
+    return begin_ < end_ || lib_->SSL_has_pending(ssl_) == 1;
   }
-  ssize_t Write(const void* from, size_t bytes, int wait_ms) {
-    return Repeat([&] { return lib_->SSL_write(ssl_, from, static_cast<int>(std::min(bytes, kMost))); }, wait_ms);
+  // As `SendParts`.
+  bool Write(const std::vector<iovec>& parts) {
+    joined_.clear();
+    for (const iovec& part : parts) {
+      const auto* bytes = static_cast<const char*>(part.iov_base);
+      // Small parts go together: each record has a seal of its own.
+      if (joined_.size() + part.iov_len <= kRecordMax) {
+        joined_.append(bytes, part.iov_len);
+        continue;
+      }
+      if (!Seal(joined_.data(), joined_.size()) || !Seal(bytes, part.iov_len)) return false;
+      joined_.clear();
+    }
+    return Seal(joined_.data(), joined_.size()) && Flush(0);
   }
 
  private:
-  static constexpr size_t kMost = 1 << 20;
-  static constexpr int kMode = 33, kReadAhead = 41, kMinVersion = 123, kTls13 = 0x0304;  // of SSL_CTX_ctrl
-  // What was written in part may be, and a write may be repeated from a buffer elsewhere.
-  static constexpr long kPartialWrites = 1 | 2;
-  static constexpr int kWantRead = 2, kWantWrite = 3, kClosed = 6;  // of SSL_get_error
+  static constexpr size_t kInBytes = 128 << 10, kRecordMax = 16 << 10;
+  static constexpr size_t kOutBytes = 64 << 10;  // So much leaves at a time: the other end opens it while the next is sealed.
+  static constexpr ssize_t kWantsMore = -2;
+  static constexpr int kMinVersion = 123, kTls13 = 0x0304;  // of SSL_CTX_ctrl
+  static constexpr int kWantRead = 2, kClosed = 6;          // of SSL_get_error
+  static constexpr int kSourceAndSink = 0x0400, kFlush = 11, kReadAgain = 1 | 8;  // of a BIO: its type, a command, its flags
 
   static TlsSession* Of(void* ssl) { return static_cast<TlsSession*>(OpenSsl::Get()->SSL_get_ex_data(ssl, 0)); }
 
   bool Prepare() {
     if (lib_ == nullptr || (context_ = lib_->SSL_CTX_new(lib_->TLS_method())) == nullptr) return false;
     lib_->SSL_CTX_ctrl(context_, kMinVersion, kTls13, nullptr);
-    lib_->SSL_CTX_ctrl(context_, kMode, kPartialWrites, nullptr);
-    lib_->SSL_CTX_ctrl(context_, kReadAhead, 1, nullptr);  // Else each record takes two calls of the system.
     lib_->SSL_CTX_set_num_tickets(context_, 0);
     return lib_->SSL_CTX_set_ciphersuites(context_, "TLS_AES_128_GCM_SHA256") == 1;
+  }
+  // How OpenSSL reads from `in_`, and writes into `out_`. Null: there is no memory for it.
+  static const void* Buffers() {
+    static const void* const method = [] {
+      const OpenSsl* lib = OpenSsl::Get();
+      void* made = lib->BIO_meth_new(kSourceAndSink, "marble");
+      if (made == nullptr) return made;
+      lib->BIO_meth_set_read(made, [](void* bio, char* to, int bytes) {
+        auto* self = static_cast<TlsSession*>(OpenSsl::Get()->BIO_get_data(bio));
+        const size_t taken = std::min(static_cast<size_t>(bytes), self->end_ - self->begin_);
+        (taken == 0 ? self->lib_->BIO_set_flags : self->lib_->BIO_clear_flags)(bio, kReadAgain);
+        std::memcpy(to, self->in_.get() + self->begin_, taken);
+        self->begin_ += taken;
+        return taken == 0 ? -1 : static_cast<int>(taken);
+      });
+      lib->BIO_meth_set_write(made, [](void* bio, const char* from, int bytes) {
+        try {
+          static_cast<TlsSession*>(OpenSsl::Get()->BIO_get_data(bio))->out_.append(from, static_cast<size_t>(bytes));
+          return bytes;
+        } catch (const std::bad_alloc&) {
+          return -1;
+        }
+      });
+      lib->BIO_meth_set_ctrl(made, [](void*, int command, long, void*) { return command == kFlush ? 1L : 0L; });
+      return made;
+    }();
+    return method;
   }
   template <typename Shake>
   bool Begin(Shake shake, int wait_ms) {
     ssl_ = lib_->SSL_new(context_);
-    if (ssl_ == nullptr || lib_->SSL_set_ex_data(ssl_, 0, this) != 1 || lib_->SSL_set_fd(ssl_, socket_) != 1) return false;
-    return Repeat(shake, wait_ms) == 1;
-  }
-  // Tries until it is done, and waits for the socket in between, while the other thread may go on; or before, if all that came was taken.
-  template <typename Step>
-  ssize_t Repeat(Step step, int wait_ms, bool drained = false) {
+    if (ssl_ == nullptr || lib_->SSL_set_ex_data(ssl_, 0, this) != 1 || Buffers() == nullptr) return false;
+    void* bio = lib_->BIO_new(Buffers());
+    if (bio == nullptr) return false;
+    lib_->BIO_set_data(bio, this);
+    lib_->BIO_set_init(bio, 1);
+    lib_->SSL_set_bio(ssl_, bio, bio);
     while (true) {
-      short events = POLLIN;
-      if (!std::exchange(drained, false)) {
-        const std::lock_guard lock(mutex_);
-        const WithoutSigpipe quiet;
-        lib_->ERR_clear_error();
-        errno = 0;
-        const int result = step();
-        if (result > 0) return result;
-        const int error = lib_->SSL_get_error(ssl_, result);
-        if (error == kClosed) return 0;
-        if (error != kWantRead && error != kWantWrite) {
-          if (errno == 0 || errno == EAGAIN) errno = ECONNRESET;
-          return -1;
-        }
-        events = error == kWantRead ? POLLIN : POLLOUT;
-      }
-      pollfd state{socket_, events, 0};
+      const ssize_t done = Try(shake);
+      if (!Flush(0) || done != kWantsMore) return done == 1;
+      pollfd state{socket_, POLLIN, 0};
       const int ready = poll(&state, 1, wait_ms);
-      if (ready == 0) {
-        errno = EAGAIN;
-        return -1;
-      }
-      if (ready < 0 && errno != EINTR) return -1;
+      if (ready < 0 && errno == EINTR) continue;
+      if (ready <= 0 || Receive() <= 0) return false;
     }
+  }
+  // What `step` gives, as recv would; or `kWantsMore` from the other end.
+  template <typename Step>
+  ssize_t Try(Step step) {
+    const std::lock_guard lock(mutex_);
+    lib_->ERR_clear_error();
+    const int result = step();
+    if (result > 0) return result;
+    const int error = lib_->SSL_get_error(ssl_, result);
+    errno = ECONNRESET;
+    return error == kClosed ? 0 : error == kWantRead ? kWantsMore : -1;
+  }
+  // As recv, into `in_`, once that is empty.
+  ssize_t Receive() {
+    if (begin_ < end_) return static_cast<ssize_t>(end_ - begin_);
+    const ssize_t came = recv(socket_, in_.get(), kInBytes, 0);
+    const std::lock_guard lock(mutex_);
+    begin_ = 0;
+    end_ = static_cast<size_t>(std::max<ssize_t>(came, 0));
+    return came;
+  }
+  bool Seal(const char* from, size_t bytes) {
+    for (size_t at = 0; at < bytes; at += kOutBytes) {
+      const auto some = static_cast<int>(std::min(bytes - at, kOutBytes));
+      if (Try([&] { return lib_->SSL_write(ssl_, from + at, some); }) != some || !Flush(kOutBytes)) return false;
+    }
+    return true;
+  }
+  // Sends what is sealed, if it is more than `least`.
+  bool Flush(size_t least) {
+    {
+      const std::lock_guard lock(mutex_);
+      if (out_.size() <= least) return true;
+      leaving_.clear();
+      leaving_.swap(out_);
+    }
+    std::vector<iovec> parts{{leaving_.data(), leaving_.size()}};
+    return SendParts(socket_, &parts);
   }
 
   const OpenSsl* const lib_ = OpenSsl::Get();
@@ -231,9 +279,12 @@ class TlsSession {
   std::string name_, key_;
   Keys* keys_ = nullptr;
   void* context_ = nullptr;
-  bool drained_ = false;  // the reader's: it has had all that came
-  std::mutex mutex_;      // `ssl_` is for one thread at a time.
+  std::string joined_, leaving_;  // the writer's
+  std::mutex mutex_;              // guards all that follows
   void* ssl_ = nullptr;
+  const std::unique_ptr<char[]> in_;  // records that have come, from `begin_` to `end_`; what was never used takes no memory
+  size_t begin_ = 0, end_ = 0;
+  std::string out_;  // records that are to leave
 };
 
 }  // namespace marble
