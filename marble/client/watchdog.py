@@ -145,6 +145,7 @@ class StreamWatchdog:
             if wait.deadline <= now:
                 reader.cancel()
         puts = self._puts()
+        self._due = min([self._due, *(put.expire(now) for put in puts)])
         if self._probe is None and (questions := self._questions(now, waits, puts)):
             with self._lock:
                 if not self._closed.is_set():
@@ -153,7 +154,6 @@ class StreamWatchdog:
                     )
                     probe.start()
                     self._probe = probe
-        self._due = min([self._due, *(put.expire(now) for put in puts)])
 
     def _questions(
         self, now: float, waits: dict[fl.FlightStreamReader, _Wait], puts: Sequence[WriteStream]

@@ -7,7 +7,7 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from marble.runtime.settling import EngineFuture
 
@@ -28,11 +28,13 @@ class LazyFuture(EngineFuture):
     """
 
     # As long as nobody asks for its ``__dict__`` Python makes none, which would cost more than all the rest.
-    __init__ = object.__init__
     _outcome: Any = _NOT_YET
     _failure: BaseException | None = _NOT_YET
     _first: Callable[[Future[Any]], object] | None = None
     _is_made = False
+
+    if not TYPE_CHECKING:
+        __init__ = object.__init__  # Not that of `Future`, and no call of Python.
 
     def __getattr__(self, name: str) -> Any:
         # Called for what is not there: an attribute of `Future`, before it was made.
