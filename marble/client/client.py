@@ -207,8 +207,10 @@ class RemoteBackend:
         _live.add(self)
         self._own_calls = self._call_streams = CallStreams(self._client, self._start_watch)
         self._call_places: dict[int, _CallPlace] = {}
-        # A partition looks around only when none of its nodes can help.
-        refresh = None if isinstance(self, RemotePartition) else self._refresh
+        refresh: Callable[[], None] | None = self._refresh
+        if isinstance(self, RemotePartition):
+            self._own_calls.close()  # Small calls name their group, which it knows by `share` alone.
+            refresh = None  # It looks around only when none of its nodes can help.
         self._watchdog = StreamWatchdog(
             self._tracker, self._clients, self._closed, self._open_puts, refresh, self._own_calls.silent
         )
@@ -901,7 +903,7 @@ class RemotePartition(RemoteBackend):
     """One partition of a table. Its nodes change, so that whoever has it may tell of it."""
 
     def share(self, streams: CallStreams, group: int) -> None:
-        """Make calls about `group`, of which this is the table, on `streams`."""
+        """Make small calls about `group`, of which this is the table, on `streams`. Without this it makes none."""
         self._call_streams, self._group = streams, group
 
     def _refresh(self) -> None:

@@ -50,6 +50,7 @@ from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_reads import read_settled
 from marble.node.latency import CallMetrics
 from marble.node.local import ANSWER_MARGIN_S, LocalBackend, scan_view
+from marble.node.node import GROUP
 from marble.server.actions import ACTIONS, Actions
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.change_streams import ChangeStreams
@@ -258,6 +259,9 @@ class TablesService:
     def do_exchange(self, context: Any, descriptor: flight.FlightDescriptor, reader: Any, writer: Any) -> None:
         """Look up keys, or take a stream of batches, or of calls; see the module's head."""
         if tuple(descriptor.path or ()) == wire.CALLS:
+            if self._backend.group != GROUP:
+                # Whoever means this group by 0 would write into group 0, or take its answers for this one's.
+                raise UsageError("each small call names its group: open their stream without the header marble-group")
             self._client_streams.take_calls(context, reader, writer)
             return
         name, verb, rest = _path(descriptor, (wire.GET, wire.UPSERT, wire.DELETE, wire.UPSERT_PARTS))
