@@ -4,7 +4,7 @@ Rule 1: those of one partition come in the order of its log. Between partitions 
 `marble.model.followed_ranges` says who is followed when.
 Rule 2: what has been given out, and nothing else, counts in the position from which to go on.
 
-A client's partitions that have caught up rest: whoever iterates takes what comes for them. For each of the others there is a thread
+Partitions rest where they can: whoever iterates takes what comes for them. For each of the others there is a thread
 ("marble-partition-changes"), which holds at most one step that nobody has taken. They end with the last change, with
 `PartitionChanges.close`, and when nobody has the iterator any more.
 """

@@ -119,6 +119,7 @@ class Outcomes:
         self.opened: dict[int, int] = {}
         self._time_us = 0
         self._news = threading.Condition()
+        self._resting: list[Callable[[], None]] = []
         self._refused: array[int] = array("Q")
         self._late: array[int] = array("Q")
         self._times: array[int] = array("Q")
@@ -175,7 +176,7 @@ class Outcomes:
                 self._mark_times.append(time_us)
                 if len(self._marks) > MARKS_MAX:
                     del self._marks[::2], self._mark_times[::2]
-            self._news.notify_all()
+            self._tell()
 
     def restart(self, index: int, time_us: int, kept: bytes) -> None:
         """The state is that after entry `index` now. `kept`: what `encode` once gave, if anything."""
@@ -189,7 +190,7 @@ class Outcomes:
             if found is not None and found["floor"] <= index <= found["last"]:
                 self.floor = found["floor"]
                 self._take(found, index)
-            self._news.notify_all()
+            self._tell()
 
     def _clear(self) -> None:
         for numbers in (self._refused, self._late, self._times, self._marks, self._mark_times):
@@ -300,16 +301,29 @@ class Outcomes:
         with self._news:
             return self._news.wait_for(lambda: self.last > index or self.ended or given_up(), timeout_s)
 
+    def call_after(self, index: int, wake: Callable[[], None]) -> None:
+        """As `wait`, without a thread: call `wake` once, which waits for nobody. It may be for nothing."""
+        with self._news:
+            if self.last > index or self.ended:
+                wake()
+            else:
+                self._resting.append(wake)
+
+    def _tell(self) -> None:
+        self._news.notify_all()
+        while self._resting:
+            self._resting.pop()()
+
     def wake(self) -> None:
         """Let all who wait see whether they have given up."""
         with self._news:
-            self._news.notify_all()
+            self._tell()
 
     def end(self) -> None:
         """No more entries will be applied."""
         with self._news:
             self.ended = True
-            self._news.notify_all()
+            self._tell()
 
 
 def _decode(kept: bytes) -> dict[str, Any] | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
@@ -59,7 +60,7 @@ class FollowedNode(Protocol):
 
 
 class LocalChanges:
-    """A `marble.model.changes.ChangeStream` of a node in this process.
+    """A `marble.model.changes.RestingStream` of a node in this process.
 
     Parameters
     ----------
@@ -99,6 +100,8 @@ class LocalChanges:
         self._outcomes = machine.outcomes
         self._beat_s = beat_s
         self._closed = False
+        self._attention: deque[contextlib.AbstractContextManager[None]] = deque()
+        """What is entered while it rests. Whoever takes it out leaves it."""
         self._until = INDEX_MAX if request.until is None else request.until
         self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._snapshot = request.snapshot
@@ -148,10 +151,46 @@ class LocalChanges:
                 return step
         raise StopIteration
 
+    def rest(self, wake: Callable[[], None]) -> bool:
+        if self.index is None or self._may_end():
+            return False
+        attentive = self._node.attentive(self._group)
+        attentive.__enter__()
+        self._attention.append(attentive)
+        if self._closed:
+            self._leave_attention()
+        self._outcomes.call_after(self.index, wake)
+        return True
+
+    def take_ready(self) -> ChangeStep | None:
+        if not self._node.is_elsewhere:
+            self._leave_attention()
+        if self.index is None or self._may_end():
+            return None
+        if self._outcomes.last <= self.index:
+            return ChangeStep({}, self.index)
+        try:
+            step = next(self._state, None) or self._next_entries()
+        except StopIteration:
+            return None
+        if step is not None:
+            self.index = step.index
+        return step
+
     def close(self) -> None:
         self._closed = True
         if not self._node.is_elsewhere:  # A lock that a forked child has may never be given back.
+            self._leave_attention()
             self._outcomes.wake()
+
+    def _may_end(self) -> bool:
+        """Whether anything else than another entry may come next."""
+        limited = self._deadline is not None or self._until != INDEX_MAX
+        return limited or self._closed or self._outcomes.ended or not self._tables or self._node.is_elsewhere
+
+    def _leave_attention(self) -> None:
+        with contextlib.suppress(IndexError):
+            self._attention.pop().__exit__(None, None, None)
 
     def _next_entries(self) -> ChangeStep | None:
         """The step after `index`, once there is one; None if there was another reason to wake up. Raises StopIteration at the end."""

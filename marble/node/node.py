@@ -155,7 +155,7 @@ class Node:
         self._random = random or SystemRandom()
         self._peers: dict[int, str] = {}
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
-        self._watch_lock = threading.Lock()
+        self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
         self._resources = contextlib.ExitStack()
         with contextlib.ExitStack() as stack:
             files.make_directory("")

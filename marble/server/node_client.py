@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 import pyarrow as pa
 
@@ -27,7 +27,7 @@ from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, Unav
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream
+from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, RestingStream
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -359,6 +359,15 @@ class _Followed:
         if self._closed:
             self._stream.close()
         return next(self._stream)
+
+    def rest(self, wake: Callable[[], None]) -> bool:
+        return cast(RestingStream, self._stream).rest(wake)
+
+    def take_ready(self) -> ChangeStep | None:
+        try:
+            return cast(RestingStream, self._stream).take_ready()
+        except (UnavailableError, UsageError):
+            return None  # A thread meets it again, and may go on elsewhere.
 
     def close(self) -> None:
         self._closed = True

@@ -107,12 +107,19 @@ def test_who_waits_gets_what_is_written_until_somebody_closes(table: marble.Tabl
     eventually(lambda: not followers(), "the end of the threads")
 
 
-def test_what_nobody_has_any_more_ends(table: marble.Table) -> None:
-    changes = table.changes()
-    assert len(followers()) == PARTITIONS
+@pytest.mark.parametrize(("timeout_s", "threads"), [(None, 0), (3600, PARTITIONS)])
+def test_what_nobody_has_any_more_ends(
+    db: marble.Database, table: marble.Table, timeout_s: float | None, threads: int
+) -> None:
+    def watched() -> int:
+        return sum(requests.watchers for requests in db._backend.node._requests.values())
+
+    changes = table.changes(timeout_s=timeout_s)
+    assert len(followers()) == threads
+    eventually(lambda: watched() == PARTITIONS, "attention for each partition")
     del changes
     gc.collect()
-    eventually(lambda: not followers(), "the end of the threads")
+    eventually(lambda: not followers() and not watched(), "the end of the threads, and of the attention")
 
 
 @pytest.mark.parametrize(

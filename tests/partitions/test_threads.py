@@ -6,7 +6,10 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
@@ -48,6 +51,24 @@ def test_many_cost_as_much_as_few(make_cluster: Callable[..., Cluster]) -> None:
     few, many = json.loads(done.stdout)
     # Sixteen threads ask several partitions at a time.
     assert max(more - less for more, less in zip(many, few, strict=True)) < PARTITIONS * 3 // 4, (few, many)
+
+
+@pytest.mark.parametrize("way", ["embedded", "serving"])
+def test_who_has_the_partitions_follows_them_without_threads(
+    way: str, make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    db = marble.open(tmp_path / "db") if way == "embedded" else make_cluster(3, **PATIENT).servers[1].database
+    with db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=8)
+        with table.changes() as changes, ThreadPoolExecutor(1) as reader:
+            for number in range(40):
+                coming = reader.submit(next, changes)
+                table.write(rows(number, number + 1))
+                assert coming.result(WAIT_S)["id"].to_pylist() == [number]
+            assert not changes._streams._taken
+            rest = reader.submit(list, changes)
+            changes.close()
+            assert rest.result(WAIT_S) == []
 
 
 def test_who_follows_without_threads_misses_nothing_when_leaders_change(make_cluster: Callable[..., Cluster]) -> None:
