@@ -95,15 +95,18 @@ class Node:
     """A transport, what it receives, and what it counted."""
 
     def __init__(
-        self, number: int, security: SecurityConfig, options: TransportOptions = QUICK, service: Any = None
+        self,
+        number: int,
+        security: SecurityConfig,
+        options: TransportOptions = QUICK,
+        service: Any = None,
+        endpoint: str = "127.0.0.1:0",
     ) -> None:
         self.number = number
         self.metrics = Metrics()
         watched = WatchedSecurity(security, number, self.metrics)
         self.security = watched
-        self.transport = FlightTransport(
-            "127.0.0.1:0", "c", number, options=options, metrics=self.metrics, security=watched
-        )
+        self.transport = FlightTransport(endpoint, "c", number, options=options, metrics=self.metrics, security=watched)
         self.inbox: queue.SimpleQueue[list[Envelope]] = queue.SimpleQueue()
         self.service = service or Service()
 

@@ -14,6 +14,7 @@ import pytest
 from transport.pki import LOCAL, QUICK, Files, Node, ask, authority, client, eventually, running
 
 from marble.commands.certs import issue
+from marble.commands.demo.processes import find_free_ports
 from marble.config import SecurityConfig, TlsConfig
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
@@ -158,8 +159,10 @@ def test_a_client_s_certificate_cannot_pose_as_a_server(files: Files) -> None:
 class Streams(Node):
     """A node whose clients keep streams open."""
 
-    def __init__(self, security: SecurityConfig, options: TransportOptions = QUICK) -> None:
-        super().__init__(1, security, options, service=self)
+    def __init__(
+        self, security: SecurityConfig, options: TransportOptions = QUICK, endpoint: str = "127.0.0.1:0"
+    ) -> None:
+        super().__init__(1, security, options, self, endpoint)
 
     def do_exchange(self, context: object, descriptor: object, reader: object, writer: object) -> None:
         for chunk in reader:  # type: ignore[attr-defined]
@@ -234,6 +237,21 @@ def test_files_that_do_not_fit_change_nothing(files: Files) -> None:
         files.put("node.key", key)
         eventually(lambda: node.count("security_reloads") == 1, "not read again")
         assert serial(node.endpoint) != before
+
+
+def test_what_is_told_of_a_port_is_not_of_who_had_it_before(files: Files) -> None:
+    endpoint = f"127.0.0.1:{find_free_ports(1)[0]}"
+    former = SecurityConfig(), dataclasses.replace(QUICK, sockets="off"), PLAIN, "grpc"
+    for security, options, credentials, carrier in (
+        former,
+        (SecurityConfig(tls=files.node()), QUICK, client(), "unix"),
+    ):
+        with running(Streams(security, options, endpoint).start()), credentials.client(endpoint) as made:
+            writer, reader = made.do_exchange(fl.FlightDescriptor.for_path("x"))
+            writer.write_metadata(b"1")
+            reader.read_chunk()
+            writer.close()
+            assert credentials.way_to(endpoint)[0] == carrier
 
 
 def test_streams_leave_grpc_for_who_was_let_in_alone(files: Files) -> None:

@@ -53,8 +53,12 @@ class SocketPlaces {
   // What the last stream there has taken, of whomever.
   Way To(const std::string& host, const std::string& port) {
     const std::lock_guard lock(mutex_);
-    const auto found = known_.lower_bound({host, port, ""});
-    return found == known_.end() || std::get<0>(found->first) != host || std::get<1>(found->first) != port ? Way{} : found->second.way;
+    const Known* last = nullptr;
+    for (auto each = known_.lower_bound({host, port, ""}); each != known_.end(); ++each) {
+      if (std::get<0>(each->first) != host || std::get<1>(each->first) != port) break;
+      if (last == nullptr || each->second.kept > last->kept) last = &each->second;
+    }
+    return last == nullptr ? Way{} : last->way;
   }
 
  private:
@@ -67,6 +71,7 @@ class SocketPlaces {
     Clock::time_point ask_again{};
     std::chrono::milliseconds pause = kPauseMin;
     Way way{};
+    Clock::time_point kept{};
   };
 
   arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request) {
@@ -106,7 +111,7 @@ class SocketPlaces {
   void Keep(const CallPlace& place, const Known& known) {
     const std::lock_guard lock(mutex_);
     if (known_.size() >= kKnownMax) known_.clear();
-    known_[{place.host, place.port, place.identity}] = known;
+    (known_[{place.host, place.port, place.identity}] = known).kept = Clock::now();
   }
 
   Known Find(const CallPlace& place) {
