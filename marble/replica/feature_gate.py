@@ -72,7 +72,7 @@ class FeatureGate:
             self.check(proposal.kind)
             return proposal
         level = self._level_for_table()
-        if level <= self.needed:
+        if not level:
             return proposal
         try:
             self._check(level)
@@ -83,9 +83,13 @@ class FeatureGate:
     def _level_for_table(self) -> int:
         """What the creation of one more table is to say, if all members have it."""
         machine = self._machine
-        if machine is not None and machine.table_count >= FEW_TABLES_MAX - CREATIONS_AHEAD:
-            return FeatureLevel.MANY_TABLES
-        return FIRST_TABLE_LEVEL if machine is not None and machine.is_blank else FeatureLevel.FIRST
+        if machine is None or machine.feature_level >= FeatureLevel.MANY_TABLES:
+            return FeatureLevel.FIRST
+        if machine.table_count >= FEW_TABLES_MAX - CREATIONS_AHEAD:
+            return (
+                FeatureLevel.MANY_TABLES
+            )  # Each, until one is applied: the first may be a repeat, which does nothing.
+        return FIRST_TABLE_LEVEL if machine.is_blank and not self.needed else FeatureLevel.FIRST
 
     def check(self, kind: EntryKind) -> None:
         """Raise unless an entry of `kind` may be proposed now; comes right before that, at the leader.

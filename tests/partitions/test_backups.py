@@ -77,8 +77,12 @@ def test_a_cluster_with_partitions_becomes_others(make_cluster: Make, tmp_path: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("from_snapshot", [False, True])
-def test_other_nodes_get_tables_that_lie_together(make_cluster: Make, tmp_path: Path, from_snapshot: bool) -> None:
+@pytest.mark.parametrize("from_snapshot", [False, True, "as of many tables"])
+def test_other_nodes_get_tables_that_lie_together(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, from_snapshot: bool | str
+) -> None:
+    if from_snapshot == "as of many tables":
+        monkeypatch.setattr("marble.lsm.snapshot.GATHERED_FROM", 0)
     cluster = make_cluster(3, **PATIENT)
     with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
         orders = db.create_table("orders", SCHEMA, ["id"], partitions=4, replicas=2)

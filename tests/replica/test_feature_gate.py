@@ -168,10 +168,13 @@ def test_there_are_more_tables_than_an_older_marble_allows_only_when_no_member_r
         monkeypatch.setattr(f"marble.{module}.FEW_TABLES_MAX", 3)
     monkeypatch.setattr("marble.replica.feature_gate.CREATIONS_AHEAD", 1)
 
+    def creation(name: str) -> Proposal:
+        definition = payload.encode_create_table(name, pa.schema([("k", pa.int64())]), ["k"])
+        return Proposal(EntryKind.CREATE_TABLE, 0, definition)
+
     def tables_after(leader: Leader, names: str) -> int:
         for name in names:
-            definition = payload.encode_create_table(name, pa.schema([("k", pa.int64())]), ["k"])
-            leader.driver.propose([leader.driver.gate.admit(Proposal(EntryKind.CREATE_TABLE, 0, definition))])
+            leader.driver.propose([leader.driver.gate.admit(creation(name))])
             leader.turn()
             leader.commit()
         return leader.machine.table_count
@@ -179,6 +182,7 @@ def test_there_are_more_tables_than_an_older_marble_allows_only_when_no_member_r
     mixed = Leader(n2=LATEST_LEVEL, n3=FeatureLevel.MANY_TABLES - 1)
     assert tables_after(mixed, "abcde") == 3
     mixed.levels[3] = LATEST_LEVEL
+    mixed.driver.gate.admit(creation("lost"))  # Nothing comes of this one.
     assert tables_after(mixed, "de") == 5
     assert mixed.driver.gate.needed == FeatureLevel.MANY_TABLES
 
