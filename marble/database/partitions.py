@@ -899,16 +899,29 @@ class Partitions:
     def close(self) -> None:
         """Idempotent. The catalog stays open."""
         self._closed.set()
+        self._end_gatherings()
+        with self._lock:
+            parts, self._parts = [part for known in self._parts.values() for part in known.values()], {}
+        self._first_writes.close()
+        for part in parts:
+            part.backend.close()
+        self._end_pool()
+
+    def end_threads(self) -> None:
+        """The catalog has stopped, and nobody may ever `close` this. Later calls hear from the catalog what is wrong."""
+        self._end_gatherings()
+        self._first_writes.close()
+        self._end_pool()
+
+    def _end_gatherings(self) -> None:
         with self._lock:
             gatherings, self._gatherings = list(self._gatherings.values()), {}
         for gathering in gatherings:
             gathering.close()
+
+    def _end_pool(self) -> None:
         with self._lock:
-            parts, self._parts = [part for known in self._parts.values() for part in known.values()], {}
             pool, self._pool = self._pool, None
-        self._first_writes.close()
-        for part in parts:
-            part.backend.close()
         if pool is not None:
             pool.shutdown()
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import os
+import weakref
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -29,6 +30,7 @@ import pyarrow as pa
 from marble._core.entry_batch import Proposal
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
 from marble.database import Database
+from marble.database.partitions import Partitions
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -152,6 +154,8 @@ class RaftServer:
         self._config: RaftClusterConfig | None = None
         self._options: NodeOptions | None = None
         self._running: RunningServer | None = None
+        self._partitions: weakref.WeakValueDictionary[int, Partitions] = weakref.WeakValueDictionary()
+        """Of the databases that it has given out."""
 
     # -- life --------------------------------------------------------------------------------------------------------
 
@@ -267,6 +271,9 @@ class RaftServer:
         started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED
         if started and self._running is not None:
             self._running.stop(timeout_s)
+            for known in self._partitions.valuerefs():
+                if (partitions := known()) is not None:
+                    partitions.end_threads()
 
     def __enter__(self) -> RaftServer:
         return self
@@ -368,12 +375,18 @@ class RaftServer:
 
         Tables of this node alone (``create_table(..., replicated=False)``) need no leader.
         """
-        return Database(ServerTables(self._started("database"), self._machine))
+        return self._database_of(ServerTables(self._started("database"), self._machine))
 
     @property
     def leader_database(self) -> Database:
         """As `database`, but tables without partitions are changed only while this node leads: else NotLeaderError, and nothing is done."""
-        return Database(self.backend)
+        return self._database_of(self.backend)
+
+    def _database_of(self, backend: LocalBackend) -> Database:
+        """One whose threads end with this server: who writes ``server.database.table(…)`` has nothing to close."""
+        made = Database(backend)
+        self._partitions[id(made._partitions)] = made._partitions
+        return made
 
     @property
     def backend(self) -> LocalBackend:

@@ -114,7 +114,13 @@ class WriteStreams:
                 term, lane = self._backend.replica.leading_term, OfferStream()
             if not term:
                 raise self._not_leader()
-            table = _as_learnt(self._table(name), definition)
+            try:
+                present = self._table(name)
+            except UsageError:
+                if definition is None:
+                    raise
+                raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
+            table = _as_learnt(present, definition)
             try:
                 if stamp is not None or fits(batch, self._backend.entry_bytes_max):
                     return then(write(table, batch, term, stamp, lane), _ack, abroad)

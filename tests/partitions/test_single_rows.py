@@ -114,7 +114,7 @@ def test_a_table_that_was_altered_or_dropped_is_not_taken_for_the_former(db: mar
     assert former.get(KEYS[0]) == row(KEYS[0], 3) | {"note": None}
     db.drop_table("t")
     for call in (lambda: former.write(row(KEYS[0], 4)), lambda: former.get(KEYS[0])):
-        with pytest.raises(UsageError, match=r"dropped|there is no table"):  # By who hears of it first.
+        with pytest.raises(UsageError, match="dropped"):
             call()
 
 

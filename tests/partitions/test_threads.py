@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -96,3 +97,19 @@ def test_who_follows_without_threads_misses_nothing_when_leaders_change(make_clu
             eventually(rests, "the same with other leaders")
             follows(50_000)  # More than a leader keeps for calls.
             eventually(rests, "the same after streams")
+
+
+def test_those_of_a_database_that_nobody_closes_end_with_its_server(make_cluster: Callable[..., Cluster]) -> None:
+    before = set(threading.enumerate())
+    cluster = make_cluster(1, **PATIENT)
+    table = cluster.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=4)
+
+    def left() -> list[str]:
+        names = (thread.name for thread in set(threading.enumerate()) - before)
+        return [name for name in names if name.startswith(("marble-gathered", "marble-partition"))]
+
+    for sent in [table.write_async(rows(number, number + 1)) for number in range(200)]:
+        sent.result(WAIT_S)
+    assert "marble-gathered-t" in left()
+    cluster.stop()
+    assert not left()
