@@ -100,8 +100,7 @@ class _Streams:
         """Or the number of a partition that has rested."""
         self._lock = threading.Lock()
         self._streams: list[ChangeStream] = []
-        self._resting: dict[int, RestingStream] = {}
-        """Those that can."""
+        self._able_to_rest: dict[int, RestingStream] = {}
         self._taken: dict[int, threading.Semaphore] = {}
         """Of those that have a thread."""
 
@@ -117,7 +116,7 @@ class _Streams:
     def next(self) -> _Found:
         """What is found next, in any partition. `take` follows a step."""
         while not isinstance(found := self._found.get(), _Found):
-            stream = self._resting[found]
+            stream = self._able_to_rest[found]
             try:
                 step = stream.take_ready()
             except Exception as error:
@@ -131,7 +130,7 @@ class _Streams:
         """A step of partition `number` has been given out: the next one may come."""
         taken = self._taken.get(number)
         if taken is None:
-            self._go_on(number, self._resting[number])
+            self._go_on(number, self._able_to_rest[number])
         else:
             taken.release()
 
@@ -151,7 +150,7 @@ class _Streams:
         with self._lock:
             self._streams.append(stream)
         if isinstance(stream, RestingStream):
-            self._resting[number] = stream
+            self._able_to_rest[number] = stream
         if self.closed:
             stream.close()
         return stream
@@ -161,7 +160,7 @@ class _Streams:
             self._start(number, partial(_same, stream))
 
     def _rests(self, number: int) -> bool:
-        stream = self._resting.get(number)
+        stream = self._able_to_rest.get(number)
         return stream is not None and stream.rest(partial(self._found.put, number))
 
     def _start(self, number: int, begin: Callable[[], ChangeStream]) -> None:

@@ -86,9 +86,8 @@ class FeatureGate:
         if machine is None or machine.feature_level >= FeatureLevel.MANY_TABLES:
             return FeatureLevel.FIRST
         if machine.table_count >= FEW_TABLES_MAX - CREATIONS_AHEAD:
-            return (
-                FeatureLevel.MANY_TABLES
-            )  # Each, until one is applied: the first may be a repeat, which does nothing.
+            # Each, until one is applied: the first may be a repeat, which does nothing.
+            return FeatureLevel.MANY_TABLES
         return FIRST_TABLE_LEVEL if machine.is_blank and not self.needed else FeatureLevel.FIRST
 
     def check(self, kind: EntryKind) -> None:

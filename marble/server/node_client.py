@@ -94,7 +94,7 @@ class NodeClient(RemoteBackend):
         replicas: Replicas,
         endpoints: Sequence[str],
         options: ClientOptions,
-        credentials: Callable[[], Credentials],
+        credentials: Callable[[], Credentials] | None,
         presence: Presence | None = None,
         clients: GroupClients | None = None,
     ) -> None:

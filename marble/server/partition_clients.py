@@ -31,8 +31,6 @@ class NodePartition(NodeClient, RemotePartition):
         The partition's.
     endpoints
         Where nodes are.
-    credentials
-        What this process brings to other nodes.
     presence
         What is known of the nodes elsewhere, too.
     clients
@@ -44,12 +42,11 @@ class NodePartition(NodeClient, RemotePartition):
         replicas: Replicas,
         group: int,
         endpoints: Collection[str],
-        credentials: Callable[[], Credentials],
         presence: Presence,
         clients: ClientPool,
     ) -> None:
         self._group = group
-        super().__init__(replicas, [*endpoints], ClientOptions(), credentials, presence, GroupClients(clients, group))
+        super().__init__(replicas, [*endpoints], ClientOptions(), None, presence, GroupClients(clients, group))
 
     def drop_table(self, table: TableInfo) -> int:
         client = super().drop_table
@@ -87,7 +84,6 @@ class PartitionClients:
     ) -> None:
         self._replicas = replicas
         self._endpoints = endpoints
-        self._credentials = credentials
         self._lock = threading.Lock()
         self._partitions: dict[int, NodePartition] | None = {}
         self._presence = Presence(endpoints)
@@ -102,7 +98,7 @@ class PartitionClients:
             found = self._partitions.get(group)
             if found is None:
                 found = self._partitions[group] = NodePartition(
-                    self._replicas, group, self._others(), self._credentials, self._presence, self._clients
+                    self._replicas, group, self._others(), self._presence, self._clients
                 )
                 found.share(self._streams, group)
             return found

@@ -10,7 +10,6 @@ import functools
 import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from functools import partial
 from typing import Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
@@ -103,7 +102,7 @@ class ServerTables(LeaderTables):
         here, anywhere = super().writer(table), None if table.local else self._anywhere.writer(table)
         if here is None or anywhere is None:
             return None
-        return _Writer(partial(self.changes_here, table), here, anywhere)
+        return _Writer(functools.partial(self.changes_here, table), here, anywhere)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch)

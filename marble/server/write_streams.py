@@ -114,13 +114,7 @@ class WriteStreams:
                 term, lane = self._backend.replica.leading_term, OfferStream()
             if not term:
                 raise self._not_leader()
-            try:
-                present = self._table(name)
-            except UsageError:
-                if definition is None:
-                    raise
-                raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
-            table = _as_learnt(present, definition)
+            table = self._meant(name, definition)
             try:
                 if stamp is not None or fits(batch, self._backend.entry_bytes_max):
                     return then(write(table, batch, term, stamp, lane), _ack, abroad)
@@ -165,6 +159,16 @@ class WriteStreams:
                 "this node stops, and has not taken all of the stream: write the rest to another one"
             )
         return receiver.failure
+
+    def _meant(self, name: str, definition: int | None) -> TableInfo:
+        """The table as its writer knows it. Who names a `definition` has seen it, so one that is not there was dropped."""
+        try:
+            present = self._table(name)
+        except UsageError:
+            if definition is None:
+                raise
+            raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
+        return _as_learnt(present, definition)
 
     @contextlib.contextmanager
     def _listed(self, receiver: PutReceiver) -> Iterator[None]:

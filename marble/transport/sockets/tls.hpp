@@ -228,7 +228,8 @@ class TlsSession {
     lib_->SSL_set_bio(ssl_, bio, bio);
     while (true) {
       const ssize_t done = Try(shake);
-      if (!Flush(0) || done != kWantsMore) return done == 1;
+      if (!Flush(0)) return false;
+      if (done != kWantsMore) return done == 1;
       pollfd state{socket_, POLLIN, 0};
       const int ready = poll(&state, 1, wait_ms);
       if (ready < 0 && errno == EINTR) continue;
