@@ -90,11 +90,8 @@ class _Owner:
 
     def explain(self, result: Result) -> bytes:
         """The error of `result`, as an ack."""
-        try:
-            result.raise_for_error()
-        except MarbleError as error:
-            return encode_ack(Ack.of_error(error))
-        return b""
+        error = result.error()
+        return b"" if error is None else encode_ack(Ack.of_error(error))
 
 
 class FastPathReplication:

@@ -31,11 +31,16 @@ class Result:
     index: int = 0
     """Not 0: the entry repeats one of its session, and this is the answer that the first, at ``index``, got."""
 
+    def error(self) -> MarbleError | None:
+        """The error that this result stands for, or None."""
+        if self.error_code is None:
+            return None
+        return ERROR_CODES.get(self.error_code, InvariantError)(self.message)
+
     def raise_for_error(self) -> int:
         """Return ``value``, or raise the error that this result stands for."""
-        if self.error_code is not None:
-            error: type[MarbleError] = ERROR_CODES.get(self.error_code, InvariantError)
-            raise error(self.message)
+        if (error := self.error()) is not None:
+            raise error
         return self.value
 
 

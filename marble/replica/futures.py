@@ -191,13 +191,10 @@ class PendingFutures:
             for write in self._writes.pop(index, ()):
                 if write.term != term:
                     write.future.set_exception(_overtaken())
-                    continue
-                try:
-                    value = result.raise_for_error()
-                except MarbleError as error:
+                elif (error := result.error()) is not None:
                     write.future.set_exception(error)
                 else:
-                    write.future.set_result(Committed(result.index or index, term, value))
+                    write.future.set_result(Committed(result.index or index, term, result.value))
         if terms[-1] > self._applied_term:
             self._applied_term = terms[-1]
             self._end_older(first, terms[-1])

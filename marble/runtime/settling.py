@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future
 from typing import Any
 
-from marble.errors import OutcomeUnknownError, UnavailableError
+from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 
 
 class _Here(threading.local):
@@ -53,6 +53,12 @@ class EngineFuture(Future[Any]):
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._check_wait()
         return super().exception(timeout)
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        # Who keeps a refusal would keep the frames that it was raised through, and with them tables that have long been replaced.
+        if isinstance(exception, UsageError | NotLeaderError | UnavailableError):
+            exception.__traceback__ = None
+        super().set_exception(exception)
 
     def _check_wait(self) -> None:
         if _here.completes and not self.done():

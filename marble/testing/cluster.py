@@ -25,7 +25,7 @@ from marble.testing.history import History, check
 from marble.testing.leases import LeaseTraffic, LeaseWitness
 from marble.testing.ledger import Ledger, Violation
 from marble.testing.linearize import Answer
-from marble.testing.loop import SECOND, Loop
+from marble.testing.loop import SECOND, Loop, collector_paused
 from marble.testing.model import Model
 from marble.testing.network import Network
 from marble.testing.node import SimulatedNode
@@ -243,6 +243,7 @@ class Simulation:
             else:
                 node.act(group, lambda driver: driver.raft.report_unreachable(to))
 
+    @collector_paused()
     def run(self, steps: int = STEPS) -> Report:
         """Play the whole history.
 

@@ -17,7 +17,7 @@ from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import FastPathFollower, FastPathLeader
 from marble._core.term_index import EntrySpan
-from marble.errors import MarbleError, UnavailableError, check
+from marble.errors import UnavailableError, check
 from marble.model.machine import Result
 from marble.raft.messages import Message, MessageKind
 from marble.replica.futures import Committed
@@ -172,13 +172,11 @@ class SimulatedReplicator:
         for index in [index for index in self._unapplied if index < first + len(results)]:
             check(index >= first, "a call waits for the result of an entry that was passed over")
             result, future = results[index - first], self._unapplied.pop(index)
-            try:
-                value = result.raise_for_error()
-            except MarbleError as error:
+            if (error := result.error()) is not None:
                 future.set_exception(error)
             else:
                 assert self._kernel is not None
-                future.set_result(Committed(result.index or index, self._kernel.term, value))
+                future.set_result(Committed(result.index or index, self._kernel.term, result.value))
 
     def add_peer(self, node: int, votes: bool, match: int) -> bool:
         assert isinstance(self._kernel, FastPathLeader)

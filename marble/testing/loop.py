@@ -1,15 +1,17 @@
 """Virtual time: what will happen, in order of when, and the line of it that a person reads when something broke.
 
 Rule 1: one seed gives one history. Events of one moment happen in the order in which they were planned; nothing depends on a clock, a
-        thread, an address in memory, or the order of a set.
+        thread, an address in memory, the order of a set, or when Python collects garbage.
 Rule 2: one event is one step. A step costs some tens of microseconds of a core, so this file does as little as it can for each.
 """
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import hashlib
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from random import Random
 from typing import Any, Final
@@ -19,6 +21,22 @@ TRANSCRIPT_LINES: Final = 60
 
 SECOND: Final = 1_000_000
 """Virtual time is in whole microseconds."""
+
+
+COLLECTION_STEPS: Final = 20_000
+"""Garbage is collected once in so many steps."""
+
+
+@contextlib.contextmanager
+def collector_paused() -> Iterator[None]:
+    """While a history is played. Left alone, Python collects at moments that depend on all that the process did before."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            gc.enable()
 
 
 class Loop:
@@ -66,6 +84,8 @@ class Loop:
             return False
         self.now, _, action, arguments = heappop(self._heap)
         self.steps += 1
+        if not self.steps % COLLECTION_STEPS:
+            gc.collect()
         action(*arguments)
         return True
 

@@ -44,7 +44,7 @@ from marble.testing.history import History, check
 from marble.testing.joint_alterations import JointAlterations
 from marble.testing.ledger import Violation
 from marble.testing.linearize import Answer
-from marble.testing.loop import SECOND, Loop
+from marble.testing.loop import SECOND, Loop, collector_paused
 from marble.testing.placed_node import PlacedNode, PlacedProcess
 from marble.testing.range_reader import RangeReaders, Replica
 from marble.testing.report import Report
@@ -538,6 +538,7 @@ class PlacementSimulation:
 
     # -- the end ---------------------------------------------------------------------------------------------------------
 
+    @collector_paused()
     def run(self, steps: int) -> Report:
         """Play the whole history. Raises Violation, with notes that say how to repeat it."""
         try:

@@ -7,7 +7,6 @@ Rule 2: damage is met with an error that names a file that was damaged indeed, o
 
 from __future__ import annotations
 
-import gc
 from typing import Final
 
 import pyarrow as pa
@@ -273,9 +272,6 @@ class NodeTables:
         spare = {path for path in there if path.startswith(mark)} - {replica.path(name) for name in _needed(replica)}
         others = {path: count for path, count in self._spare.items() if not path.startswith(mark)}
         self._spare = {**others, **{path: self._spare.get(path, 0) + 1 for path in spare}}
-        if SPARE_SNAPSHOTS_MAX in self._spare.values():
-            # What still holds a reader of such a file may be garbage that waits for Python's collector.
-            gc.collect()
         if late := sorted(path for path, count in self._spare.items() if count > SPARE_SNAPSHOTS_MAX):
             raise Violation(f"node {self._node}: nobody needs {late}, and they stay")
 

@@ -57,6 +57,11 @@ def test_no_call_is_forgotten_by_a_leader_that_rebuilds_its_tables() -> None:
     assert simulate(SWARM_FILES, 686254302, 10_000).acknowledged > 10
 
 
+def test_a_refused_write_keeps_no_files() -> None:
+    """In this history one is applied together with the entry behind which a snapshot is taken."""
+    assert simulate(SWARM_FILES, 2514048142, 10_000).injected["conditions that did not hold"] > 0
+
+
 FAULTS = {
     "blackouts", "clock jumps", "cuts", "cut packets", "elections out of turn", "failed disk operations", "flapping cuts",
     "full disks", "kills", "late packets", "lost answers", "lost packets", "lost requests", "one-way cuts", "pauses",
