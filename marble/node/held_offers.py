@@ -65,7 +65,7 @@ class HeldOffers:
                 self._unknown = last_index
 
     def take(self, offers: list[Offer], now: float, *, steps: bool) -> tuple[list[Offer], list[Offer]]:
-        """Which of `offers`, and of those that wait, may be proposed; and which have waited too long. `steps`: some may hold something."""
+        """Which of `offers`, and of those that wait, may be proposed; and which may wait no longer. `steps`: some may hold something."""
         seen = self._seen = self._now()
         machine = self._machine
         self.looked = machine is not None and bool(self._term) and (steps or bool(self.waiting) or seen is not None)
@@ -89,7 +89,9 @@ class HeldOffers:
                     part = HeldPart(0, 0, 0, entry.payload, wanted)
                     held.append(part)
                     self._coming.append((entry, 0, part))
-            elif offer.came is not None and now > offer.came + self._timeout_s:
+            elif (offer.lane is not None and not offer.lane.patient) or (
+                offer.came is not None and now > offer.came + self._timeout_s
+            ):
                 late.append(offer)
             else:
                 self.waiting.append(offer)

@@ -159,7 +159,10 @@ class PendingRequests:
             self._refuse_new_kinds()
         self._held.led(leading, raft.last_index)
         self._offers, late = self._held.take(self._offers, now, steps=new_kinds)
-        self._refuse(late, UnavailableError(HELD))
+        if late:
+            self._refuse(late, UnavailableError(HELD))
+        if self._held.looked:
+            self._refuse_lanes()
         over = [offer for offer in self._offers if offer.term not in (None, leading)]
         batch = [offer for offer in self._offers if offer.term in (None, leading)] if over else self._offers
         self._offers = []

@@ -40,12 +40,13 @@ class Committed:
 class OfferStream:
     """What the offers of one stream share: once one of them is refused, those after it are, or they would overtake it.
 
-    ``refusal`` is the engine thread's.
+    ``refusal`` is the engine thread's. Unless it is `patient`, what would have to wait for a transaction is refused.
     """
 
-    __slots__ = ("refusal",)
+    __slots__ = ("patient", "refusal")
 
-    def __init__(self) -> None:
+    def __init__(self, *, patient: bool = True) -> None:
+        self.patient = patient
         self.refusal: MarbleError | None = None
 
 

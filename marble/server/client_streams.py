@@ -2,7 +2,8 @@
 
 Rule 1: who may not, or asks for what is not here, is sent another way, which has all answers.
 Rule 2: a write that has something to decide, say because its partition sleeps, is written as any other, and holds up the stream for a
-moment only. If that does not do, it comes again in a stream of its partition's own.
+moment only. If that does not do, it comes again in a stream of its partition's own; at once, if a transaction holds its rows, whose next
+step may be behind it.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class _Lines:
 
     def write(self, writes: Sequence[tuple[int, int, int, int, int, pa.RecordBatch, int]]) -> list[int]:
         # What follows a refused write of a line is refused, too. Each has a session of its own.
-        streams: defaultdict[int, OfferStream] = defaultdict(OfferStream)
+        streams: defaultdict[int, OfferStream] = defaultdict(lambda: OfferStream(patient=False))
         begun = [
             self._begin(kind, group, table, Stamp(session, sequence), rows, term, streams[session])
             for kind, group, table, session, sequence, rows, term in writes

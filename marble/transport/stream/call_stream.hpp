@@ -7,7 +7,8 @@
 //
 // Ownership: whoever waits for an answer keeps it. Thread safety: all of it; `Read` belongs to one thread.
 // Invariants:
-//  1. Of each group one message is under way at a time: so a group that does not answer holds up no other.
+//  1. Of each group one message is under way at a time: so a group that does not answer holds up no other. Steps of transactions over several groups wait
+//     for no answer: those that are owed may wait for them.
 //  2. Whoever finds nobody sending sends all that may go. Nobody holds the mutex over the network.
 #pragma once
 
@@ -300,7 +301,9 @@ class CallStream final : public LineStream {
   // After each change of what is owed, with the lock.
   void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : followed_.empty() ? Owed::kNothing : Owed::kNews; }
 
-  static uint64_t LineOf(const Call& head) { return uint64_t{head.group} << 1 | (head.kind == kGet ? 0 : 1); }
+  // What a group is asked in each of these goes out together.
+  enum Line : uint64_t { kLookUps, kChanges, kSteps, kLines };
+  static uint64_t LineOf(const Call& head) { return uint64_t{head.group} * kLines + (head.kind == kGet ? kLookUps : head.kind == kJoint ? kSteps : kChanges); }
   static size_t CallsOf(const Asked& asked) { return asked.callers.size() + asked.tickets.size(); }
 
   // Takes what may go now out of `waiting_`.
@@ -309,8 +312,9 @@ class CallStream final : public LineStream {
     for (const AskedRef& asked : waiting_) calls[LineOf(asked->head)] += CallsOf(*asked);
     std::erase_if(calls, [this](const auto& each) {
       const auto owed = owed_.find(each.first);
+      if (owed == owed_.end() || each.first % kLines == kSteps) return false;
       // While one message with changes waits for the disk, another one is on its way, if that has as many.
-      return owed != owed_.end() && (each.first % 2 == 0 || owed->second.messages >= kChangesMax || each.second < owed->second.calls);
+      return each.first % kLines == kLookUps || owed->second.messages >= kChangesMax || each.second < owed->second.calls;
     });
     int64_t ready = 0;
     for (const auto& [line, count] : calls) ready += static_cast<int64_t>(count);
@@ -455,7 +459,7 @@ class CallStream final : public LineStream {
   std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these
   const Waking waking_ = std::make_shared<Waking::element_type>(0);
   std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
-  std::unordered_map<uint64_t, UnderWay> owed_;  // by group, look-ups and changes apart
+  std::unordered_map<uint64_t, UnderWay> owed_;  // by line
   std::unordered_map<uint64_t, std::shared_ptr<Pipeline>> lines_;
   std::vector<CallerRef> answered_;              // They do not know it yet.
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait

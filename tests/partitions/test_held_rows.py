@@ -1,0 +1,130 @@
+"""Who waits for rows that a transaction holds keeps that transaction from nothing, and nobody overtakes him."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from server.cluster import Cluster, eventually
+
+import marble
+from marble._core.entry_batch import Proposal
+from marble.client import call_streams, leader_client
+from marble.database import joint_changes
+from marble.errors import UnavailableError
+from marble.lsm import payload
+from marble.model.joint_changes import Answer, Steps, carried_out
+from marble.node import joint_changes as finishing
+from marble.node.node import Node
+from marble.replica.futures import Offer, OfferStream, promise
+from marble.server import client_streams
+from marble.transport.stream import limits
+from marble.types import EntryKind
+
+ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
+NEVER_S = 600.0
+DEADLINE_S = 20.0
+
+
+@dataclass
+class Bank:
+    """A client and its node. `held` and `free` are owners in `group`, `other` is one in another."""
+
+    db: marble.Database
+    node: Node
+    group: int
+    held: int
+    free: int
+    other: int
+    monkeypatch: pytest.MonkeyPatch
+
+    def pay(self, meanwhile: Callable[[], None]) -> None:
+        """Give 10 to `held` and to `other`; `meanwhile` runs while the first one's row is held."""
+
+        def interrupted(transaction: int, groups: Mapping[int, object]) -> Generator[Steps, Sequence[Answer], Any]:
+            steps = carried_out(transaction, groups)
+            answers = yield next(steps)
+            meanwhile()
+            try:
+                while True:
+                    answers = yield steps.send(answers)
+            except StopIteration as end:
+                return end.value
+
+        self.monkeypatch.setattr(joint_changes, "carried_out", interrupted)
+        with self.db.transaction() as t:
+            for owner in (self.held, self.other):
+                t.add("accounts", owner, {"money": 10})
+
+
+@pytest.fixture
+def bank(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) -> Iterator[Bank]:
+    monkeypatch.setattr(finishing, "WAIT_S", NEVER_S)
+    cluster = make_cluster(1)
+    running = cluster.servers[1]._running
+    assert running is not None
+    with marble.connect("grpc://" + cluster.config.endpoints[1]) as db:
+        accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=2)
+        first, second = ([each for each in range(99) if accounts.partition_of(each) == part] for part in (0, 1))
+        for owner in (first[0], first[1], second[0]):
+            accounts.write({"owner": owner, "money": 0})
+        # Each of these would end a wait after a while.
+        monkeypatch.setattr(client_streams, "SLOW_S", DEADLINE_S)
+        monkeypatch.setattr(call_streams, "SILENT_S", NEVER_S)
+        monkeypatch.setattr(leader_client, "FIRST_ATTEMPT_S", NEVER_S)
+        monkeypatch.setattr(leader_client, "ATTEMPT_TIMEOUT_S", NEVER_S)
+        monkeypatch.setattr(limits, "SILENCE_MAX_S", NEVER_S)
+        yield Bank(db, running.node, accounts.info.group(0), first[0], first[1], second[0], monkeypatch)
+
+
+def add(bank: Bank) -> None:
+    with bank.db.transaction() as t:
+        t.add("accounts", bank.held, {"money": 1})
+
+
+def write(bank: Bank) -> None:
+    bank.db.table("accounts").write({"owner": bank.held, "money": 7})
+
+
+@pytest.mark.parametrize(("change", "callers", "money"), [(add, 3, 13), (write, 1, 7)])
+def test_steps_pass_what_their_client_has_waiting(
+    bank: Bank, change: Callable[[Bank], None], callers: int, money: int
+) -> None:
+    offers = bank.node.requests(bank.group)._held
+    calls: list[Future[None]] = []
+    waiting: list[Offer] = []
+
+    def call() -> None:
+        for _ in range(callers):
+            calls.append(pool.submit(change, bank))
+            eventually(lambda: len(offers.waiting) == len(calls), "a change that waits")
+        waiting.extend(offers.waiting)
+
+    with ThreadPoolExecutor(callers) as pool:
+        bank.pay(call)
+    assert [offer.future.exception(DEADLINE_S) for offer in waiting] == [None] * callers, "none waited in vain"
+    assert [each.result() for each in calls] == [None] * callers
+    assert bank.db.table("accounts").get(bank.held) == {"owner": bank.held, "money": money}
+
+
+def test_what_follows_a_write_that_waited_in_vain_is_refused(bank: Bank) -> None:
+    table, lane = bank.db.table("accounts"), OfferStream()
+
+    def offer(owner: int, came: float) -> Offer:
+        rows = payload.encode_rows(pa.record_batch([[owner], [7]], schema=ACCOUNTS))
+        partition = bank.node.machines[bank.group].table("accounts")
+        return Offer(Proposal(EntryKind.WRITE, partition.id, rows), promise(), None, lane, came)
+
+    def write_both() -> None:
+        offers = [offer(bank.held, time.monotonic() - NEVER_S), offer(bank.free, time.monotonic())]
+        bank.node._engine.call(lambda: [bank.node._engine._offer(bank.group, each) for each in offers])
+        for each in offers:
+            assert isinstance(each.future.exception(DEADLINE_S), UnavailableError)
+
+    bank.pay(write_both)
+    assert table.get(bank.free) == {"owner": bank.free, "money": 0}
