@@ -155,7 +155,7 @@ class WriteLines {
   struct Line {
     uint64_t number;
     Replicator* group;  // null: it is not to be written to here
-    ClientTable table;  // the reader's alone
+    ClientTable table;  // the reader's alone; plain, if there is a group
     // What follows is guarded as `client`, by the group.
     ClientStream client;
     std::deque<Written> written;
@@ -197,6 +197,7 @@ class WriteLines {
       if (line->client.lost) continue;
       if (indexes[i] != kUnknown) line->written.push_back({indexes[i], line->taken});
       line->client.lost = indexes[i] == kUnknown || anew.group != line->group;
+      if (line->client.lost) continue;
       // What comes next is taken quickly again, if the group is awake.
       line->table = std::move(anew.table);
       line->client.term = line->table.term;

@@ -16,6 +16,7 @@ from server.cluster import SCHEMA, Cluster, eventually, refused, rows
 import marble
 from marble.errors import UsageError
 from marble.model.partitioning import group_of
+from marble.server import client_streams
 from marble.server.client_streams import ClientStreams
 from marble.transport.wire.tables import UPSERT_PARTS
 
@@ -70,6 +71,29 @@ def test_partitions_of_a_node_share_a_stream_and_those_that_sleep_are_woken_on_i
 
 
 @pytest.mark.long
+def test_a_line_that_cannot_be_opened_anew_takes_no_more(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its table has been altered, say, or a transaction holds rows of it; and another write is on its way already."""
+    with marble.connect("grpc://" + make_cluster(1).config.endpoints[1]) as db:
+        # Often that one comes only when the line has ended.
+        for number in range(16):
+            table = db.create_table(f"orders{number}", SCHEMA, ["id"])
+            table.write(rows(0, 1))
+            db.create_table(f"other{number}", SCHEMA, ["id"])  # What the line knows of tables is old now.
+            later: list[Future[int]] = []
+
+            def open_line(*_: object, table: marble.Table = table, later: list[Future[int]] = later) -> None:
+                later.append(table.write_async(rows(2, 5000)))
+
+            with monkeypatch.context() as patched:
+                patched.setattr(client_streams._Lines, "open_line", open_line)
+                table.write(rows(1, 2))
+                eventually(later.copy, "the next write")
+            assert later[0].result(30) > 0
+            assert table.count_rows() == 5000
+
+
 def test_the_last_write_holds_when_leaders_go(cluster: Cluster, table: marble.Table) -> None:
     await_shared(table)
     written: list[Future[int]] = []
