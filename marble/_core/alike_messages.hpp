@@ -4,7 +4,7 @@
 // Ownership: each thread knows some for itself. Thread safety: for one thread.
 // Invariants:
 //  1. A batch is read as Arrow's reader would, from a message that is the same to the byte up to its values, and of the same types.
-//  2. A payload is written as Arrow's writer would.
+//  2. A payload is written as Arrow's writer would, and is the same to the byte whatever its thread knows: a transaction makes only what it has held.
 #pragma once
 
 #include <algorithm>
@@ -138,12 +138,15 @@ class AlikePayloads {
     return batch.num_rows() > 0 && bytes > 0 && bytes <= kAlikeBytesMax / 4;
   }
 
-  // Whether others may be written as `batch`. Of what does not fill its buffers Arrow writes some of what lies behind it.
-  static bool MayTeach(const arrow::RecordBatch& batch) {
-    const auto& columns = batch.column_data();
-    return std::all_of(columns.begin(), columns.end(), [&batch](const auto& column) {
-      return column->offset == 0 && column->buffers[1]->size() == batch.num_rows() * WidthOf(*column);
-    });
+  // `batch` with nothing but its values in its buffers. Of others Arrow writes some of what lies behind them.
+  static std::shared_ptr<arrow::RecordBatch> Trimmed(const arrow::RecordBatch& batch) {
+    std::vector<std::shared_ptr<arrow::ArrayData>> columns;
+    for (const auto& column : batch.column_data()) {
+      const int64_t width = WidthOf(*column);
+      auto values = arrow::SliceBuffer(column->buffers[1], column->offset * width, batch.num_rows() * width);
+      columns.push_back(arrow::ArrayData::Make(column->type, batch.num_rows(), {nullptr, std::move(values)}, 0));
+    }
+    return arrow::RecordBatch::Make(batch.schema(), batch.num_rows(), std::move(columns));
   }
 
   // The payload of `batch`; null: none that is alike is known. Asked only what `May`.
@@ -162,7 +165,7 @@ class AlikePayloads {
     return payload;
   }
 
-  // `payload` is that of one that `MayTeach`, and was read from there as `batch`.
+  // `payload` is that of one that was `Trimmed`, and was read from there as `batch`.
   void Learn(const arrow::RecordBatch& batch, const arrow::Buffer& payload) {
     Known known{batch.num_rows(), {}, payload.ToString()};
     for (const auto& column : batch.column_data()) {

@@ -117,7 +117,7 @@ inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch) {
   auto options = arrow::ipc::IpcWriteOptions::Defaults();
   options.alignment = kPayloadAlignment;
   arrow::ipc::IpcPayload payload;
-  ARROW_RETURN_NOT_OK(arrow::ipc::GetRecordBatchPayload(batch, options, &payload));
+  ARROW_RETURN_NOT_OK(arrow::ipc::GetRecordBatchPayload(small ? *AlikePayloads::Trimmed(batch) : batch, options, &payload));
   const int64_t size = arrow::ipc::GetPayloadSize(payload, options);
   const int64_t padded = arrow::bit_util::RoundUpToMultipleOf64(size);
   ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> buffer, arrow::AllocateBuffer(padded));
@@ -127,7 +127,7 @@ inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch) {
   ARROW_RETURN_NOT_OK(arrow::ipc::WriteIpcPayload(payload, options, &stream, &metadata_length));
   ARROW_ASSIGN_OR_RAISE(const int64_t written, stream.Tell());
   if (written != size) return Status::UnknownError("wrote ", written, " bytes where ", size, " were announced");
-  if (small && AlikePayloads::MayTeach(batch)) {
+  if (small) {
     if (const auto read = DecodePayload(buffer, batch.schema()); read.ok()) alike.Learn(**read, *buffer);
   }
   return buffer;

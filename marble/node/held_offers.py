@@ -4,6 +4,7 @@ They are proposed when it has ended, in their order: `marble.lsm.held_keys` woul
 
 Rule 1: what one session offers keeps its order, and so does what comes without any. Steps of transactions pass the others, since somebody
 may wait for them here.
+Rule 2: nothing is held anew that somebody waits for, or his turn might never come.
 
 The engine thread owns it.
 """
@@ -78,26 +79,34 @@ class HeldOffers:
         free: list[Offer] = []
         late: list[Offer] = []
         stopped: set[int] = set()
+        awaited: list[HeldPart] = []
         for offer in offers:
             entry = offer.proposal
-            is_step = entry.kind == EntryKind.JOINT
-            waits = not is_step and ((seen is not None and seen[2]) or entry.session in stopped)
+            step = payload.decode_step(entry.payload) if entry.kind == EntryKind.JOINT else None
+            holds = step.transaction if step is not None and step.kind is StepKind.HOLD else 0
+            if holds and any(part.transaction == holds for part in held):
+                free.append(offer)  # Its answer was lost.
+                continue
+            waits = step is None and ((seen is not None and seen[2]) or entry.session in stopped)
             wanted = {} if waits else wanted_by(entry.kind, entry.table, entry.payload, machine.catalog)
-            if not waits and not any(holders(held, table, keys) for table, keys in wanted.items()):
+            part = HeldPart(holds, 0, 0, entry.payload, wanted)
+            if not (waits or _meets(part, held) or (holds and _meets(part, awaited))):
                 free.append(offer)
-                if is_step and payload.decode_step(entry.payload).kind is StepKind.HOLD:
-                    part = HeldPart(0, 0, 0, entry.payload, wanted)
+                if holds:
                     held.append(part)
                     self._coming.append((entry, 0, part))
-            elif (offer.lane is not None and not offer.lane.patient) or (
-                offer.came is not None and now > offer.came + self._timeout_s
-            ):
-                late.append(offer)
-            else:
+            elif self._may_wait(offer, now):
                 self.waiting.append(offer)
-                if not is_step:
+                awaited.append(part)
+                if step is None:
                     stopped.add(entry.session)
+            else:
+                late.append(offer)
         return free, late
+
+    def _may_wait(self, offer: Offer, now: float) -> bool:
+        patient = offer.lane is None or offer.lane.patient
+        return patient and (offer.came is None or now <= offer.came + self._timeout_s)
 
     def proposed(self, first: int, offers: Sequence[Offer]) -> None:
         """`offers` stand in the log from index `first` on."""
@@ -106,3 +115,7 @@ class HeldOffers:
         if new:
             places = [(offer.proposal, index) for index, offer in enumerate(offers, first) if id(offer.proposal) in new]
             self._coming += [(entry, index, new[id(entry)]) for entry, index in places]
+
+
+def _meets(part: HeldPart, others: Sequence[HeldPart]) -> bool:
+    return any(holders(others, table, keys) for table, keys in part.keys.items())

@@ -490,10 +490,12 @@ class PartitionGroups:
         if self._host.core(group).role is not Role.LEADER:
             return True
         lacks = None if self._running[group].is_blank else self._lacking(group)
+        # In any case: a table is not altered while something of it is held.
+        holds = self._joint.look(group, self._ticks)
         if lacks is None:
             self._altering.pop(group, None)
             waits = self._promises.look(group, self._running[group].catalog.by_id.values(), self._ticks)
-            return not (self._joint.look(group, self._ticks) or waits)
+            return not (holds or waits)
         offered = self._altering.get(group)
         if offered is None or offered.done():
             self._altering[group] = self._host.offer_to(group, lacks)

@@ -6,6 +6,7 @@ import datetime
 import decimal
 import struct
 from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pyarrow as pa
@@ -401,6 +402,18 @@ def test_payloads_that_are_alike_are_read_and_written_as_arrow_does() -> None:
         payload = entry_batch.encode_payload(batch)
         assert pa.ipc.read_record_batch(payload, schema).equals(batch)
         assert entry_batch.decode_payload(payload, schema).equals(batch)
+
+
+def test_a_payload_does_not_depend_on_what_its_thread_wrote_before() -> None:
+    """The steps of one transaction are written on several threads, and must have the same rows to the byte."""
+    rows = pa.record_batch({"a": [1, 2, 3], "b": [11, 12, 13]})
+
+    def first_and_later() -> list[bytes]:
+        batches = rows.slice(0, 1), pa.record_batch({"a": [1], "b": [11]}), rows.slice(0, 1)
+        return [entry_batch.encode_payload(batch).to_pybytes() for batch in batches]
+
+    with ThreadPoolExecutor(1) as fresh:
+        assert len(set(fresh.submit(first_and_later).result())) == 1
 
 
 @pytest.mark.parametrize(

@@ -128,3 +128,36 @@ def test_what_follows_a_write_that_waited_in_vain_is_refused(bank: Bank) -> None
 
     bank.pay(write_both)
     assert table.get(bank.free) == {"owner": bank.free, "money": 0}
+
+
+def test_nothing_is_held_anew_that_somebody_waits_for(bank: Bank) -> None:
+    """Else transactions that follow each other without a gap keep a table from being altered."""
+    offers = bank.node.requests(bank.group)._held
+    calls: list[Future[Any]] = []
+    accounts = bank.db.table("accounts")
+
+    def pay_others() -> None:
+        with bank.db.transaction() as t:
+            for owner in (bank.free, bank.other):
+                t.add(accounts, owner, {"money": 1})
+
+    def call() -> None:
+        bank.monkeypatch.setattr(joint_changes, "carried_out", carried_out)
+        for each in (lambda: bank.db.table("accounts").alter(add={"note": pa.string()}), pay_others):
+            calls.append(pool.submit(each))
+            eventually(lambda: len(offers.waiting) == len(calls), "a change that waits")
+
+    with ThreadPoolExecutor(2) as pool:
+        bank.pay(call)
+    for each in calls:
+        each.result()
+    assert bank.db.table("accounts").get(bank.other) == {"owner": bank.other, "money": 11, "note": None}
+
+
+def test_a_hold_that_comes_again_does_not_wait_for_itself(bank: Bank) -> None:
+    def again() -> None:
+        [part] = bank.node.machines[bank.group].joint.held.values()
+        held = bank.node.propose(Proposal(EntryKind.JOINT, 0, part.part), group=bank.group)
+        assert held.result(DEADLINE_S).value == part.time_us
+
+    bank.pay(again)

@@ -139,9 +139,9 @@ def test_what_changed_is_told_once(db: marble.Database, accounts: marble.Table) 
 
 
 @pytest.mark.parametrize("accounts", ["hashes"], indirect=True)
-@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize(("steps", "altered"), [(0, False), (1, False), (2, False), (3, False), (1, True), (2, True)])
 def test_what_somebody_left_is_finished(
-    db: marble.Database, accounts: marble.Table, monkeypatch: pytest.MonkeyPatch, steps: int
+    db: marble.Database, accounts: marble.Table, monkeypatch: pytest.MonkeyPatch, steps: int, altered: bool
 ) -> None:
     """Whoever pays is gone after some steps. Who wants the same rows waits for a moment, and then finds all of it or nothing."""
     first = next(owner for owner in OWNERS if accounts.partition_of(owner) != accounts.partition_of(19))
@@ -165,6 +165,8 @@ def test_what_somebody_left_is_finished(
         with pytest.raises(Gone):
             pay(db, first, 19, 10)
     begun = time.monotonic()
+    if altered:
+        accounts.alter(add={"note": pa.string()})
     there = accounts.get(first), accounts.get(19)
     made = [each["money"] for each in there if each is not None]
     assert made == ([MONEY - 10, MONEY + 10] if steps >= 2 else [MONEY, MONEY])

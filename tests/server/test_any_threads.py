@@ -1,0 +1,161 @@
+"""Whatever threads do to one table at a time, each finds what it did, while the table is altered and leaders change."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from server.cluster import Cluster
+
+import marble
+
+SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
+STEPS = int(os.environ.get("MARBLE_TEST_STEPS", "25"))
+THREADS = 6
+WAIT_S = 60.0
+
+SCHEMA = pa.schema([("id", pa.int64()), ("value", pa.int64())])
+COUNTERS = range(-4, 0)
+"""Rows that all add to, two at a time."""
+COMMON = range(4)
+"""Rows that all write, with those of their own."""
+
+
+def batch(rows: dict[int, int]) -> pa.RecordBatch:
+    return pa.record_batch([list(rows), list(rows.values())], schema=SCHEMA)
+
+
+class Caller:
+    """One thread, and what must be in its own rows."""
+
+    def __init__(self, db: marble.Database, table: marble.Table, number: int) -> None:
+        self.db = db
+        self.table = table
+        self.random = Random(SEED + number)
+        self.keys = range(100 * number, 100 * number + 8)
+        self.rows: dict[int, int] = {}
+        self.added = 0
+        self.under_way: list[Future[int]] = []
+
+    def some_rows(self) -> pa.RecordBatch:
+        keys = self.random.sample(self.keys, self.random.choice([1, 1, 3]))
+        own = {key: self.random.getrandbits(40) for key in keys}
+        self.rows |= own
+        return batch(own | {self.random.choice(COMMON): 0} if self.random.random() < 0.3 else own)
+
+    def write(self) -> None:
+        self.table.write(self.some_rows())
+
+    def write_async(self) -> None:
+        self.under_way += [self.table.write_async(self.some_rows()) for _ in range(self.random.choice([1, 3, 30]))]
+
+    def delete(self) -> None:
+        key = self.random.choice(self.keys)
+        self.table.delete([key])
+        self.rows.pop(key, None)
+
+    def transact(self) -> None:
+        key = self.random.choice(self.keys)
+        with self.db.transaction() as t:
+            if key in self.rows:
+                t.require(self.table, key, equals={"value": self.rows[key]})
+            else:
+                t.require(self.table, key, absent=True)
+            t.write(self.table, self.some_rows())
+
+    def add(self) -> None:
+        with self.db.transaction() as t:
+            for key, amount in zip(self.random.sample(COUNTERS, 2), (1, 1000), strict=True):
+                t.add(self.table, key, {"value": amount})
+        self.added += 1001
+
+    def lease(self) -> None:
+        with self.db.lease(f"of{self.keys[0]}", ttl_s=WAIT_S) as lease, self.db.transaction() as t:
+            t.require(lease)
+            t.write(self.table, self.some_rows())
+
+    def look(self) -> None:
+        for write in self.under_way:
+            write.result(WAIT_S)
+        self.under_way.clear()
+        key = self.random.choice(self.keys)
+        assert (self.table.get(key) or {}).get("value") == self.rows.get(key)
+        assert self.table.get_many(list(self.keys))["value"].to_pylist() == [self.rows.get(each) for each in self.keys]
+
+    def count(self) -> None:
+        counters = self.table.scan(["value"], between=(COUNTERS[0], COUNTERS[-1]), at="now").to_table()["value"]
+        assert sum(counters.to_pylist()) % 1001 == 0, "half of a transaction"
+
+    def run(self) -> int:
+        acts = [self.write, self.write_async, self.delete, self.transact, self.add, self.lease, self.look, self.count]
+        for _ in range(STEPS):
+            self.random.choice(acts)()
+        self.look()
+        return self.added
+
+
+def disturb(db: marble.Database, cluster: Cluster | None, done: threading.Event) -> None:
+    """What makes old all that streams know of the table."""
+    random = Random(SEED)
+
+    def alter() -> None:
+        table = db.table("any")
+        table.alter(drop=["more"]) if "more" in table.schema.names else table.alter(add={"more": pa.int64()})
+
+    def create() -> None:
+        db.create_table("other", SCHEMA, ["id"])
+        db.drop_table("other")
+
+    def hand_over() -> None:
+        if cluster is not None:
+            with contextlib.suppress(marble.UnavailableError, marble.NotLeaderError):
+                cluster.servers[cluster.leader()].transfer_leadership(cluster.follower())
+
+    while not done.wait(random.random() / 2):
+        random.choice([alter, create, hand_over])()
+
+
+@pytest.fixture(params=["file", "client", "embedded node"])
+def place(
+    request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> Iterator[tuple[marble.Database, Cluster | None]]:
+    if request.param == "file":
+        with marble.open(tmp_path / "db") as db:
+            yield db, None
+        return
+    cluster = make_cluster(3, election_timeout_ms=2000)
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    with marble.connect(url, timeout_s=WAIT_S) if request.param == "client" else cluster.servers[1].database as db:
+        yield db, cluster
+
+
+@pytest.mark.long(sample=2)
+@pytest.mark.parametrize(
+    "partitions",
+    [{}, {"partitions": 3}, {"partitions": 3, "partition_by": marble.ranges}],
+    ids=["whole", "partitions", "ranges"],
+)
+def test_each_thread_finds_what_it_did(
+    place: tuple[marble.Database, Cluster | None], partitions: dict[str, Any]
+) -> None:
+    print(f"repeat with MARBLE_TEST_SEED={SEED}")
+    db, cluster = place
+    table = db.create_table("any", SCHEMA, ["id"], **partitions)
+    table.write(batch(dict.fromkeys(COUNTERS, 0)))
+    done = threading.Event()
+    with ThreadPoolExecutor(THREADS + 1) as pool:
+        disturbing = pool.submit(disturb, db, cluster, done)
+        try:
+            added = sum(pool.map(Caller.run, [Caller(db, table, 1 + number) for number in range(THREADS)]))
+        finally:
+            done.set()
+        disturbing.result()
+    assert sum(table.get_many(list(COUNTERS))["value"].to_pylist()) == added
