@@ -6,7 +6,6 @@ import datetime
 import decimal
 import struct
 from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pyarrow as pa
