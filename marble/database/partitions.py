@@ -450,27 +450,22 @@ class Partitions:
         ranged = [table for table in tables.values() if table.partitioning and table.partitioning.ranges]
 
         def change() -> Future[int]:
-            try:
-                return self._change_groups(self._parts_of(changes, conditions))
-            except MovedError:
+            done = self._change_groups(self._parts_of(changes, conditions))
+            if ranged and isinstance(moved := done.exception(), MovedError):
                 for table in ranged:
                     self._routing.look_again(table)
-                raise
+                raise moved
+            return done
 
         return self._routing.retried(ranged[0], change) if ranged else change()
 
     def _change_groups(self, parts: Mapping[int, GroupPart]) -> Future[int]:
         if len(parts) == 1:
             [part] = parts.values()
-            done = part.backend.change(part.changes, part.conditions)
-            if any(_is_ranged(each.table) for each in part.changes) and isinstance(done.exception(), MovedError):
-                done.result()
-            return done
+            return part.backend.change(part.changes, part.conditions)
         answer: Future[int] = Future()
         try:
             answer.set_result(change_all(parts, self._each, until(self._write_s), self._closed.wait))
-        except MovedError:
-            raise
         except MarbleError as error:
             answer.set_exception(error)
         return answer

@@ -291,6 +291,18 @@ def test_who_writes_and_reads_sees_nothing_of_splits(cluster: Cluster) -> None:
         assert all(parts)
 
 
+def test_a_transaction_finds_keys_that_have_moved(cluster: Cluster, db: marble.Database) -> None:
+    table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as other:
+        known = other.table("events")
+        table.write(some_rows([*range(1000)], 1))
+        eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
+        with other.transaction() as t:
+            t.require(known, 999, equals={"n": 1})
+            t.write(known, some_rows([999], 2))
+    assert table.get_many([999])["n"].to_pylist() == [2]
+
+
 def test_what_cannot_be_is_said(db: marble.Database) -> None:
     db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
     assert (

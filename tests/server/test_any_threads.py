@@ -13,9 +13,10 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import Cluster
+from server.cluster import Cluster, eventually
 
 import marble
+from marble.lsm.held_keys import HELD
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
 STEPS = int(os.environ.get("MARBLE_TEST_STEPS", "25"))
@@ -62,6 +63,11 @@ class Caller:
         self.table.delete([key])
         self.rows.pop(key, None)
 
+    def delete_range(self) -> None:
+        low, high = sorted(self.random.choices(self.keys, k=2))
+        self.table.delete_range(between=(low, high))
+        self.rows = {key: value for key, value in self.rows.items() if not low <= key <= high}
+
     def transact(self) -> None:
         key = self.random.choice(self.keys)
         with self.db.transaction() as t:
@@ -91,11 +97,17 @@ class Caller:
         assert self.table.get_many(list(self.keys))["value"].to_pylist() == [self.rows.get(each) for each in self.keys]
 
     def count(self) -> None:
-        counters = self.table.scan(["value"], between=(COUNTERS[0], COUNTERS[-1]), at="now").to_table()["value"]
+        try:
+            counters = self.table.scan(["value"], between=(COUNTERS[0], COUNTERS[-1]), at="now").to_table()["value"]
+        except marble.UnavailableError as error:
+            if HELD in str(error):
+                raise
+            return  # A scan ends with the node that it has begun at.
         assert sum(counters.to_pylist()) % 1001 == 0, "half of a transaction"
 
     def run(self) -> int:
-        acts = [self.write, self.write_async, self.delete, self.transact, self.add, self.lease, self.look, self.count]
+        acts = [self.write, self.write_async, self.delete, self.delete_range, self.transact, self.add, self.lease]
+        acts += [self.look, self.count]
         for _ in range(STEPS):
             self.random.choice(acts)()
         self.look()
@@ -119,8 +131,32 @@ def disturb(db: marble.Database, cluster: Cluster | None, done: threading.Event)
             with contextlib.suppress(marble.UnavailableError, marble.NotLeaderError):
                 cluster.servers[cluster.leader()].transfer_leadership(cluster.follower())
 
+    def index() -> None:
+        db.create_index("any", ["value"])
+        db.drop_index("any", ["value"])
+
+    def restart() -> None:
+        if cluster is not None:
+            node = random.choice([2, 3])
+            cluster.stop_node(node)
+            cluster.start_node(node)
+
     while not done.wait(random.random() / 2):
-        random.choice([alter, create, hand_over])()
+        random.choice([alter, create, index, hand_over, restart])()
+
+
+def follow(changes: Iterator[pa.RecordBatch], known: dict[bytes, dict[str, Any]], *, hashed: bool) -> None:
+    """Keep in `known` the rows that `changes` say there are. `hashed`: a range of keys has rows of all partitions."""
+    for row in (row for each in changes for row in each.to_pylist()):
+        what, key, end = row["_marble_operation"], row["_marble_key"], row["_marble_end"]
+        if what == "write":
+            known[key] = row
+        elif what == "delete":
+            known.pop(key, None)
+        elif what == "delete_range":
+            for each in [each for each in known if key <= each < end]:
+                if not hashed or known[each]["_marble_partition"] == row["_marble_partition"]:
+                    del known[each]
 
 
 @pytest.fixture(params=["file", "client", "embedded node"])
@@ -131,7 +167,7 @@ def place(
         with marble.open(tmp_path / "db") as db:
             yield db, None
         return
-    cluster = make_cluster(3, election_timeout_ms=2000)
+    cluster = make_cluster(3, election_timeout_ms=2000, range_bytes_max=1024)
     url = "grpc://" + ",".join(cluster.config.endpoints.values())
     with marble.connect(url, timeout_s=WAIT_S) if request.param == "client" else cluster.servers[1].database as db:
         yield db, cluster
@@ -149,13 +185,24 @@ def test_each_thread_finds_what_it_did(
     print(f"repeat with MARBLE_TEST_SEED={SEED}")
     db, cluster = place
     table = db.create_table("any", SCHEMA, ["id"], **partitions)
-    table.write(batch(dict.fromkeys(COUNTERS, 0)))
     done = threading.Event()
-    with ThreadPoolExecutor(THREADS + 1) as pool:
+    known: dict[bytes, dict[str, Any]] = {}
+    with ThreadPoolExecutor(THREADS + 2) as pool, table.changes() as changes:
+        following = pool.submit(follow, changes, known, hashed=list(partitions) == ["partitions"])
+        table.write(batch(dict.fromkeys(COUNTERS, 0)))
         disturbing = pool.submit(disturb, db, cluster, done)
         try:
             added = sum(pool.map(Caller.run, [Caller(db, table, 1 + number) for number in range(THREADS)]))
         finally:
             done.set()
         disturbing.result()
+        rows = {row["id"]: row["value"] for row in table.scan().to_table().to_pylist()}
+        eventually(
+            lambda: (
+                following.result()
+                if following.done()
+                else {row["id"]: row["value"] for row in [*known.values()]} == rows
+            ),
+            "all changes",
+        )
     assert sum(table.get_many(list(COUNTERS))["value"].to_pylist()) == added
