@@ -110,9 +110,9 @@ class MergeCursor {
         }
         ARROW_RETURN_NOT_OK(status);
         ARROW_RETURN_NOT_OK(AddEntries(&out->rows));
-        pending_at_ += rows;
+        Pass(rows);
         given_ += rows;
-        if (rows_are_long_) pending_bytes_ = CountBytes();
+        if (rows_are_long_) CountBytes();
         return arrow::Status::OK();
       }
       *out = {};
@@ -134,7 +134,7 @@ class MergeCursor {
     held.swap(held_);
     states.swap(states_);
     pending_.clear();
-    pending_at_ = 0;
+    pending_at_ = counted_ = 0;
     free_.clear();
   }
 
@@ -301,7 +301,7 @@ class MergeCursor {
     ScanBatch batch;
     ARROW_RETURN_NOT_OK(Gather(static_cast<size_t>(rows), &batch));
     AddReady(std::move(batch.rows));
-    pending_at_ += static_cast<size_t>(rows);
+    Pass(static_cast<size_t>(rows));
     return arrow::Status::OK();
   }
 
@@ -489,7 +489,7 @@ class MergeCursor {
       pending_.push_back(ref);
       if (options_.versions) pending_words_.push_back(piece.words[at]);
     }
-    if (rows_are_long_) pending_bytes_ = CountBytes();
+    if (rows_are_long_) CountBytes();
   }
 
   // Rows of a batch, at most: so many that they have about as many bytes as wanted, if all are as long as those of that source
@@ -503,10 +503,16 @@ class MergeCursor {
     return sources_[SlotOf(ref)]->RowBytes();
   }
 
-  uint64_t CountBytes() const noexcept {
-    uint64_t bytes = 0;
-    for (size_t i = pending_at_; i < pending_.size() && bytes < kScanBytesMax; ++i) bytes += BytesOf(pending_[i]);
-    return bytes;
+  // Goes on where it ended: a batch may come of thousands of blocks.
+  void CountBytes() noexcept {
+    if (counted_ == 0) pending_bytes_ = 0;
+    for (; counted_ < Pending() && pending_bytes_ < kScanBytesMax; ++counted_) pending_bytes_ += BytesOf(pending_[pending_at_ + counted_]);
+  }
+
+  // So many are pending no longer.
+  void Pass(size_t rows) noexcept {
+    pending_at_ += rows;
+    counted_ = 0;
   }
 
   // How many of the pending rows make the next batch; 0 at the end.
@@ -652,7 +658,8 @@ class MergeCursor {
   arrow::RecordBatchVector ready_;  // Rows that only wait for their batch to be full,
   uint64_t ready_rows_ = 0;         // how many they are,
   uint64_t ready_bytes_ = 0;        // and about how many bytes they have.
-  uint64_t pending_bytes_ = 0;  // Of pending rows, where they are counted.
+  uint64_t pending_bytes_ = 0;  // Of pending rows, where they are counted:
+  size_t counted_ = 0;          // of so many.
   uint64_t given_ = 0;          // Rows given out.
   bool broken_ = false;         // Whether an exception left the lanes half way.
   std::mutex mutex_;
