@@ -8,6 +8,7 @@ committed. What such a call does not tell comes by a stream.
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -30,6 +31,9 @@ SILENCE_S: Final = 10.0
 
 BEGIN_S: Final = 1.0
 """How long the leader may take to say that it lets a call wait. Meanwhile nothing else is read."""
+
+WORTH_S: Final = 2.0
+"""Who ends sooner keeps his stream: another one tells the end."""
 
 AGAIN_MIN_S: Final = 0.05
 AGAIN_MAX_S: Final = 60.0
@@ -79,7 +83,7 @@ class RemoteChanges:
         self._timeout_s = timeout_s
         self._client_closed = closed
         self._closed = threading.Event()
-        self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
+        self._deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._backoff: Backoff | None = None
         self._reader: tuple[str, fl.FlightStreamReader] | None = None
         self._wait = wait
@@ -103,7 +107,8 @@ class RemoteChanges:
 
     def rest(self, wake: Callable[[], None]) -> bool:
         """See `marble.model.changes.RestingStream`."""
-        if self._waiting is None or self._closed.is_set():
+        # Nobody would wake it at its deadline.
+        if self._waiting is None or self._closed.is_set() or self._deadline < math.inf:
             return False
         if self._first is None:
             self._waiting.rest(wake)
@@ -130,7 +135,8 @@ class RemoteChanges:
             reads = self._reader is not None
             if self._waits():
                 # Where a call has taken the place of a stream, its taker may rest.
-                if (step := ChangeStep({}, self.index) if reads else self._waited(QUIET_S)) is not None:
+                step = ChangeStep({}, self.index) if reads else self._waited(min(QUIET_S, self._left_s))
+                if step is not None:
                     return step
                 continue
             try:
@@ -158,7 +164,10 @@ class RemoteChanges:
 
     def _waits(self) -> bool:
         """Whether a call waits for what comes next. If a stream is open, it ends only when the node says that it lets the call wait."""
-        if self._waiting is not None or self.index is None or time.monotonic() < self._again:
+        if self._waiting is not None and not self._left_s:
+            self._waiting.close()
+            self._waiting = None
+        if self._waiting is not None or self.index is None or time.monotonic() < self._again or self._left_s < WORTH_S:
             return self._waiting is not None
         waiting = self._wait(self.index)
         if waiting is None or (self._reader is not None and not waiting.begins(BEGIN_S)):
@@ -171,6 +180,10 @@ class RemoteChanges:
         if self._closed.is_set():
             waiting.close()
         return True
+
+    @property
+    def _left_s(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
 
     def _wait_later(self) -> None:
         self._again = time.monotonic() + self._again_s
@@ -190,7 +203,7 @@ class RemoteChanges:
         return ChangeStep(changes_in(decode_payload(entries, ENTRY_SCHEMA), self._tables, CERTAIN), self.index)
 
     def _begin(self) -> tuple[str, fl.FlightStreamReader]:
-        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        left_s = None if self._deadline == math.inf else self._left_s
         # Of a state a part may have come, with the end of all rows before it: then nothing but a whole one will do.
         asked = replace(self._request, since=self.index, timeout_s=left_s)
         found = self._follow(encode_changes_ticket(asked), self._closed)

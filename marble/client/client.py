@@ -722,8 +722,8 @@ class RemoteBackend:
 
         def wait(since: int) -> Followed | None:
             leader = self._tracker.leader
-            # A moment's end, or the last entry wanted, only a stream finds.
-            if leader is None or request.until is not None or request.timeout_s is not None:
+            # The last entry wanted only a stream finds.
+            if leader is None or request.until is not None:
                 return None
             stream = self._call_streams.at(leader)
             return stream and stream.follow(self._group, [info.id for info in request.tables], wanted, since)

@@ -175,6 +175,27 @@ def test_who_is_quiet_costs_no_node_a_thread(make_cluster: Callable[..., Cluster
         eventually(lambda: streams(cluster) == 0, "calls that wait again")
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
+    make_cluster: Callable[..., Cluster], partitions: int | None
+) -> None:
+    cluster = make_cluster()
+    with connect(cluster) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=partitions)
+        table.write(rows(0, 20))
+        begun = time.monotonic()
+        follower = Follower(table.changes(timeout_s=6))
+        table.write(rows(20, 40))
+        eventually(lambda: follower.found and streams(cluster) == 0, "no stream")
+        assert follower.thread.is_alive()
+        table.write(rows(40, 60))
+        follower.thread.join(WAIT_S)
+        assert not follower.thread.is_alive()
+        assert time.monotonic() - begun >= 6
+        assert sorted(key for batch in follower.found for key in batch["id"].to_pylist()) == [*range(20, 60)]
+
+
 def test_nor_does_who_never_asks_for_the_next_change(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     with connect(cluster) as db, ExitStack() as open_:
