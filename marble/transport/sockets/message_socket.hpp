@@ -39,7 +39,10 @@ class MessageSocket final : public MessageLink {
  public:
   MessageSocket(int socket, int64_t bytes_max) : socket_(socket), bytes_max_(bytes_max), in_(new uint8_t[kInBytes]) {
     const int on = 1;
-    setsockopt(socket, IPPROTO_TCP, TCP_NODELAY, &on, sizeof(on));
+    const bool local = setsockopt(socket, IPPROTO_TCP, TCP_NODELAY, &on, sizeof(on)) != 0;
+    // TCP finds out by itself how much may be under way. A Unix socket would wake both ends for each 200 KB.
+    const int room = 1 << 20;
+    if (local) setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &room, sizeof(room));
   }
   ~MessageSocket() override { close(socket_); }
   MessageSocket(const MessageSocket&) = delete;
