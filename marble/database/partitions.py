@@ -447,7 +447,7 @@ class Partitions:
         self._settle([*tables.values()])
         if len(changes) == 1 and not conditions and changes[0].kind is EntryKind.DELETE_RANGE:
             return self._delete_range(changes[0])
-        ranged = [table for table in tables.values() if table.partitioning and table.partitioning.ranges]
+        ranged = [table for table in tables.values() if _is_ranged(table)]
 
         def change() -> Future[int]:
             done = self._change_groups(self._parts_of(changes, conditions))

@@ -83,16 +83,16 @@ class HeldOffers:
         for offer in offers:
             entry = offer.proposal
             step = payload.decode_step(entry.payload) if entry.kind == EntryKind.JOINT else None
-            holds = step.transaction if step is not None and step.kind is StepKind.HOLD else 0
-            if holds and any(part.transaction == holds for part in held):
+            holder = step.transaction if step is not None and step.kind is StepKind.HOLD else None
+            if holder is not None and any(part.transaction == holder for part in held):
                 free.append(offer)  # Its answer was lost.
                 continue
             waits = step is None and ((seen is not None and seen[2]) or entry.session in stopped)
             wanted = {} if waits else wanted_by(entry.kind, entry.table, entry.payload, machine.catalog)
-            part = HeldPart(holds, 0, 0, entry.payload, wanted)
-            if not (waits or _meets(part, held) or (holds and _meets(part, awaited))):
+            part = HeldPart(holder or 0, 0, 0, entry.payload, wanted)
+            if not (waits or _meets(part, held) or (holder is not None and _meets(part, awaited))):
                 free.append(offer)
-                if holds:
+                if holder is not None:
                     held.append(part)
                     self._coming.append((entry, 0, part))
             elif self._may_wait(offer, now):
