@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -16,9 +16,6 @@ from marble._core.plain import plain_table
 from marble.database.backend import AskingBackend, Backend, Consistency, InProcessBackend, TableWriter, WritingBackend
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
-
-WRITERS_MAX: Final = 4
-"""The writes of more callers than these are better gathered: partitions then share messages and syncs."""
 
 
 class Part(NamedTuple):
@@ -71,8 +68,6 @@ class SingleRows:
         self._is_settled = is_settled
         self._check_there = check_there
         self._ways: dict[int, _Ways] = {}
-        self._writers: list[None] = []
-        """One for each that is under way: a list needs no lock."""
 
     def get_row(
         self, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
@@ -100,19 +95,16 @@ class SingleRows:
         return self._change(keys, lambda writer: writer.delete(keys, timeout_s))
 
     def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
-        if len(self._writers) >= WRITERS_MAX or not self._is_settled():
+        if not self._is_settled():
             return 0
         ways = self._ways_of(self._codec.partition_of_each((batch,), self._count)[0])
         if ways is None or ways.writer is None:
             return 0
-        self._writers.append(None)
         try:
             return change(ways.writer)
         except UnavailableError:
             self._check_there()
             raise
-        finally:
-            self._writers.pop()
 
     def _ways_to(self, key: tuple[object, ...]) -> _Ways | None:
         if len(key) != self._key_length:

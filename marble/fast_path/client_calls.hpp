@@ -29,6 +29,7 @@
 #include <utility>
 #include <vector>
 
+#include "arrivals.hpp"
 #include "called_changes.hpp"
 #include "calls.hpp"
 #include "followed_tables.hpp"
@@ -83,10 +84,12 @@ class ClientCalls {
       return Status::IOError("no thread can be begun: ", error.what());
     }
     Status status;
-    while (status.ok()) {
-      auto chunk = reader->Next();
-      if (!chunk.ok() || chunk->app_metadata == nullptr) break;
-      status = Take(*chunk);
+    for (bool open = true; open && status.ok();) {
+      std::vector<arrow::flight::FlightStreamChunk> messages;
+      open = ReadArrived(reader, &messages);
+      std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls;
+      for (const auto& each : messages) status &= ReadCalls(each.app_metadata, each.data, &calls);
+      if (status.ok()) Take(std::move(calls));
     }
     done_ = true;
     bell_.Ring();
@@ -127,9 +130,7 @@ class ClientCalls {
     std::shared_ptr<Buffer> keys;
   };
 
-  Status Take(const arrow::flight::FlightStreamChunk& chunk) {
-    std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls;
-    ARROW_RETURN_NOT_OK(ReadCalls(chunk.app_metadata, chunk.data, &calls));
+  void Take(std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls) {
     std::vector<Replicator*> groups, changed;
     std::vector<std::pair<Call, std::shared_ptr<Buffer>>> others;
     std::vector<LineWrite> writes;
@@ -162,7 +163,13 @@ class ClientCalls {
       }
       if (std::find(groups.begin(), groups.end(), group) == groups.end()) groups.push_back(group);
       std::unique_lock lock(mutex_);
-      room_.wait(lock, [&] { return open_.size() < kOpenMax || ended_; });
+      if (open_.size() >= kOpenMax) {
+        // Those that are open may all be of these calls, for which nobody has asked yet.
+        lock.unlock();
+        for (Replicator* each : groups) each->Ask();
+        lock.lock();
+        room_.wait(lock, [&] { return open_.size() < kOpenMax || ended_; });
+      }
       // What asks nobody is confirmed already, and others may have asked for it since it began.
       if (group->StateOf(look_up.read) != Replicator::ReadState::kWaits) bell_.Ring();
       open_.push_back(std::move(look_up));
@@ -174,7 +181,6 @@ class ClientCalls {
     }
     if (!others.empty()) callbacks_.take(callbacks_.self, others);
     if (!writes.empty()) lines_.Take(writes, bytes);
-    return Status::OK();
   }
 
   Table* Find(uint32_t group, uint32_t id) {

@@ -12,9 +12,11 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <utility>
 #include <vector>
 
+#include "arrivals.hpp"
 #include "arrow/flight/client.h"
 #include "flight_objects.hpp"
 #include "frame.hpp"
@@ -244,14 +246,17 @@ class PeerStreams {
   }
 
   void TakeAppends(uint64_t sender, StreamReader* reader, StreamWriter* writer) {
-    while (true) {
-      auto chunk = reader->Next();
-      if (!chunk.ok() || chunk->app_metadata == nullptr) return;
-      if (!TakeAppend(static_cast<uint32_t>(sender), Unbundled(std::move(*chunk)), writer)) return;
+    for (bool open = true; open;) {
+      std::vector<Chunk> messages, packets;
+      open = ReadArrived(reader, &messages);
+      for (Chunk& message : messages) {
+        for (Chunk& packet : Unbundled(std::move(message))) packets.push_back(std::move(packet));
+      }
+      if (!TakeAppend(static_cast<uint32_t>(sender), std::move(packets), writer)) return;
     }
   }
 
-  // What one message brings. False: the stream is to end.
+  // What has come together. False: the stream is to end.
   bool TakeAppend(uint32_t sender, std::vector<Chunk> packets, StreamWriter* writer) {
     const Route route{cluster_, sender, node_}, back{cluster_, node_, sender};
     struct Begun {
@@ -264,6 +269,7 @@ class PeerStreams {
     std::vector<Begun> begun;
     std::vector<Chunk*> others;
     std::vector<std::shared_ptr<Buffer>> answers;
+    std::set<uint32_t> passed;  // groups of which something is for the engine: what follows does not overtake it, nor wait for it
     for (Chunk& chunk : packets) {
       OnePacket packet;
       if (ReadPacket(*chunk.app_metadata, route, kConfirm, &packet)) {
@@ -274,7 +280,7 @@ class PeerStreams {
       }
       const bool append = ReadPacket(*chunk.app_metadata, route, kAppendEntries, &packet, /*packed=*/chunk.data == nullptr);
       const WireMessage& message = packet.message;
-      GroupEnd* end = append ? Find(message.group) : nullptr;
+      GroupEnd* end = append && !passed.contains(message.group) ? Find(message.group) : nullptr;
       if (append && chunk.data == nullptr && chunk.app_metadata->size() == sizeof(packet)) {
         if (end != nullptr && IsSound(packet, nullptr) && message.flags == 0 && end->TakeCommit(sender, message)) continue;
       } else if (append) {
@@ -286,6 +292,7 @@ class PeerStreams {
           continue;
         }
       }
+      if (append) passed.insert(message.group);
       others.push_back(&chunk);
     }
     if (!begun.empty()) {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import decimal
+import struct
 import subprocess
 import sys
 import threading
@@ -21,6 +22,8 @@ from marble.client.client import RemoteBackend
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, UsageError
 from marble.transport.wire.tables import CALLS
+
+CALL, ANSWER = struct.Struct("<QQQIIIIQ16x"), struct.Struct("<QQIIq")
 
 
 def connect(cluster: Cluster, timeout_s: float = 30.0) -> Database:
@@ -227,6 +230,28 @@ def test_what_is_no_call_ends_its_stream_alone(shared: Cluster, message: bytes) 
             assert reader.read_chunk().app_metadata.to_pybytes()[16] in (1, 2)  # Nothing was done.
     with connect(shared) as db:
         assert db.tables() is not None
+
+
+def test_one_message_may_have_more_look_ups_than_a_node_keeps_open(shared: Cluster) -> None:
+    """As when tasks read thousands of tables at once."""
+    with connect(shared) as db:
+        table = db.create_table("looked_at", SCHEMA, key=["id"]).info
+    keys = struct.pack("<II", 1, 8) + bytes(8)
+    numbers = range(1, 3001)
+    with fl.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as client:
+        options = fl.FlightCallOptions(timeout=WAIT_S)
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), options)
+        writer.begin(pa.schema([]))
+        reader.read_chunk()
+        writer.write_metadata(b"".join(CALL.pack(each, 0, 0, 0, table.id, 128, 16, 0) + keys for each in numbers))
+        outcomes = {}
+        while len(outcomes) < len(numbers):
+            said = reader.read_chunk().app_metadata.to_pybytes()
+            while said:
+                number, _, outcome, size, _ = ANSWER.unpack_from(said)
+                outcomes[number], said = outcome, said[ANSWER.size + size :]
+        writer.close()
+    assert outcomes == dict.fromkeys(numbers, 0)
 
 
 def test_rights_count_for_look_ups(tmp_path: Any) -> None:

@@ -49,6 +49,8 @@ class MessageLink {
   virtual std::shared_ptr<arrow::Buffer> Receive(Kind* kind) = 0;
   // Whether `Receive` would find something, or the end.
   virtual bool HasInput() const = 0;
+  // Whether it would not wait, as far as is known without asking the system. For who receives.
+  virtual bool HasFrame() = 0;
   // Whether the other end has gone, for any thread.
   virtual bool IsBroken() const = 0;
   // Sends no more, and reads on without use, until the other end has gone, or for so long.

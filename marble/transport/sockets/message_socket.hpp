@@ -115,6 +115,15 @@ class MessageSocket final : public MessageLink {
     pollfd state{socket_, POLLIN, 0};
     return end_ > begin_ || (tls_ != nullptr && tls_->HasMore()) || poll(&state, 1, 0) == 1;
   }
+  bool HasFrame() override {
+    while (tls_ != nullptr && !HasWholeFrame() && tls_->HasMore()) {
+      MakeRoom();
+      const ssize_t read = end_ == kInBytes ? 0 : tls_->Open(in_.get() + end_, kInBytes - end_);
+      if (read <= 0) break;  // What is wrong is so for the next who reads, too.
+      end_ += static_cast<size_t>(read);
+    }
+    return HasWholeFrame();
+  }
   bool IsBroken() const override {
     pollfd state{socket_, POLLRDHUP, 0};
     return poll(&state, 1, 0) == 1;
@@ -150,13 +159,19 @@ class MessageSocket final : public MessageLink {
     tls_ = std::make_unique<TlsSession>(socket_);
     return begin(tls_.get());
   }
+  bool HasWholeFrame() const {
+    Head head;
+    if (end_ - begin_ < sizeof(head)) return false;
+    std::memcpy(&head, in_.get() + begin_, sizeof(head));
+    return end_ - begin_ - sizeof(head) >= head.bytes;
+  }
+  void MakeRoom() {
+    std::memmove(in_.get(), in_.get() + begin_, end_ - begin_);
+    end_ -= std::exchange(begin_, 0);
+  }
   // Reads until `bytes` are in `in_`.
   bool Fill(size_t bytes) {
-    if (end_ - begin_ < bytes && begin_ > 0) {
-      std::memmove(in_.get(), in_.get() + begin_, end_ - begin_);
-      end_ -= begin_;
-      begin_ = 0;
-    }
+    if (end_ - begin_ < bytes) MakeRoom();
     while (end_ - begin_ < bytes) {
       const ssize_t read = Read(in_.get() + end_, kInBytes - end_);
       if (read <= 0) return false;

@@ -33,6 +33,7 @@
 #include <vector>
 
 #include "addresses.hpp"
+#include "arrivals.hpp"
 #include "arrow/flight/server.h"
 #include "arrow/flight/server_middleware.h"
 #include "arrow/flight/transport_server.h"
@@ -55,6 +56,7 @@ class SocketStream final : public fl::internal::ServerDataStream {
     MessageLink::Kind kind{};
     auto message = link_->Receive(&kind);
     ended_ = message == nullptr || kind != MessageLink::kMessage || !ReadFlightData(std::move(message), data);
+    if (!ended_ && data->app_metadata != nullptr && link_->HasFrame()) data->app_metadata = std::make_shared<MetadataWithNext>(data->app_metadata);
     return !ended_;
   }
   arrow::Result<bool> WriteData(const fl::FlightPayload& payload) override {

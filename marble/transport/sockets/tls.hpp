@@ -149,9 +149,12 @@ class TlsSession {
   ssize_t Read(void* to, size_t bytes) {
     for (bool wants = !HasMore();; wants = true) {
       if (const ssize_t came = wants ? Receive() : 1; came <= 0) return came;
-      const ssize_t read = Try([&] { return lib_->SSL_read(ssl_, to, static_cast<int>(std::min(bytes, kInBytes))); });
-      if (read != kWantsMore) return read;
+      if (const ssize_t read = Open(to, bytes); read != kWantsMore) return read;
     }
+  }
+  // The same of what has been read from the socket already. Below 0 if that is not enough.
+  ssize_t Open(void* to, size_t bytes) {
+    return Try([&] { return lib_->SSL_read(ssl_, to, static_cast<int>(std::min(bytes, kInBytes))); });
   }
   // Whether something has been read from the socket, but not from here. The reader's.
   bool HasMore() {

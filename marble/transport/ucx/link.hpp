@@ -119,6 +119,7 @@ class UcxLink final : public MessageLink {
     return std::move(frame.body);
   }
   bool HasInput() const override { return channel_->HasInput(); }
+  bool HasFrame() override { return channel_->HasInput(); }
   bool IsBroken() const override { return channel_->ended() || socket_->IsBroken(); }
   void Finish(std::chrono::milliseconds time) override {
     ReadUntil(UcxWorker::Clock::now() + time);
