@@ -221,7 +221,7 @@ inline void WriteBatchFront(uint8_t* frame, int64_t rows, int64_t payload_bytes,
 }
 
 // Lays `states` and then the rows of `ranges` out as one record batch frame: one allocation, each byte copied once.
-// The caller has checked (InspectEntries) that every batch has EntrySchema() and no nulls.
+// The caller has checked (InspectEntries) that every batch has EntrySchema() and no nulls. `out_batch`: null if nobody wants its rows.
 inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std::vector<RowRange>& ranges,
                                  Seal* seal, std::shared_ptr<arrow::Buffer>* out,
                                  std::shared_ptr<arrow::RecordBatch>* out_batch) {
@@ -262,6 +262,14 @@ inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std:
     row += range.end - range.row;
   }
 
+  seal->metadata_bytes = kBatchFrontBytes;
+  uint8_t* frame = space->mutable_data();
+  WriteBatchFront(frame, rows, payload_bytes, starts, body_bytes);
+  seal->length = static_cast<uint64_t>(seal->metadata_bytes + body_bytes);
+  ARROW_RETURN_NOT_OK(SealFrame(frame, seal));
+  *out = space;
+  if (out_batch == nullptr) return arrow::Status::OK();
+
   std::vector<std::shared_ptr<arrow::ArrayData>> columns;
   columns.reserve(kColumns);
   const auto add = [&](std::vector<std::shared_ptr<arrow::Buffer>> buffers) {
@@ -271,15 +279,7 @@ inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std:
   for (int c = 0; c < kPayload; ++c) add({nullptr, arrow::SliceBuffer(space, kBatchFrontBytes + starts[c], rows * kEntryWidths[c])});
   add({nullptr, arrow::SliceBuffer(space, kBatchFrontBytes + starts[kPayload], (rows + 1) * 4),
        arrow::SliceBuffer(space, kBatchFrontBytes + starts[kColumns], payload_bytes)});
-  auto batch = arrow::RecordBatch::Make(EntrySchema(), rows, std::move(columns));
-
-  seal->metadata_bytes = kBatchFrontBytes;
-  uint8_t* frame = space->mutable_data();
-  WriteBatchFront(frame, rows, payload_bytes, starts, body_bytes);
-  seal->length = static_cast<uint64_t>(seal->metadata_bytes + body_bytes);
-  ARROW_RETURN_NOT_OK(SealFrame(frame, seal));
-  *out = std::move(space);
-  *out_batch = std::move(batch);
+  *out_batch = arrow::RecordBatch::Make(EntrySchema(), rows, std::move(columns));
   return arrow::Status::OK();
 }
 

@@ -1,8 +1,8 @@
 """Frames that the fast path has written at the end of the log, on their way into what the log knows of places.
 
 Rule 1: a group's frames settle in the order in which they were written.
-Rule 2: until they do, their entries are read as they came to the log, many in one batch. So they are held for one sync longer:
-        by then they have been applied.
+Rule 2: until they do, their entries are read as they came to the log, many in one batch. So they are held for some syncs:
+        by then they have been applied, and those of a group settle together.
 """
 
 from __future__ import annotations
@@ -10,15 +10,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 from operator import itemgetter
+from typing import Final
 
 import pyarrow as pa
 
 from marble._core import frame
 from marble.logstore.cache import FrameCache
 from marble.logstore.extents import EntryLocation, Extents, term_runs
+from marble.logstore.frame_appender import rows_of
 
-AppendedFrame = tuple[int, int, int, int, int, int, pa.RecordBatch]
-"""Group, first index, end, segment, offset and length in bytes, and the rows: entries of one group alone."""
+AppendedFrame = tuple[int, int, int, int, int, int, pa.Buffer]
+"""Group, first index, end, segment, offset, length and bytes: entries of one group alone."""
+
+HELD_SYNCS: Final = 8
+"""While the fast path writes there is one with each tick, and partitions apply their entries after five."""
+HELD_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Who writes so much has his entries applied sooner."""
 
 
 class AppendedFrames:
@@ -35,16 +42,32 @@ class AppendedFrames:
         self.late: dict[int, int] = {}
         self._extents = extents
         self._cache = cache
-        self._held: list[AppendedFrame] = []
+        self._older: list[AppendedFrame] = []
+        self._newer: list[AppendedFrame] = []
+        self._newer_bytes = self._syncs = 0
 
-    def hold(self, frames: list[AppendedFrame]) -> None:
-        """These are durable, and settle with the next call of `settle`."""
-        self._held += frames
+    def hold(self, frames: list[AppendedFrame], nbytes: int) -> None:
+        """These are durable, and have `nbytes` in all."""
+        self._newer += frames
+        self._newer_bytes += nbytes
+
+    def settle_older(self) -> None:
+        """A sync begins: note where the entries are of frames that were held for long enough."""
+        self._syncs += 1
+        if self._newer_bytes >= HELD_BYTES_MAX:
+            self.settle()
+        elif self._syncs >= HELD_SYNCS:
+            self._pass_on()
 
     def settle(self) -> None:
         """Note where the entries are of all frames that are held."""
-        held, self._held = self._held, []
-        for group, frames in groupby(held, itemgetter(0)):
+        while self._older or self._newer:
+            self._pass_on()
+
+    def _pass_on(self) -> None:
+        held, self._older, self._newer = self._older, self._newer, []
+        self._newer_bytes = self._syncs = 0
+        for group, frames in groupby(sorted(held, key=itemgetter(0)), itemgetter(0)):
             extents = self._extents.get(group) or self._extents.setdefault(group, Extents())
             rest = list(frames)
             while rest and group in self.late:
@@ -55,11 +78,11 @@ class AppendedFrames:
     def _settle(self, group: int, extents: Extents, frames: Sequence[AppendedFrame]) -> None:
         _, firsts, ends, segments, offsets, lengths, _ = zip(*frames, strict=True)
         if extents.last_index + 1 < ends[-1]:
-            for _, first, end, _, _, _, rows in frames:
+            for _, first, end, _, _, _, data in frames:
                 known = extents.last_index + 1
                 if known < end:
                     # Nobody has spoken of them yet.
-                    more = rows.slice(known - first)
+                    more = rows_of(data).slice(known - first)
                     _, first_term, last_term, _, _ = frame.check_entries(more, group)
                     extents.add(known, end, term_runs(more, known, first_term, last_term), more)
         if firsts[1:] != ends[:-1] or not extents.settle_frames(firsts, ends[-1], segments, offsets, lengths):
@@ -78,15 +101,15 @@ class AppendedFrames:
         on_disk.last_index, on_disk.known = frames[-1][2] - 1, True
         # What a snapshot has made superfluous stays until a sync of the log's own has covered that.
         on_disk.oldest_segment = on_disk.oldest_segment or frames[0][3]
-        for _, _, _, segment, offset, length, rows in frames:
-            self._cache.remember(segment, offset, rows, length)
+        for _, _, _, segment, offset, length, data in frames:
+            self._cache.remember(segment, offset, data, length)
 
 
 def _settle_pending(extents: Extents, appended: AppendedFrame, *, late: bool) -> None:
-    _, first, end, segment, offset, length, rows = appended
+    _, first, end, segment, offset, length, data = appended
     while extents.pending and extents.pending[0].first < end:
         pending = extents.pending[0]
         begin, stop = pending.first, min(pending.end, end)
-        if late and (begin < first or extents.term_at(begin) != rows.column("term")[begin - first].as_py()):
+        if late and (begin < first or extents.term_at(begin) != rows_of(data).column("term")[begin - first].as_py()):
             break  # Another leader's have taken their place, from there on, and are written after them.
         extents.settle(pending, EntryLocation(begin, stop, segment, offset, length, begin - first))

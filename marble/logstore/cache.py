@@ -10,6 +10,8 @@ from typing import Final
 
 import pyarrow as pa
 
+from marble.logstore.frame_appender import rows_of
+
 FRAME_BYTES: Final = 5 * 1024
 """What a frame takes beside its bytes, as Arrow keeps it: a small write is a tenth of that."""
 
@@ -28,7 +30,7 @@ class FrameCache:
     def __init__(self, bytes_max: int) -> None:
         self.nbytes = 0
         self._bytes_max = bytes_max
-        self._frames: OrderedDict[tuple[int, int], tuple[pa.RecordBatch, int]] = OrderedDict()
+        self._frames: OrderedDict[tuple[int, int], tuple[pa.RecordBatch | pa.Buffer, int]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._frames)
@@ -39,10 +41,12 @@ class FrameCache:
         if found is None:
             return None
         self._frames.move_to_end((segment, offset))
+        if isinstance(found[0], pa.Buffer):
+            found = self._frames[segment, offset] = rows_of(found[0]), found[1]
         return found[0]
 
-    def remember(self, segment: int, offset: int, batch: pa.RecordBatch, length: int) -> None:
-        """Keep the rows of a frame of `length` bytes, in place of those that were not used for longest."""
+    def remember(self, segment: int, offset: int, batch: pa.RecordBatch | pa.Buffer, length: int) -> None:
+        """Keep the rows of a frame of `length` bytes, or its bytes, in place of those that were not used for longest."""
         nbytes = length + FRAME_BYTES
         if nbytes > self._bytes_max or (segment, offset) in self._frames:
             return

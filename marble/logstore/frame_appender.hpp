@@ -31,8 +31,12 @@ namespace marble {
 struct WrittenFrame {
   uint32_t group;
   uint64_t first, end, segment, offset, length;
-  std::shared_ptr<RecordBatch> rows;
+  std::shared_ptr<Buffer> bytes;  // Of most frames nobody asks for the rows, which are forty objects to make and to free.
 };
+
+inline Status RowsOfFrame(const std::shared_ptr<Buffer>& bytes, std::shared_ptr<RecordBatch>* rows) {
+  return DecodeFrame(bytes, kBatchFrontBytes).Value(rows);
+}
 
 // Where a segment ends, and the file that it is.
 struct SegmentEnd {
@@ -203,7 +207,8 @@ class FrameAppender {
       const EntryRun& run = asked->runs->front();
       const uint32_t group = run.rows->column_data(0)->GetValues<uint32_t>(1)[0];
       WrittenFrame frame{group, run.first, asked->runs->back().end, end_.segment, at, 0, nullptr};
-      ARROW_RETURN_NOT_OK(EncodeFrame({}, ranges, &seal, &frames.emplace_back(), &frame.rows));
+      ARROW_RETURN_NOT_OK(EncodeFrame({}, ranges, &seal, &frame.bytes, nullptr));
+      frames.push_back(frame.bytes);
       frame.length = seal.length;
       written.push_back(std::move(frame));
       done.push_back(asked);

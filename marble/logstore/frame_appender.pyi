@@ -5,6 +5,9 @@ from typing import Self, final
 
 import pyarrow as pa
 
+def rows_of(frame: pa.Buffer) -> pa.RecordBatch:
+    """The entries in the bytes of a frame that `FrameAppender.take_written` gave."""
+
 @final
 class FrameAppender:
     """Appends frames of entries to the last segment of a log, for `marble.fast_path`; entered by whoever else writes there.
@@ -25,8 +28,8 @@ class FrameAppender:
     def set_end(self, descriptor: int, segment: int, end: int, chain: int, file_end: int, first_frame: int) -> None:
         """Go on there, in the file `descriptor`; -1: there is none. While it is entered."""
 
-    def take_written(self) -> list[tuple[int, int, int, int, int, int, pa.RecordBatch]]:
-        """What was written since the last call, in order: (group, first index, end, segment, offset, length, rows)."""
+    def take_written(self) -> list[tuple[int, int, int, int, int, int, pa.Buffer]]:
+        """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
 
     def wait_for_written(self, seconds: float) -> None:
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""

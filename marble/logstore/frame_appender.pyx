@@ -11,16 +11,23 @@ from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport pair
 from libcpp.vector cimport vector
-from pyarrow.includes.libarrow cimport CRecordBatch
+from pyarrow.includes.common cimport CStatus
+from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch
 
-from marble._core.arrow_face cimport import_pyarrow, wrap_batch
+from marble._core.arrow_face cimport import_pyarrow, raise_status, unwrap_buffer, wrap_batch
+
+
+cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
+    object wrap_buffer(const shared_ptr[CBuffer]& buffer)
 
 
 cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
     cdef cppclass CWrittenFrame "marble::WrittenFrame":
         uint32_t group
         uint64_t first, end, segment, offset, length
-        shared_ptr[CRecordBatch] rows
+        shared_ptr[CBuffer] bytes
+
+    CStatus RowsOfFrame(const shared_ptr[CBuffer]& bytes, shared_ptr[CRecordBatch]* rows)
 
     cdef cppclass CSegmentEnd "marble::SegmentEnd":
         int descriptor
@@ -46,6 +53,13 @@ import_pyarrow()
 
 cdef CWriter* writer_of(FrameAppender self) noexcept nogil:
     return <CWriter*>self.core.get()
+
+
+def rows_of(frame):
+    """The entries in the bytes of a frame that `FrameAppender.take_written` gave."""
+    cdef shared_ptr[CRecordBatch] rows
+    raise_status(RowsOfFrame(unwrap_buffer(frame).ValueOrDie(), &rows))
+    return wrap_batch(rows)
 
 
 @cython.final
@@ -78,9 +92,9 @@ cdef class FrameAppender:
         writer_of(self).set_end(place)
 
     def take_written(self):
-        """What was written since the last call, in order: (group, first index, end, segment, offset, length, rows)."""
+        """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
         cdef vector[CWrittenFrame] frames = writer_of(self).TakeWritten()
-        return [(frame.group, frame.first, frame.end, frame.segment, frame.offset, frame.length, wrap_batch(frame.rows)) for frame in frames]
+        return [(frame.group, frame.first, frame.end, frame.segment, frame.offset, frame.length, wrap_buffer(frame.bytes)) for frame in frames]
 
     def wait_for_written(self, double seconds):
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""

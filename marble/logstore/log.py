@@ -359,7 +359,7 @@ class Log:
         """As `sync`; False if something must be written before by others."""
         with self._sync_lock:
             with self._lock:
-                self._appended.settle()
+                self._appended.settle_older()
             return self._sync_shared()
 
     def _sync_shared(self) -> bool:
@@ -434,10 +434,11 @@ class Log:
             self._hand_on()
 
     def _take_in(self, frames: list[AppendedFrame]) -> None:
-        self.room.wrote(sum(length for _, _, _, _, _, length, _ in frames))
+        nbytes = sum(length for _, _, _, _, _, length, _ in frames)
+        self.room.wrote(nbytes)
         tail = self._writer.moved(*self.appender.end())
         with self._lock:
-            self._appended.hold(frames)
+            self._appended.hold(frames, nbytes)
             self._writer.tail = tail
         try:
             self._writer.mark()

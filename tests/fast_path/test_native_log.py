@@ -13,6 +13,7 @@ from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble.errors import InvariantError
 from marble.fast_path._replicator import Replicator
+from marble.logstore.appended_frames import HELD_SYNCS
 from marble.logstore.log import Log, LogOptions
 from marble.runtime.env import SystemFiles
 from marble.types import EntryKind, HardState
@@ -116,6 +117,21 @@ def test_two_writers_share_a_log_that_is_found_whole(tmp_path: Path, seed: int) 
     assert numbers(again, 0, 1, last + 1) == list(range(1, last + 1))
     assert again.report.lost_durable_bytes == 0
     again.close()
+
+
+def test_frames_of_groups_that_take_turns_settle_by_themselves(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    groups = [Alone(log, group) for group in range(3)]
+    for last in range(1, 3 * HELD_SYNCS):
+        for alone in groups:
+            alone.write(command(last))
+        groups[0].tell_log()  # The log hears of the others by their frames alone.
+        log.sync()
+        assert numbers(log, 0, 1, last + 1) == list(range(1, last + 1))
+        assert (log.cached_bytes > 0) == (last >= 2 * HELD_SYNCS)
+    for group in (1, 2):
+        assert numbers(log, group, 1, log.last_index(group) + 1) == list(range(1, HELD_SYNCS))
+    log.close()
 
 
 def test_what_was_not_written_when_the_log_is_taken_back_goes_with_the_next_sync(tmp_path: Path) -> None:
