@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import os
 import threading
 import time
@@ -311,10 +312,14 @@ class RemoteBackend:
             backoff.wait(UnavailableError(f"no node took the write: {no_leader(tracker.candidates(), silent)}"))
 
     def _seek_leader(self, deadline: float) -> tuple[str | None, list[str]]:
-        """Ask around once who leads: its endpoint, if it says so itself, and why others gave no answer."""
+        """Ask around once who leads: its endpoint, if it says so itself, and why others gave no answer.
+
+        Raises what all who answer have against this client.
+        """
         tracker = self._tracker
         silent: list[str] = []
-        followed = 0
+        followed, hope = 0, False
+        lasting: MarbleError | None = None
         candidates = tracker.candidates()
         while candidates:
             endpoint = candidates.pop(0)
@@ -322,8 +327,10 @@ class RemoteBackend:
                 status = self._ask_who_leads(endpoint, deadline)
             except MarbleError as failure:
                 # Waiting does not give the client other rights, nor bring back the table whose partition this was.
-                if isinstance(failure, UnauthenticatedError | ForbiddenError | UsageError) and not candidates:
-                    raise
+                if isinstance(failure, UnauthenticatedError | ForbiddenError | UsageError):
+                    lasting = failure
+                else:
+                    hope |= is_refusal(failure)
                 silent.append(str(failure))
                 if not is_refusal(failure):
                     self._watchdog.lose(endpoint)
@@ -337,6 +344,7 @@ class RemoteBackend:
             if status is None:
                 silent.append(f"{endpoint}: does not answer")
                 continue
+            hope = True
             tracker.answered(endpoint)
             self._learn(status)
             if status["role"] == "leader":
@@ -349,6 +357,8 @@ class RemoteBackend:
                 followed += 1
                 candidates = [named, *(each for each in candidates if each != named)]
         tracker.leader = None
+        if lasting is not None and not hope:
+            raise lasting
         return None, silent
 
     def _ask_who_leads(self, endpoint: str, deadline: float) -> dict[str, Any] | None:
@@ -682,19 +692,7 @@ class RemoteBackend:
         asked = dataclasses.replace(
             request, columns=wanted, lower=keys.lower or None, upper=keys.upper, entries=entries
         )
-        ticket = fl.Ticket(encode_ticket(table.name, asked))
-
-        def begin(endpoint: str, left: float) -> fl.FlightStreamReader:
-            # A call's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still. But
-            # DoGet itself waits for the first answer, uninterruptibly: ask first whether there is somebody to give it.
-            self._watchdog.ping(endpoint, left)
-            reader = self._client(endpoint).do_get(ticket, call_options(SCAN_TIMEOUT_S))
-            with self._watched(reader, left, endpoint):
-                reader.schema  # noqa: B018  (waits for the first answer: until then another node can be asked)
-            return reader
-
-        reader = self._call(begin, self._replicas(request.consistency))
-        batches = self._batches(reader)
+        reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, asked)), request.consistency)
         index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
         schema = reader.schema.remove_metadata()
         if request.filter is None:
@@ -705,6 +703,32 @@ class RemoteBackend:
         kept = filter_batches(source, request.columns, request.filter)
         rows = kept if request.limit is None else first_rows(kept, request.limit, reader.cancel)
         return Batches(kept.schema, rows, index)
+
+    def _begin_scan(
+        self, ticket: fl.Ticket, consistency: str
+    ) -> tuple[fl.FlightStreamReader, Iterator[pa.RecordBatch]]:
+        """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
+
+        def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
+            # A call's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still. But
+            # DoGet itself waits for the first answer, uninterruptibly: ask first whether there is somebody to give it.
+            self._watchdog.ping(endpoint, left)
+            reader = self._client(endpoint).do_get(ticket, call_options(SCAN_TIMEOUT_S))
+            with self._watched(reader, left, endpoint):
+                reader.schema  # noqa: B018
+            return endpoint, reader
+
+        backoff = Backoff(until(self._options.timeout_s), self._closed)
+        while True:
+            endpoint, reader = self._call(begin, self._replicas(consistency))
+            try:
+                # Finding them may take longer than one attempt of a call.
+                first = next(self._batches(reader, endpoint), None)
+            except UnavailableError as error:
+                self._tracker.refused(endpoint)
+                backoff.wait(error)
+            else:
+                return reader, iter(()) if first is None else itertools.chain([first], self._batches(reader))
 
     @in_time
     def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
@@ -765,11 +789,11 @@ class RemoteBackend:
         """Whom to ask: about one replica's own state only those whom the user named."""
         return None if consistency == "linearizable" else self._tracker.given
 
-    def _batches(self, reader: fl.FlightStreamReader) -> Iterator[pa.RecordBatch]:
-        """The batches of a Flight stream; a break comes out as a MarbleError."""
+    def _batches(self, reader: fl.FlightStreamReader, endpoint: str | None = None) -> Iterator[pa.RecordBatch]:
+        """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint`: given up if it does not say that it is there."""
         while True:
             try:
-                with self._watched(reader, self._options.timeout_s):
+                with self._watched(reader, self._options.timeout_s, endpoint):
                     batch = reader.read_chunk().data
             except StopIteration:
                 return

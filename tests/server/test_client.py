@@ -13,10 +13,11 @@ import pyarrow.flight as fl
 import pytest
 
 from marble.client.client import ClientOptions, RemoteBackend
-from marble.errors import UnavailableError, UsageError
+from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.transport.stream.writes import WriteStream
+from marble.transport.wire.errors import to_flight_error
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])
 TABLE = TableInfo(1, "t", SCHEMA, ("k",))
@@ -182,6 +183,59 @@ def test_a_scan_that_stands_still_is_given_up(nodes: list[Node], make: Callable[
     assert [reader.read_next_batch()["k"][0].as_py() for _ in range(2)] == [0, 1]
     with pytest.raises(UnavailableError):
         reader.read_next_batch()
+
+
+@pytest.mark.parametrize("fate", ["dies", "hangs"])
+def test_a_scan_begins_anew_if_its_node_goes_before_any_rows_have_come(
+    nodes: list[Node], make: Callable[..., RemoteBackend], fate: str
+) -> None:
+    first, second, _ = nodes
+
+    def rows_of_first() -> Iterator[pa.RecordBatch]:
+        first.hung = True
+        if fate == "hangs":
+            first.release.wait(DEADLINE_S)
+        raise fl.FlightUnavailableError("gone")
+        yield
+
+    first.rows = rows_of_first()
+    second.rows = [pa.record_batch({"k": [number]}, schema=SCHEMA) for number in range(3)]
+    scan = make(first.endpoint, second.endpoint).scan(TABLE, ScanRequest())
+    assert scan.read_all()["k"].to_pylist() == [0, 1, 2]
+    assert first.hung
+
+
+@pytest.mark.parametrize("refusal", [UnauthenticatedError, ForbiddenError, UsageError])
+@pytest.mark.parametrize("gone", range(3))
+def test_what_all_refuse_is_told_at_once_although_a_node_is_gone(
+    nodes: list[Node], make: Callable[..., RemoteBackend], refusal: type[MarbleError], gone: int
+) -> None:
+    """A token that nobody knows, say, or a partition of a table that was dropped."""
+
+    def refuse() -> dict:
+        raise to_flight_error(refusal("never"))
+
+    for node in nodes:
+        node.status = refuse
+    nodes[gone].shutdown()
+    with pytest.raises(refusal, match="never"):
+        make(*(node.endpoint for node in nodes))._locate(time.monotonic() + 2, False)
+
+
+def test_what_one_node_refuses_others_may_take(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+    """As while a new token goes round, and a leader is elected."""
+    refusing, electing, gone = nodes
+
+    def refuse() -> dict:
+        if electing.asked:
+            electing.says("leader", electing.endpoint, [])
+        raise to_flight_error(UnauthenticatedError("not yet"))
+
+    refusing.status = refuse
+    electing.says("candidate", None, [])
+    gone.shutdown()
+    make(*(node.endpoint for node in nodes))._locate(time.monotonic() + DEADLINE_S, False)
+    assert electing.asked > 1
 
 
 def test_no_stream_begins_while_it_closes(
