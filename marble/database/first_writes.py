@@ -62,7 +62,7 @@ class FirstWrites:
         """Whether none of those under way has ended since somebody waited for that in vain: then nobody waits again."""
 
     def has_been(self, place: Place) -> bool:
-        """Whether something was written there, so that the next write may go out at once."""
+        """Whether something was written there, and nothing waits, so that the next write may go out at once."""
         return place in self._begun
 
     def write(self, place: Place, rows: pa.RecordBatch, find: Callable[[], Send]) -> Future[int]:
@@ -80,6 +80,8 @@ class FirstWrites:
                 # The program's main thread has ended, and pools with it. Others may go on.
                 threading.Thread(target=self._go, args=(place, find), name="marble-partition-first").start()
             self._waiting[place] = deque([write])
+            # It may have begun since the caller looked: the next write must not pass this one.
+            self._begun.discard(place)
         return write.answer
 
     def close(self) -> None:

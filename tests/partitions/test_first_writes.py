@@ -10,7 +10,7 @@ from typing import Any, cast
 import pyarrow as pa
 
 from marble.database.backend import Backend
-from marble.database.first_writes import UNDER_WAY_MAX
+from marble.database.first_writes import UNDER_WAY_MAX, FirstWrites, Send
 from marble.database.partitions import Partitions
 from marble.model.partitioning import Partitioning
 from marble.model.placement import place
@@ -53,6 +53,26 @@ class Nodes:
             ended, self.under_way = self.under_way[:count], self.under_way[count:]
         for answer in ended:
             answer.set_result(1)
+
+
+def test_nothing_goes_out_at_once_while_a_write_waits() -> None:
+    """It waits if its caller has looked a moment before the first one left, or if the table was altered."""
+    first_writes, where, found = FirstWrites(10), (1, 0), threading.Event()
+    written: Future[int] = Future()
+    written.set_result(1)
+
+    def find() -> Send:
+        assert found.wait(10)
+        return lambda rows: written
+
+    for _ in range(2):
+        found.clear()
+        waiting = first_writes.write(where, ROWS, find)
+        assert not first_writes.has_been(where)
+        found.set()
+        assert waiting.result(10) == 1
+        first_writes.close()
+        assert first_writes.has_been(where)
 
 
 def test_few_streams_open_at_a_time_and_then_all_are_written_at_once() -> None:
