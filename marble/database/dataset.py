@@ -2,6 +2,7 @@
 
 Rule 1: rows come only through `TableScanner`. Whatever pyarrow's C++ does with a dataset by itself, without asking for a scanner, would
 read the base class's own fragment: that one raises, and never looks empty.
+Rule 2: rows have the dataset's columns, however the table was altered since. Tools read their memory by these, and do not look.
 
 Thread safety: immutable; any number of threads. Each scanner reads one state of the table.
 """
@@ -54,7 +55,7 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
     ) -> None:
         shown = _with_dictionaries(name, schema, dictionary_columns)
         super().__init__(shown, [_refusing(name, shown)])
-        self._name = name
+        self.name = name
         self._plain = schema
         self._schema = shown
         self._scan = scan
@@ -62,7 +63,7 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
         self._dictionaries = frozenset(dictionary_columns)
 
     def __repr__(self) -> str:
-        return f"<marble dataset of table {self._name!r} columns={self._schema.names}>"
+        return f"<marble dataset of table {self.name!r} columns={self._schema.names}>"
 
     @property
     def schema(self) -> pa.Schema:
@@ -120,11 +121,11 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
 
     def filter(self, expression: pc.Expression) -> TableDataset:
         """The rows for which `expression` is true too."""
-        return TableDataset(self._name, self._plain, self._scan, sorted(self._dictionaries), self._both(expression))
+        return TableDataset(self.name, self._plain, self._scan, sorted(self._dictionaries), self._both(expression))
 
     def replace_schema(self, schema: pa.Schema) -> NoReturn:
         """A table has the schema that it has."""
-        raise UsageError(f"table {self._name!r}: its dataset has the table's schema: cast what you have read")
+        raise UsageError(f"table {self.name!r}: its dataset has the table's schema: cast what you have read")
 
     def sort_by(self, sorting: object, **options: Any) -> ds.InMemoryDataset:
         """All rows in this order, in memory."""
@@ -142,7 +143,7 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
         return self.scanner().to_reader().__arrow_c_stream__(requested_schema)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(f"the dataset of table {self._name!r} belongs to this process: open it where it is needed")
+        raise TypeError(f"the dataset of table {self.name!r} belongs to this process: open it where it is needed")
 
 
 class TableFragment:
@@ -175,19 +176,28 @@ class TableScanner:
         read = list(dict.fromkeys(self._names))
         self._count = functools.partial(dataset.bare_rows, filter)
         self._scan = dataset.rows(None if columns is None else read, filter) if read else self._count()
-        self._as_read = read == self._names != []
+        self._table = dataset.name
         self._batch_size = batch_size
         self.dataset_schema = dataset.schema
         self.projected_schema = pa.schema([dataset.schema.field(name) for name in self._names])
 
     def _batches(self) -> Iterator[pa.RecordBatch]:
         for whole in self._scan:
-            batch = whole if self._as_read else whole.select(self._names)
+            batch = whole if whole.schema.equals(self.projected_schema) else self._projected(whole)
             if batch.num_rows <= self._batch_size:
                 yield batch
             else:
                 for start in range(0, batch.num_rows, self._batch_size):
                     yield batch.slice(start, self._batch_size)
+
+    def _projected(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        try:
+            chosen = batch.select(self._names)
+            return chosen if chosen.schema.equals(self.projected_schema) else chosen.cast(self.projected_schema)
+        except (KeyError, ValueError, pa.ArrowException) as error:
+            raise UsageError(
+                f"table {self._table!r} has other columns than its dataset ({error.args[0]}): make that anew, by db.table(name).dataset()"
+            ) from None
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:
         """The rows, batch by batch."""
@@ -231,7 +241,9 @@ class _Encoded:
             return source
         batches = itertools.chain((first,), source)
         # Files of this node give them as they are wanted.
-        texts = [name for name in self._columns if not pa.types.is_dictionary(first.schema.field(name).type)]
+        texts = [
+            each.name for each in first.schema if each.name in self._columns and not pa.types.is_dictionary(each.type)
+        ]
         if not texts:
             return batches
 

@@ -10,13 +10,14 @@ import os
 import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.database.backend import Backend, HoldingBackend, PromptBackend
-from marble.database.sql_changes import Asking, delete, name_among, update
+from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
 from marble.database.sql_columns import alike, in_sql, scan_for_sql
 from marble.database.sql_inserts import insert
 from marble.database.sql_returning import Returned
@@ -31,7 +32,7 @@ from marble.sql.naming import named_tables
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
 ATTEMPTS: Final = 5
-"""To read at one index of a cluster whose nodes keep no past states, while others write."""
+"""To read at one index of a cluster whose nodes keep no past states, while others write; and to change a table that others alter."""
 
 SESSIONS_MAX: Final = 8
 """Kept for the next queries over the same tables of a database: as many as threads mostly ask at a time."""
@@ -48,19 +49,31 @@ def run(
 ) -> pa.Table:
     """What `marble.database.Database.sql` returns, by way of `ask`. A change that is to return more bytes is refused."""
     statement = read_statement(text, parameters)
-    known = backend.tables()
     if isinstance(statement, Select):
-        return read(backend, known, statement.text, parameters, ask)
-    table = Table(backend, _target(known, statement))
-    returned = _returned(table.info, statement, ask, returned_bytes_max)
-    asking = Asking(lambda text, values: read(backend, known, text, values, ask), parameters, ask, returned)
+        return read(backend, backend.tables(), statement.text, parameters, ask)
+    for left in reversed(range(ATTEMPTS)):
+        known = backend.tables()
+        table = Table(backend, _target(known, statement))
+        returned = _returned(table.info, statement, ask, returned_bytes_max)
+        asking = Asking(partial(read, backend, known, ask=ask), parameters, ask, returned)
+        try:
+            index = _change(backend, table, statement, asking)
+        except AlteredError:
+            if asking.made or left == 0:
+                raise UsageError(
+                    f"table {table.name!r} was altered while the statement ran: run it again, for the rows that it has not changed"
+                ) from None
+        else:
+            return pa.table({"index": pa.array([index], pa.int64())}) if returned is None else returned.table()
+    raise InvariantError("the last attempt returns or raises")
+
+
+def _change(backend: Backend, table: Table, statement: Insert | Update | Delete, asking: Asking) -> int | None:
     if isinstance(statement, Delete):
-        index: int | None = delete(backend, table, statement, asking)
-    elif isinstance(statement, Update):
-        index = update(backend, table, statement, asking)
-    else:
-        index = insert(backend, table, statement, asking)
-    return pa.table({"index": pa.array([index], pa.int64())}) if returned is None else returned.table()
+        return delete(backend, table, statement, asking)
+    if isinstance(statement, Update):
+        return update(backend, table, statement, asking)
+    return insert(backend, table, statement, asking)
 
 
 def described(backend: Backend, text: str, parameters: Parameters, ask: Ask) -> pa.Schema:

@@ -7,9 +7,9 @@ query is written as it is, or refused.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import pyarrow as pa
@@ -35,17 +35,22 @@ UPDATE_ATTEMPTS: Final = 100
 """To change rows that others change at the same time. Each one that fails means that another writer got on."""
 
 
-@dataclass(frozen=True, slots=True)
+class AlteredError(Exception):
+    """The table has other columns than when the statement began. Nobody outside hears of it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Asking:
     """How the queries of one statement are answered: over all tables of the database, or with its `parameters` over what is given.
 
-    ``returned`` gathers what the statement is to answer, if it says so.
+    ``returned`` gathers what the statement is to answer, if it says so, and ``made`` the indexes of its steps.
     """
 
     all_tables: Callable[[str, Parameters], pa.Table]
     parameters: Parameters
     ask: Ask
     returned: Returned | None = None
+    made: list[int] = dataclasses.field(default_factory=list)
 
 
 def name_among(wanted: str, known: Sequence[str], what: str) -> str:
@@ -184,7 +189,7 @@ class _Change:
 
     def _plan(self, keys: pa.RecordBatch) -> Plan | None:
         """What is to be done with the rows that have these keys, which are in one partition; None: nothing."""
-        rows, index = self._backend.get_many_indexed(self._info, keys, "linearizable", None)
+        rows, index = read_rows(self._backend, self._info, keys)
         rows = rows.filter(rows.column(self._info.key[0]).is_valid())
         rows, values = judged(self._info, self._rows, rows, self._asking)
         if rows.num_rows == 0:
@@ -218,6 +223,14 @@ class Plan(NamedTuple):
     nbytes: int = 0
 
 
+def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
+    """The rows with these keys, and the index of their state. Raises AlteredError: written in former columns, they would lose values."""
+    rows, index = backend.get_many_indexed(info, keys, "linearizable", None)
+    if (rows.schema.names, rows.schema.types) != (info.schema.names, info.schema.types):
+        raise AlteredError
+    return rows, index
+
+
 def attempted(change: Callable[[], int | None]) -> int | None:
     """What `change` returns, which reads, and then writes if nobody has written meanwhile; else it is called again."""
     for left in reversed(range(UPDATE_ATTEMPTS)):
@@ -239,6 +252,7 @@ def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
     answers = [] if asking.returned is None else [asking.returned.of(each) for each in rows]
     begin_change()
     index = outcome_if(backend.change(changes, conditions), conditions)
+    asking.made.append(index)
     if asking.returned is not None:
         asking.returned.add(answers)
     return index

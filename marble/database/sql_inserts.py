@@ -24,6 +24,7 @@ from marble.database.sql_changes import (
     make,
     name_among,
     new_values,
+    read_rows,
 )
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
@@ -140,7 +141,7 @@ class _Conflicting:
     def _plan(self, rows: pa.RecordBatch) -> Plan | None:
         """What is to be done with `rows`, which are in one partition; None: nothing."""
         info, keys = self._info, key_batch(self._info, rows.select(list(self._info.key)))
-        there, index = self._backend.get_many_indexed(info, keys, "linearizable", None)
+        there, index = read_rows(self._backend, info, keys)
         known = there.column(info.key[0]).is_valid()
         written, conditions = [], []
         if (new := rows.filter(pc.invert(known))).num_rows:

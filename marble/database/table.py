@@ -709,7 +709,10 @@ class Table:
             scan._accept_dictionaries(dictionary_columns)
             return scan
 
-        return TableDataset(self.name, self.schema, scan, dictionary_columns)
+        schema = self.schema
+        if at_index is not None and self.info.lineage is not None:
+            schema = self.scan(limit=0, at_index=at_index, consistency=consistency).to_table().schema
+        return TableDataset(self.name, schema, scan, dictionary_columns)
 
     def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
