@@ -288,27 +288,14 @@ class FastPathLeader {
     if (!peer.owes_word || question != peer.asked) return false;
     peer.owes_word = false;
     if (follows) peer.confirmed = question;
-    if (confirmed_ == question_) return false;
-    int yes = 1, open = 0;
-    for (const Peer& each : peers_) {
-      if (!each.votes) continue;
-      yes += each.confirmed == question_;
-      open += each.confirmed != question_ && (each.owes_word || each.asked != question_);
-    }
-    if (2 * yes > voters_) {
-      confirmed_ = question_;
-    } else if (2 * (yes + open) <= voters_) {
-      GiveUpReads();
-    } else {
-      return false;
-    }
-    return true;
+    return Decide(question != question_);
   }
-  // The way on which `node` was asked has ended: what it owes does not come.
-  void LoseWord(uint64_t node) {
+  // The way on which `node` was asked has ended: what it owes does not come. Returns whether this decides about reads.
+  bool LoseWord(uint64_t node) {
     Peer& peer = Find(node, false);
     peer.owes_word = false;
     peer.asked = peer.confirmed;
+    return Decide(0);
   }
   // Nobody is to confirm the reads that wait. They have to be asked for anew.
   void GiveUpReads() { given_up_ = confirmed_ = question_ = wanted_; }
@@ -333,6 +320,23 @@ class FastPathLeader {
   int voters() const { return voters_; }
 
  private:
+  // Whether the question has its outcome now. `next`: so many voters are about to be asked. Others that owe no word cannot be reached, or have
+  // said no: to wait for them would hold up all reads until they are back.
+  bool Decide(int next) {
+    if (confirmed_ == question_) return false;
+    int yes = 1, open = next;
+    for (const Peer& each : peers_) {
+      if (!each.votes) continue;
+      yes += each.confirmed == question_;
+      open += each.owes_word;
+    }
+    if (2 * yes > voters_) {
+      confirmed_ = question_;
+    } else if (2 * (yes + open) <= voters_) {
+      GiveUpReads();
+    }
+    return confirmed_ == question_;
+  }
   Peer& Find(uint64_t node, bool votes) {
     for (Peer& peer : peers_) {
       if (peer.node == node) return peer;

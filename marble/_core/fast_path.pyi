@@ -63,8 +63,8 @@ class FastPathLeader:
     def take_word(self, node: int, question: int, follows: bool) -> bool:
         """The answer of `node`: it `follows` this leader still, or not. Returns whether this decides about reads."""
 
-    def lose_word(self, node: int) -> None:
-        """The way on which `node` was asked has ended: it may be asked again."""
+    def lose_word(self, node: int) -> bool:
+        """The way on which `node` was asked has ended: it may be asked again. Returns whether this decides about reads."""
 
     def confirms(self, question: int) -> bool:
         """Whether the reads of `question` are confirmed."""

@@ -63,7 +63,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         uint64_t AddRead()
         uint64_t NextQuestion(uint64_t node)
         cbool TakeWord(uint64_t node, uint64_t question, cbool follows)
-        void LoseWord(uint64_t node)
+        cbool LoseWord(uint64_t node)
         cbool confirms(uint64_t question)
         cbool gave_up(uint64_t question)
         const vector[CPeer]& peers()
@@ -189,7 +189,7 @@ cdef class FastPathLeader(_Log):
         return self.core.get().TakeWord(node, question, follows)
 
     def lose_word(self, uint64_t node):
-        self.core.get().LoseWord(node)
+        return self.core.get().LoseWord(node)
 
     def confirms(self, uint64_t question):
         return self.core.get().confirms(question)

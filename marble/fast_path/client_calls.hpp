@@ -117,6 +117,7 @@ class ClientCalls {
  private:
   static constexpr size_t kOpenMax = 1024;              // calls without an answer
   static constexpr auto kIdle = std::chrono::seconds(1);
+  static constexpr auto kUnconfirmedMax = std::chrono::seconds(1);  // Then the core is asked, whose reads have a deadline of their own.
 
   struct Table {
     uint32_t group, id;
@@ -128,6 +129,7 @@ class ClientCalls {
     Table* table;
     Replicator::Read read;
     std::shared_ptr<Buffer> keys;
+    std::chrono::steady_clock::time_point came = std::chrono::steady_clock::now();
   };
 
   void Take(std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls) {
@@ -246,7 +248,9 @@ class ClientCalls {
   std::vector<LookUp> TakeReady() {
     std::vector<LookUp> ready;
     const std::lock_guard lock(mutex_);
+    const auto late = std::chrono::steady_clock::now() - kUnconfirmedMax;
     for (auto each = open_.begin(); each != open_.end();) {
+      if (each->came < late) each->table->replicator->GiveUp(each->read);
       const auto state = each->table->replicator->StateOf(each->read);
       if (state == Replicator::ReadState::kWaits) {
         ++each;

@@ -266,11 +266,9 @@ class Replicator final : public GroupEnd {
     {
       const std::lock_guard lock(mutex_);
       if (leader_ && streams_->To(node, kQuestionLane) == nullptr) {
-        leader_->LoseWord(node);
-        if (!CanAsk()) {
-          leader_->GiveUpReads();
-          TellReaders();
-        }
+        const bool decided = leader_->LoseWord(node), alone = !CanAsk();
+        if (alone) leader_->GiveUpReads();
+        if (decided || alone) TellReaders();
       }
       const auto uses = [&](const auto& way) { return way.second.stream.get() == &stream; };
       if (!leader_ || std::none_of(ways_.begin(), ways_.end(), uses)) return;
@@ -362,6 +360,13 @@ class Replicator final : public GroupEnd {
     const std::lock_guard lock(mutex_);
     if (!leader_ || lend_ != read.lend || leader_->gave_up(read.question)) return ReadState::kLost;
     return leader_->confirms(read.question) ? ReadState::kConfirmed : ReadState::kWaits;
+  }
+  // It has waited for too long: a voter may hang whose word would decide. The next reads ask the others anew.
+  void GiveUp(const Read& read) {
+    const std::lock_guard lock(mutex_);
+    if (!leader_ || lend_ != read.lend || leader_->confirms(read.question) || leader_->gave_up(read.question)) return;
+    leader_->GiveUpReads();
+    TellReaders();
   }
   void EndReads(const Bell* bell) {
     const std::lock_guard lock(mutex_);

@@ -204,7 +204,8 @@ class SimulatedReplicator:
             kernel.advance()
             lost = [*kernel.take_slow(), *(peer for peer in sorted(self._peers) if self._breaks())]
             for peer in lost:
-                kernel.lose_word(peer)
+                if kernel.lose_word(peer):
+                    self._tell_readers(kernel)
         heard, self._heard = self._heard, False
         matches = kernel.matches if isinstance(kernel, FastPathLeader) else {}
         return kernel.take_new(), kernel.persisted_index, kernel.commit_index, matches, lost, heard, False
@@ -272,7 +273,8 @@ class SimulatedReplicator:
     def _miss(self, kernel: FastPathLeader, peer: int, question: int) -> None:
         """`peer` has had its time for the answer to `question`."""
         if kernel is self._kernel and self._asked.get(peer) == question:
-            kernel.lose_word(peer)
+            if kernel.lose_word(peer):
+                self._tell_readers(kernel)
             self._ask(kernel)
 
     def _tell_readers(self, kernel: FastPathLeader) -> None:
