@@ -307,6 +307,10 @@ class HostedGroups:
         """See `GroupHost`."""
         return self.requests[group].driver.raft
 
+    def lacks_files(self, group: int) -> bool:
+        """See `GroupHost`."""
+        return self.requests[group].driver.lacks_files
+
     def use(self, group: int) -> Raft:
         """See `GroupHost`."""
         return self._groups.use(group).raft

@@ -9,6 +9,7 @@ Invariants:
 - who is asked for its vote in a group that it has left runs it again for a while: a leader that had not heard of the last moves may have
   made it a member meanwhile;
 - a group gets another node before it loses one, so that it never has fewer members than it should;
+- a leader that lacks files takes nobody's vote: who has lost it removes his own, which may be the last;
 - who is to go loses its vote first, and stops when it has heard of that; only when it is silent it is no member any more. Who was away
   meanwhile makes itself heard, and is told by being taken in once more, without a vote;
 - what a group has on the disk goes only when a snapshot of group 0 has the end of its table. A node that starts again would else look for
@@ -110,6 +111,10 @@ class GroupHost(SplitHost, Protocol):
 
     def taken_bytes(self, group: int) -> int:
         """About what a group has taken in: it counts up in each run."""
+        ...
+
+    def lacks_files(self, group: int) -> bool:
+        """Whether files of its tables are still to be fetched."""
         ...
 
     def take_asked(self) -> list[Proposal]:
@@ -593,6 +598,8 @@ class PartitionGroups:
         members = raft.members
         # The leader is the last to go, when others can do without it.
         gone = [node for node in members.voters if node not in voters and node != raft.id]
+        if self._host.lacks_files(group):
+            gone = []
         new = next((node for node in voters if node not in members.voters), None)
         if new is not None and new not in members.learners:
             return [Change(ChangeKind.ADD_LEARNER, new)]

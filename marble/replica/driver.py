@@ -164,7 +164,7 @@ class Driver:
         """Since the last `tick`."""
         self._incomplete = False
         """Whether files are missing since before this node had a vote, as when it had left the group and comes back."""
-        self._incomplete_since = self._acknowledged_max = 0
+        self._incomplete_since = self._withheld = 0
         """Where the log ended then, and the first change of members behind that, if there is one."""
         self._note_missing()
         self._again = 0
@@ -317,19 +317,24 @@ class Driver:
 
     def _note_missing(self) -> None:
         if not self.lacks_files:
-            self._incomplete, self._acknowledged_max = False, 0
+            self._incomplete, self._withheld = False, 0
         elif not self._incomplete and self.raft.id not in self.raft.voters:
             self._incomplete, self._incomplete_since = True, self.raft.last_index
         if self.lending is not None:
             self.lending.barred = self._incomplete
 
     def _post(self, messages: Sequence[Message]) -> None:
-        """Send what the core says. Who lacks files acknowledges nothing behind what may give it a vote: those who have them could go."""
+        """Send what the core says. Who lacks files acknowledges nothing from what may give it a vote on.
+
+        Those who have them could go, or hand it the lead.
+        """
         if self._incomplete:
             changes = (index for index in self.raft.log.changes if index > self._incomplete_since)
-            most = self._acknowledged_max = self._acknowledged_max or next(changes, 0)
+            withheld = self._withheld = self._withheld or next(changes, 0)
             messages = [
-                replace(each, log_index=most) if _acknowledges(each) and 0 < most < each.log_index else each
+                replace(each, log_index=withheld - 1)
+                if _acknowledges(each) and 0 < withheld <= each.log_index
+                else each
                 for each in messages
             ]
         self._sender.post(self._clock.tell(messages))

@@ -230,7 +230,7 @@ class PlacementSimulation:
         number = self.history.read("reader", (table.origin, key), self.loop.now)
 
         def answer(machine: TableMachine) -> None:
-            if not machine.is_blank:
+            if not machine.is_blank and not machine.damaged():  # Who has come back may lead before it has its files.
                 self._check_read(machine, table, key, last, number)
 
         self.confirm(process, group, answer)

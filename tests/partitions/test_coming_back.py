@@ -1,0 +1,56 @@
+"""A partition comes straight back to a node that has left it, and has kept its log but not its files."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+
+import marble
+from marble.replica.repair import Repair
+
+ROWS = 20_000
+"""More than a snapshot has in itself."""
+
+TIME_S = 6.0
+"""In which the lead is handed over, and who had it leaves."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", [False, True], ids=["", "restarts"])
+def test_the_only_copy_stays_until_its_files_are_fetched(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    cluster = make_cluster(3, heartbeat_interval_ms=50)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1, replicas=1)
+        table.write(rows(0, ROWS))
+        group, [first] = table.info.group(0), db.partitions("t")[0].nodes
+        other = first % 3 + 1
+
+        def node(number: int) -> Any:
+            return cluster.servers[number]._started("a test").node
+
+        def has_files(number: int) -> bool:
+            return any((cluster.directory / str(number) / "tables").glob(f"{group:08x}-*.arrow"))
+
+        node(first).snapshot(group).result(WAIT_S)
+        assert has_files(first)
+        cluster.servers[other].database.partitions("t", prefer=[0])
+        eventually(lambda: has_files(other) and not has_files(first), "the move")
+
+        fetches, fetch = threading.Event(), Repair._fetch_damaged
+        monkeypatch.setattr(Repair, "_fetch_damaged", lambda *given: fetches.is_set() and fetch(*given))
+        cluster.servers[first].database.partitions("t", prefer=[0])
+        eventually(lambda: first in node(other).requests(group).members.voters, "its vote")
+        if restarts:
+            cluster.stop_node(first)
+            cluster.start_node(first)
+        fetches.wait(TIME_S)
+        assert has_files(other)
+        fetches.set()
+        eventually(lambda: has_files(first) and not has_files(other), "the move back")
+        assert table.scan().count_rows() == ROWS
