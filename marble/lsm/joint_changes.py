@@ -58,6 +58,7 @@ class JointChanges:
     - ``look``, ``do_at_once``: its quick ways with the payload of a JOINT: the keys of a part that can be made, by the first ids of their
       tables; and to judge it and make it as an entry. None: it is to be looked at part by part.
     - ``show``: has readers and writers of a table know what is held.
+    - ``note_idle``: has who follows changes know that an entry did nothing, although it was not refused.
     """
 
     tree: Callable[[int], Tree]
@@ -66,6 +67,7 @@ class JointChanges:
     look: Callable[[pa.Buffer], dict[int, Keys] | None]
     do_at_once: Callable[[pa.Buffer, int], int | None]
     show: Callable[[TableInfo], object]
+    note_idle: Callable[[int], None]
     held: dict[int, HeldPart] = field(default_factory=dict)
     """By transaction. Another dict whenever it changes."""
     decided: dict[int, Decision] = field(default_factory=dict)
@@ -137,10 +139,12 @@ class JointChanges:
     def _decide(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
         known = self.decided.get(step.transaction)
         if known is not None:
+            self.note_idle(index)
             return known.time_us if known.groups else 0
         first, last = step.times
         _check_time(time_us, last)
         if time_us > first + DECIDE_US:
+            self.note_idle(index)
             return 0
         if self.do_at_once(data, index) is None:
             conditions, operations = payload.decode_together(EntryKind.JOINT, data)

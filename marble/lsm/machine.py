@@ -139,13 +139,15 @@ class TableMachine:
         self._touched: set[int] = set()
         self._sessions = Sessions()
         self._leases, self._watchers = Leases(), LeaseWatchers()
-        self.joint = JointChanges(self._tree, self._judge, self._do, self._look, self._do_at_once, self._show)
+        self.outcomes = Outcomes()
+        """For who reads changes out of the log."""
+        self.joint = JointChanges(
+            self._tree, self._judge, self._do, self._look, self._do_at_once, self._show, self.outcomes.note_idle
+        )
         """What is known here of transactions over several groups."""
         self.moments = Moments()
         self.begins_closed = False
         """Whether the first table answers for no keys before it is told for which: the group is a partition's that may get a range."""
-        self.outcomes = Outcomes()
-        """For who reads changes out of the log."""
         self._time_us = 0
         self._feature_level = 0
         self._dated_from = 0

@@ -133,14 +133,19 @@ class Outcomes:
 
     def note(self, index: int, result: Result, time_us: int, latest_us: int) -> None:
         """Entry `index` of `time_us` gave `result`, when the highest time of any entry was `latest_us`. A repeat does no harm."""
-        if result.error_code is None and not result.index and time_us >= latest_us:
-            return
+        if result.error_code is not None or result.index:
+            self.note_idle(index)
+        if time_us < latest_us:
+            with self._news:
+                if not self._late or self._late[-1] < index:
+                    self._late.append(index)
+                    self._times.append(latest_us)
+
+    def note_idle(self, index: int) -> None:
+        """Entry `index` did nothing. A repeat does no harm."""
         with self._news:
-            if (result.error_code is not None or result.index) and (not self._refused or self._refused[-1] < index):
+            if not self._refused or self._refused[-1] < index:
                 self._refused.append(index)
-            if time_us < latest_us and (not self._late or self._late[-1] < index):
-                self._late.append(index)
-                self._times.append(latest_us)
 
     def drop(self, index: int, table: TableInfo) -> None:
         """Entry `index` dropped `table`."""

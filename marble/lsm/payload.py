@@ -688,7 +688,7 @@ def decode_step(payload: pa.Buffer) -> JointStep:
 
 def operations_done(kind: int, payload: pa.Buffer) -> list[Operation]:
     """What an entry of `kind`, one of `TOGETHER`, has done if it took effect."""
-    if kind == EntryKind.JOINT and decode_step(payload).kind is StepKind.HOLD:
+    if kind == EntryKind.JOINT and decode_step(payload).kind not in (StepKind.DECIDE, StepKind.MAKE):
         return []
     return decode_together(kind, payload)[1]
 

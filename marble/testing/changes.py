@@ -34,12 +34,11 @@ from marble.model.changes import (
 )
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
+from marble.node.changes import LocalChanges, ReadableLog
 from marble.testing.context import SimulationContext
 from marble.testing.ledger import Violation
 from marble.testing.model import Model
 from marble.testing.node import SimulatedNode
-from marble.testing.observed import ObservedLog
 from marble.types import EntryKind
 
 READERS: Final = 2
@@ -202,7 +201,7 @@ class Source:
     failure = None
     is_elsewhere = False
 
-    def __init__(self, log: ObservedLog) -> None:
+    def __init__(self, log: ReadableLog) -> None:
         self.log = self
         self.first_index = log.first_index
         self._log = log

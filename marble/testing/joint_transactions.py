@@ -20,6 +20,10 @@ from marble.replica.futures import Committed
 from marble.testing.loop import SECOND, Loop
 from marble.testing.placed_node import PlacedProcess
 
+STALLS: Final = 0.12
+STALL_US: Final = 3 * SECOND
+"""How often a caller stands still before a step, and for how long at most: leaders may have given his transaction up by then."""
+
 GONE: Final = 0.08
 """Chance that this is the last step that is taken."""
 
@@ -80,6 +84,13 @@ class JointTransactions:
         if self._loop.chance(GONE):
             self._injected["transactions left by their callers"] += 1
             return
+        if self._loop.chance(STALLS):
+            self._injected["transactions whose callers stood still"] += 1
+            self._loop.after(self._loop.between(1, STALL_US), self._take, orders, steps, parts, done)
+        else:
+            self._take(orders, steps, parts, done)
+
+    def _take(self, orders: Steps, steps: Running, parts: Mapping[int, Part], done: Future[Committed]) -> None:
         heard: dict[int, Answer] = {}
 
         def hear(at: int, answer: Answer) -> None:

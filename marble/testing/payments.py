@@ -5,6 +5,7 @@ What runs is what runs in `marble.testing.placement`. Whoever pays takes the ste
 Invariants, looked at while it goes on and at the end:
 - at each moment all accounts together have as much as at the beginning, and none has less than nothing;
 - what is written to two keys by one transaction is read as if each had been written at one moment, and linearizably;
+- the changes of a partition, done in their order, make its rows;
 - in the end nothing is held, and nothing is remembered, of any transaction.
 """
 
@@ -18,20 +19,23 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
-from marble.errors import ConditionError, MovedError, UsageError
+from marble.errors import ConditionError, MovedError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import encoded_keys
 from marble.lsm.machine import TableMachine
 from marble.lsm.moments import Moment
 from marble.lsm.view import TableView
+from marble.model.changes import DELETE_RANGE, OPERATION, WRITE, ChangesRequest
 from marble.model.conditions import ConditionKind
 from marble.model.joint_changes import Keys, holders
 from marble.model.partitioning import Partitioning
 from marble.model.placement import place
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
+from marble.node.changes import LocalChanges
 from marble.node.node import GROUP
 from marble.replica.futures import Committed, promise
+from marble.testing.changes import Source
 from marble.testing.joint_transactions import JointTransactions
 from marble.testing.ledger import Violation
 from marble.testing.placed_node import PlacedProcess
@@ -52,6 +56,7 @@ AHEAD_US: Final = 60_000
 """How far ahead the moment is at which somebody reads all accounts."""
 
 WAIT_US: Final = 20_000
+CHANGES_US: Final = 100_000
 
 Look = Callable[[TableMachine], None]
 
@@ -63,10 +68,12 @@ class PaymentSimulation(PlacementSimulation):
 
     def __init__(self, seed: int) -> None:
         self._filled = False
-        self._ranged = False
+        self._followed: dict[int, tuple[int | None, dict[int, int]]] = {}
+        """By group: up to where its changes were read, and the rows that they have made."""
         super().__init__(seed)
         self._transactions = JointTransactions(self.loop, self.leader, self.injected)
         self._again(400_000, self._look_at_all)
+        self._read_all_changes()
         for _ in range(3):
             self._again(100_000, self._read)
 
@@ -76,13 +83,13 @@ class PaymentSimulation(PlacementSimulation):
         if self._tables or self.leader(GROUP) is None:
             return
         self._created_at = self.loop.now
-        count, replicas, self._ranged = self.loop.between(2, 4), self.loop.between(1, 3), self.loop.chance(0.3)
+        count, replicas, ranged = self.loop.between(2, 4), self.loop.between(1, 3), self.loop.chance(0.3)
 
         def create(process: PlacedProcess) -> None:
             voters = place("t1", count, replicas, process.hosted.core(GROUP).members.voters)
             definition = payload.encode_create_table("t1", SCHEMA, ["k"])
             body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters, replicas))
-            kind = EntryKind.CREATE_RANGED if self._ranged else EntryKind.CREATE_PARTITIONED
+            kind = EntryKind.CREATE_RANGED if ranged else EntryKind.CREATE_PARTITIONED
             process.hosted.offer_to(GROUP, Proposal(kind, 0, body))
 
         self._order(create)
@@ -203,7 +210,8 @@ class PaymentSimulation(PlacementSimulation):
     def _when_free(self, machine: TableMachine, held: Sequence[int], look: Look) -> None:
         """As `marble.node.held_reads.await_end`."""
         if machine.joint.held.keys().isdisjoint(held):
-            look(machine)
+            if not machine.damaged():  # Who has come back may lead before it has its files.
+                look(machine)
         else:
             self.injected["reads that waited"] += 1
             self.loop.after(WAIT_US, self._when_free, machine, held, look)
@@ -211,7 +219,7 @@ class PaymentSimulation(PlacementSimulation):
     def _look_at_all(self) -> None:
         """All accounts at one moment, which is still to come."""
         table = self._accounts()
-        if table is None or table.partitioning is None or self._ranged or not self._filled:
+        if table is None or table.partitioning is None or table.partitioning.ranges is not None or not self._filled:
             return
         time_us = next(iter(self.nodes.values())).wall_us() + AHEAD_US
         found: dict[int, dict[int, int]] = {}
@@ -248,15 +256,47 @@ class PaymentSimulation(PlacementSimulation):
                 process.node.act(process.turn)
                 self.loop.after(WAIT_US, self._when_reached, group, machine, moment, note)
             return
-        if moment.state.exception() is not None:
+        if moment.state.exception() is not None or machine.damaged():
             return
         parts = machine.read_moment("t1", moment).info.held
 
         def look(machine: TableMachine) -> None:
-            view = machine.read_moment("t1", moment, machine.joint.made_by(moment.time_us, parts))
-            note(_rows_of(view))
+            try:
+                made = machine.joint.made_by(moment.time_us, parts)
+            except UnavailableError:
+                return  # A snapshot of another leader has taken the place of the entries that ended them.
+            note(_rows_of(machine.read_moment("t1", moment, made)))
 
         self._when_free(machine, [part.transaction for part in parts], look)
+
+    def _read_all_changes(self) -> None:
+        """Again and again, also when the faults have ended: callers who stood still go on then."""
+        self.loop.after(CHANGES_US, self._read_all_changes)
+        table = self._accounts()
+        if table is None or table.partitioning is None or table.partitioning.ranges is not None:
+            return
+        for group in map(table.group, range(table.partitioning.count)):
+            if (process := self.leader(group)) is not None:
+                self._read_changes(group, process)
+
+    def _read_changes(self, group: int, process: PlacedProcess) -> None:
+        machine = process.hosted.machines[group]
+        assert isinstance(machine, TableMachine)
+        since, rows = self._followed.get(group, (None, {}))
+        if not machine.tables() or machine.damaged() or (since or 0) > machine.applied_index:
+            return
+        request = ChangesRequest(tuple(machine.tables()), since, machine.applied_index, snapshot=True)
+        steps = LocalChanges(Source(process.log), group, machine, request, lambda: None)
+        while (step := next(steps, None)) is not None:
+            for change in (change for batch in step.batches.values() for change in batch.to_pylist()):
+                if change[OPERATION] == DELETE_RANGE:
+                    rows.clear()
+                elif change[OPERATION] == WRITE:
+                    rows[change["k"]] = change["v"]
+                    self.injected["changes of transactions"] += 1
+        self._followed[group] = machine.applied_index, rows
+        if rows != (there := _rows_of(machine.read("t1"))):
+            raise Violation(f"the changes of group {group} make {rows}, and it has {there}")
 
     def _check_sum(self, rows: dict[int, int], when: str) -> None:
         accounts = [value for key, value in rows.items() if key < ACCOUNTS]

@@ -180,6 +180,18 @@ def test_who_asks_first_has_it_given_up(group: Group) -> None:
     assert not group.machine.joint.decided
 
 
+def test_a_decision_that_does_nothing_is_no_change() -> None:
+    """One that comes again, after it was given up, or too late."""
+    group = Group()
+    steps = [JointStep(StepKind.DECIDE, each, times=(group.now, group.now), numbers=(3,)) for each in (T, T, T2, 6)]
+    group.step(JointStep(StepKind.ASK, T2))
+    first = group.machine.applied_index + 1
+    for step in steps:
+        group.now += DECIDE_US * (step is steps[-1])
+        group.step(step, [writing(group, 1, 1)])
+    assert group.machine.outcomes.known(first, first + 4).refused == {first + 1, first + 2, first + 3}
+
+
 def test_no_group_is_earlier_than_the_one_before(group: Group) -> None:
     later = group.now + 3
     decide = JointStep(StepKind.DECIDE, T, times=(group.now, later), numbers=(3,))
