@@ -11,8 +11,10 @@ import contextlib
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import pyarrow.flight as fl
@@ -22,6 +24,7 @@ from marble.client.leader_client import Backoff
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
+from marble.runtime.later import later
 from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -92,9 +95,13 @@ class RemoteChanges:
         """For what calls bring."""
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
-        self._first: ChangeStep | None = None
-        # The first message says where it begins: what is written from now on comes.
-        self._first = self._take()
+        self._resting: deque[Callable[[], None]] = deque()
+        """What is to be called, by whoever takes it out: at the deadline, or when the call has news."""
+        self._alarm: threading.Thread | None = None
+        self._begun = False
+        # The first message of a stream says where it begins: what is written from now on comes. A call would wait for news.
+        self._first: ChangeStep | None = self._take()
+        self._begun = True
         self.span = None if self._first is None else self._first.span
         if self._first is not None:
             self._waits()  # Nobody may ask for the next step for long.
@@ -107,13 +114,16 @@ class RemoteChanges:
 
     def rest(self, wake: Callable[[], None]) -> bool:
         """See `marble.model.changes.RestingStream`."""
-        # Nobody would wake it at its deadline.
-        if self._waiting is None or self._closed.is_set() or self._deadline < math.inf:
+        if self._waiting is None or self._closed.is_set() or not self._left_s:
             return False
-        if self._first is None:
-            self._waiting.rest(wake)
+        if self._alarm is None and self._deadline < math.inf:
+            self._alarm = threading.Thread(target=_wake, args=(self._resting,), name="marble-changes-end", daemon=True)
+            later.add(self._alarm, self._left_s)
+        self._resting.append(wake)
+        if self._first is None and self._left_s:
+            self._waiting.rest(partial(_wake, self._resting))
         else:
-            wake()
+            _wake(self._resting)
         return True
 
     def take_ready(self) -> ChangeStep | None:
@@ -128,12 +138,14 @@ class RemoteChanges:
             reader[1].cancel()
         if waiting is not None:
             waiting.close()
+        if self._alarm is not None:
+            later.cancel(self._alarm)
 
     def _take(self) -> ChangeStep | None:
         """The next step, from whoever gives it; None at the end."""
         while not self._closed.is_set() and not self._client_closed.is_set():
             reads = self._reader is not None
-            if self._waits():
+            if self._begun and self._waits():
                 # Where a call has taken the place of a stream, its taker may rest.
                 step = ChangeStep({}, self.index) if reads else self._waited(min(QUIET_S, self._left_s))
                 if step is not None:
@@ -225,6 +237,11 @@ class RemoteChanges:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return
         self._backoff.wait(error)
+
+
+def _wake(resting: deque[Callable[[], None]]) -> None:
+    with contextlib.suppress(IndexError):
+        resting.pop()()
 
 
 def is_too_old(error: MarbleError) -> bool:

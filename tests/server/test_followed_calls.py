@@ -188,12 +188,28 @@ def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
         follower = Follower(table.changes(timeout_s=6))
         table.write(rows(20, 40))
         eventually(lambda: follower.found and streams(cluster) == 0, "no stream")
+        eventually(lambda: "marble-partition-changes" not in {each.name for each in threading.enumerate()}, "no thread")
         assert follower.thread.is_alive()
         table.write(rows(40, 60))
         follower.thread.join(WAIT_S)
         assert not follower.thread.is_alive()
         assert time.monotonic() - begun >= 6
         assert sorted(key for batch in follower.found for key in batch["id"].to_pylist()) == [*range(20, 60)]
+
+
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_who_goes_on_where_nothing_happens_begins_at_once(
+    db: Database, table: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    followed = db.create_table(f"{table}_quiet", SCHEMA, ["id"], partitions=partitions)
+    followed.write(rows(0, 20))
+    monkeypatch.setattr(RemoteChanges, "_waited", lambda *_: pytest.fail("it waits for news before it has begun"))
+    with followed.changes() as changes:
+        position = changes.index
+    with followed.changes(position) as changes:
+        assert changes.index == position
+    with pytest.raises(marble.UsageError, match="there is no entry"):
+        followed.changes(10**9 if partitions is None else dict.fromkeys(range(partitions), 10**9))
 
 
 def test_nor_does_who_never_asks_for_the_next_change(make_cluster: Callable[..., Cluster]) -> None:
