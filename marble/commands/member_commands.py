@@ -99,6 +99,8 @@ def _members(options: argparse.Namespace) -> int:
     if changes and options.leave:
         raise UsageError("--leave ends a transition and goes with no other change")
     with ClusterAdmin(options.url) as admin:
+        if options.drain is not None and options.drain in admin.members().members.learners:
+            changes.remove(Change(ChangeKind.ADD_LEARNER, options.drain))  # An earlier command did not see the end.
         if changes or options.leave:
             places = dict([*options.add, *options.learner])
             admin.change_membership(changes, places, Transition(options.transition), force=options.force)
@@ -140,15 +142,24 @@ def _wait_until_empty(url: str, node: int) -> None:
     """Tell how many partitions `node` still holds, until there are none. They move also if nobody waits for it."""
     from marble.client import connect
 
-    pause, told = threading.Event(), -1
+    pause, told = threading.Event(), ""
     with connect(url) as db:
         while True:
             # Of those that lie together one says where all are.
             tables = {table.home: table.name for table in db.tables() if table.partitioning is not None}
-            held = sum(node in place.nodes for name in tables.values() for place in db.partitions(name))
-            if held != told:
-                print(f"node {node} holds {held} partitions" if held else f"node {node} is empty and can be removed")
-                told = held
-            if not held:
+            places = [place for name in tables.values() for place in db.partitions(name)]
+            held = sum(node in place.nodes for place in places)
+            # Of one without a leader only the plan may be known, which has it elsewhere already.
+            doubtful = sum(node not in place.nodes and place.leader is None for place in places)
+            said = (
+                f"node {node} holds {held} partitions"
+                if held or doubtful
+                else f"node {node} is empty and can be removed"
+            )
+            if doubtful:
+                said += f", and perhaps {doubtful} that have no leader: `marble status` says more"
+            if said != told:
+                print(told := said, flush=True)
+            if not held and not doubtful:
                 return
             pause.wait(LOOK_S)

@@ -4,6 +4,8 @@ Rule 1: groups that sleep are not looked at. They have a leader and the members 
 are there is asked when somebody wants to know.
 Rule 2: what only members can know they tell the other nodes again and again while it is so, so that all say the same. While all is well
 nobody says anything.
+Rule 3: a node that waits to be taken into a group of which no member says anything says so: all of them may be away, which the plan does
+not tell.
 
 The engine thread owns it.
 """
@@ -74,11 +76,18 @@ class PartitionWatch:
             members = raft.members
             if raft.id not in members.voters and raft.id not in members.outgoing:
                 self._waiting.add(group)
+                if raft.id in planned and raft.leader == NO_NODE and not self._has_spokesman(group):
+                    self._leaderless[group], self._members[group] = before.get(group, ticks), Members(())
                 continue
             if raft.leader == NO_NODE:
                 self._leaderless[group] = before.get(group, ticks)
             if raft.leader == NO_NODE or members.outgoing or set(members.voters) != set(planned):
                 self._members[group] = members
+
+    def _has_spokesman(self, group: int) -> bool:
+        """Whether a member has lately told of `group`."""
+        told = (states.get(group) for ticks, states in self._told.values() if self._ticks - ticks <= TOLD_TICKS)
+        return any(state is not None and state.members.voters for state in told)
 
     def news(self) -> bytes | None:
         """What the other nodes are to hear of this one (see `hear`); None if there is nothing."""
@@ -123,6 +132,9 @@ class PartitionWatch:
         leaderless: dict[int, set[int]] = {}
         for node, (ticks, states) in self._told.items():
             for group, state in states.items() if self._ticks - ticks <= TOLD_TICKS else ():
+                if not state.members.voters:
+                    found.setdefault(group, state)
+                    continue
                 if state.leaderless:
                     leaderless.setdefault(group, set()).add(node)
                 if not state.leaderless or live & set(state.members.voters) <= leaderless[group]:
@@ -131,10 +143,11 @@ class PartitionWatch:
 
     def _known(self) -> dict[int, _State]:
         """What this node knows of groups that are not as planned."""
-        return {
+        known = {
             group: _State(members, self._ticks - self._leaderless.get(group, self._ticks) > self._patience_ticks)
             for group, members in self._members.items()
         }
+        return {group: state for group, state in known.items() if state.members.voters or state.leaderless}
 
 
 def health_as_json(health: PartitionHealth, tables: Iterable[TableInfo], names: bool) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
 from marble.replica.survivors import Copy, copy_of, has_keys, remains_of
 from marble.server.membership import check_endpoints
-from marble.types import Change, ChangeKind
+from marble.types import Change, ChangeKind, Members
 
 AskStandings = Callable[[str], Mapping[str, Any]]
 """The answer of the node at an endpoint to the action "groups"."""
@@ -106,7 +106,14 @@ def _given_up(node: Node, leaving: set[int], there: set[int], ask: AskStandings)
     if not tables:
         return {}
     plans = {home: table.partitioning for home, table in tables.items() if table.partitioning is not None}
-    members = {partition_of(group): copy.members for group, copy in _best_copies(node, there, ask).items()}
+    copies, all_told = _best_copies(node, there, ask)
+    members = {partition_of(group): copy.members for group, copy in copies.items()}
+    if all_told and (away := tuple(sorted(leaving - there))):
+        # What is planned for nodes that are there, and none of them has, is still where it was to go from.
+        for home, plan in plans.items():
+            for number, voters in enumerate(plan.voters):
+                if there.issuperset(voters):
+                    members.setdefault((home, number), Members(away))
     return {
         f"partition {number} of table {tables[fault.table].name!r}": leaving.intersection(fault.away)
         for fault in judge(plans, there - leaving, members).faults
@@ -122,8 +129,8 @@ def _divided(node: Node) -> list[TableInfo]:
     return [table for table in tables if table.partitioning is not None]
 
 
-def _best_copies(node: Node, there: set[int], ask: AskStandings) -> dict[int, Copy]:
-    """Who knows most of each group, and so who takes part in it. Nodes that do not say it, as those of an older version, are left out."""
+def _best_copies(node: Node, there: set[int], ask: AskStandings) -> tuple[dict[int, Copy], bool]:
+    """Who knows most of each group, and so who takes part in it; and whether all have said it, as those of an older version do not."""
     own = node.options.node_id
     found = {own: node.standings()}
     others = [other for other in there if other != own and other in node.endpoints]  # Who is to come has nothing.
@@ -137,7 +144,8 @@ def _best_copies(node: Node, there: set[int], ask: AskStandings) -> dict[int, Co
         for group, standing in standings.items():
             copies.setdefault(group, []).append(copy_of(other, standing))
     best = {group: remains_of("", found).copy for group, found in copies.items()}
-    return {group: copy for group, copy in best.items() if group >= FIRST_GROUP and copy is not None}
+    known = {group: copy for group, copy in best.items() if group >= FIRST_GROUP and copy is not None}
+    return known, found.keys() >= set(others)
 
 
 def _check_empty(node: Node, leaving: set[int]) -> None:

@@ -70,6 +70,8 @@ def _words(fault: Mapping[str, Any]) -> str:
     planned = max(live, _whole(fault.get("planned")))
     if fault.get("offline") and 2 * live > planned:
         return f"{where}: offline, no leader though {live} of {planned} replicas are there"
+    if fault.get("offline") and not live and not away:
+        return f"{where}: offline, the nodes that have the rows are away"
     why = f"{_nodes(away)} {'is' if len(away) == 1 else 'are'} away" if away else "another is being filled"
     return f"{where}: {'offline, ' if fault.get('offline') else ''}{live} of {planned} replicas, {why}"
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from server.cluster import SCHEMA, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+import marble.client
 from marble.commands.cli import main
 from marble.model.partitioning import FIRST_GROUP
 
@@ -94,3 +97,40 @@ def test_a_partition_that_moved_to_a_lost_majority_is_offline_whatever_the_plan_
         cluster.servers[cluster.leader()].remove_node(node, force=True)
     # Only who is left of each can know it, and tells the others.
     eventually(lambda: {faults(cluster, node)[0] for node in cluster.servers} == {len(stuck)}, "all to say so")
+
+
+@pytest.mark.long
+def test_a_node_that_is_away_with_the_only_copy_is_not_called_empty(
+    make_cluster: Make, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The plan has its partition elsewhere as soon as it has lost its vote."""
+    cluster = make_cluster(3)
+    url, away = f"grpc://{','.join(cluster.config.endpoints.values())}", cluster.follower()
+    with marble.connect(url) as db:
+        db.create_table("orders", SCHEMA, ["id"], partitions=3, replicas=1).write(rows(0, 100))
+    cluster.stop_node(away)
+    assert main(["members", url, "--demote", str(away)]) == 0
+    for server in cluster.servers.values():
+        eventually(
+            lambda each=server: (
+                "the nodes that have the rows are away" in each.get_health_details()["partitions"].detail
+            ),
+            "all to say so",
+        )
+    with pytest.raises(marble.UsageError, match=f"Start node {away} again"):
+        cluster.servers[cluster.leader()].remove_node(away)
+
+    monkeypatch.setattr(marble.client, "connect", partial(marble.connect, timeout_s=2))
+    capsys.readouterr()
+    with ThreadPoolExecutor(1) as pool:
+        draining = pool.submit(main, ["members", url, "--drain", str(away), "--remove", str(away)])
+        try:
+            said = eventually(lambda: "".join(capsys.readouterr()), "its first word")
+            assert "perhaps 1 that have no leader" in said
+        finally:
+            cluster.start_node(away)
+        assert draining.result(WAIT_S) == 0
+    cluster.stop_node(away)
+    with marble.connect(url) as db:
+        assert db.table("orders").count_rows() == 100
+    eventually(lambda: {faults(cluster, node) for node in cluster.servers} == {(0, 0)}, "all to be well")

@@ -31,6 +31,8 @@ def check_partitions(collector: FindingCollector, statuses: Sequence[Mapping[str
             if away
             else "its nodes reach this machine and elect nobody: look in their logs for 'lost node'"
         )
+        if not away and any(fault.get("live") == 0 for fault in offline):
+            advice = "start the nodes that were to give it away, as by a drain: it moves when they are back"
         collector.problem("partitions", "; ".join(fault_words(offline, LINES_MAX)), advice)
     lacking = [fault for fault in faults if not fault.get("offline")]
     if lacking:
