@@ -191,6 +191,8 @@ class RemoteBackend:
         self._tracker = EndpointTracker(endpoints, presence=presence or Presence(self._all_nodes))
         self._gather_bytes_max = 0
         self._nodes_known: tuple[Mapping[str, str], float] = {}, 0.0
+        self._catalog_known: tuple[bytes | None, list[TableInfo]] = None, []
+        """The last list of all tables, as it came and decoded: each statement of SQL asks for it."""
         self._refreshed = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
@@ -532,7 +534,13 @@ class RemoteBackend:
             return left_s == 0 and free_s <= timeout_s
 
     def tables(self) -> Sequence[TableInfo]:
-        return decode_tables(self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left)))
+        said, known = (
+            self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left)),
+            self._catalog_known,
+        )
+        if said != known[0]:
+            known = self._catalog_known = said, decode_tables(said)
+        return [*known[1]]
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         raise UsageError(

@@ -8,6 +8,7 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -169,6 +170,8 @@ class Actions:
         self._confirm = confirm
         self._watch = watch
         self._timeout_s = backend.node.options.propose_timeout_s
+        self._catalog_told: tuple[list[TableInfo], bytes] = [], wire.encode_tables([])
+        """The last list of all tables, and its JSON: each statement of SQL asks for it."""
         self._actions: dict[str, Callable[[Any, bytes | pa.Buffer], bytes]] = {
             "alter_table": self._alter_table,
             "await_lease": self._await_lease,
@@ -395,9 +398,14 @@ class Actions:
             asked = json_values.decode_object(body, "tables", wire.TICKET_BYTES_MAX, (), ("consistency", "name"))
         if json_values.check_consistency(asked.get("consistency", "linearizable")) == "linearizable":
             self._confirm()
-        return wire.encode_tables(
-            [info for info in self._named(asked.get("name")) if may(context, Access.READ, info.name)]
-        )
+        tables = [info for info in self._named(asked.get("name")) if may(context, Access.READ, info.name)]
+        if "name" in asked:
+            return wire.encode_tables(tables)
+        told = self._catalog_told
+        # Tables that are equal may have other indexes.
+        if len(told[0]) != len(tables) or any(map(operator.is_not, told[0], tables)):
+            told = self._catalog_told = tables, wire.encode_tables(tables)
+        return told[1]
 
     def _named(self, name: object) -> list[TableInfo]:
         """The table with that name, if there is one; None: all."""

@@ -38,6 +38,21 @@ def test_one_client_writes_into_all_of_them_without_a_thread_for_each(tmp_path: 
         cluster.stop()
 
 
+def test_a_catalog_that_is_as_it_was_is_not_written_or_read_again(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as db:
+        before = db.tables()
+        with monkeypatch.context() as patch:
+            patch.delattr("marble.transport.wire.tables.table_to_json")
+            patch.delattr("marble.transport.wire.tables.table_from_json")
+            assert db.tables() == before
+        db.create_index(table, ["name"])
+        assert [info.indexes for info in db._backend.tables() if info.name == table] == [(("name",),)]
+        db.table(table).alter(add={"more": pa.int8()})
+        assert "more" in db.sql(f"select * from {table}").schema.names
+
+
 def test_snapshots_have_all_of_them_as_they_are_now(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
         for name in NAMES:
