@@ -48,6 +48,7 @@ from marble.config import parse_url
 from marble.database import Database
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.errors import (
+    CorruptionError,
     ForbiddenError,
     MarbleError,
     NotLeaderError,
@@ -902,6 +903,7 @@ class RemoteBackend:
         while True:
             error: MarbleError = UnavailableError("no node answers")
             refused: dict[str, None] = {}
+            damage: CorruptionError | None = None
             tracker = self._tracker
             candidates = tracker.candidates() if only is None else tracker.willing_first(only)
             for number, endpoint in enumerate(candidates):
@@ -919,11 +921,15 @@ class RemoteBackend:
                     error = from_flight_error(failure, peer=endpoint)
                 if isinstance(error, NotLeaderError):
                     tracker.leader = error.leader
+                elif isinstance(error, CorruptionError):
+                    damage = error  # That of one replica, which may be fetching the file.
                 elif not isinstance(error, UnavailableError | OutcomeUnknownError):
                     raise error
                 else:
                     tracker.refused(endpoint)
                     refused[str(error)] = None
+            if damage is not None:
+                raise damage
             if refused and isinstance(error, UnavailableError):
                 error = UnavailableError(f"{'; '.join(refused)}; see `marble doctor {','.join(candidates)}`")
             if only is None:

@@ -23,7 +23,14 @@ from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
 from marble.client.leader_client import Backoff
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import (
+    CorruptionError,
+    MarbleError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    UnavailableError,
+    UsageError,
+)
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
@@ -128,6 +135,10 @@ class NodeClient(RemoteBackend):
                 return here(replica)
             except (NotLeaderError, UnavailableError):
                 pass  # It has gone, or is cut off.
+            except CorruptionError:
+                with contextlib.suppress(UnavailableError):
+                    return client()  # Others may have the file.
+                raise
         return client()
 
     def _change(self, here: Callable[[PartitionBackend], T], client: Callable[[], T]) -> T:

@@ -51,6 +51,11 @@ def test_the_only_copy_stays_until_its_files_are_fetched(
             cluster.start_node(first)
         fetches.wait(TIME_S)
         assert has_files(other)
+        if not restarts:  # Else it may lead, and others know no better who has the files.
+            with marble.connect(f"grpc://{cluster.servers[first].endpoint}") as anew:
+                for asked in (anew, cluster.servers[first].database):
+                    assert asked.table("t").get(7) == {"id": 7, "name": "x7"}
+                    assert asked.table("t").scan().count_rows() == ROWS
         fetches.set()
         eventually(lambda: has_files(first) and not has_files(other), "the move back")
         assert table.scan().count_rows() == ROWS
