@@ -535,10 +535,8 @@ class RemoteBackend:
             return left_s == 0 and free_s <= timeout_s
 
     def tables(self) -> Sequence[TableInfo]:
-        said, known = (
-            self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left)),
-            self._catalog_known,
-        )
+        said = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
+        known = self._catalog_known
         if said != known[0]:
             known = self._catalog_known = said, decode_tables(said)
         return [*known[1]]

@@ -85,8 +85,9 @@ class Repair:
         if self.stalled is not None and contents.name_of(self.stalled.path or "") not in contents.damaged:
             self.stalled = None
         if damaged and not installing:
-            peers = [node for node in raft.members.all if node != raft.id]
-            peers.sort(key=lambda node: (node != raft.leader, node))
+            # Who cannot apply entries does not hear of new members either, and all that it knows may have gone.
+            others = {*raft.members.all, raft.leader} - {raft.id, NO_NODE}
+            peers = sorted(others, key=lambda node: (node != raft.leader, node))
             self._transfer.fetching.heal(damaged, peers, Position(max(1, raft.applied_index), max(1, raft.term)))
             busy = self._transfer.receiving is not None or self.source is not None
             if not busy and self._transfer.fetching.in_vain(damaged):

@@ -24,6 +24,10 @@ def test_a_partition_begins_whose_first_nodes_have_to_go_at_once() -> None:
     simulate_placement(1882415701, 3000)
 
 
+def test_who_comes_back_gets_its_files_although_all_that_it_knew_have_gone() -> None:
+    simulate_placement(103, 4000)
+
+
 @pytest.mark.long(sample=1)
 @pytest.mark.parametrize("offset", range(4))
 def test_nor_in_histories_that_nobody_has_played(offset: int) -> None:

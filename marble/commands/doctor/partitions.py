@@ -25,14 +25,15 @@ def check_partitions(collector: FindingCollector, statuses: Sequence[Mapping[str
     offline = [fault for fault in faults if fault.get("offline")]
     if offline:
         away = _nodes(offline)
-        advice = (
-            f"start node {away} again, whichever can be had first: a partition works when a majority of its nodes is there. If that cannot "
-            "be, marble backup URL TARGET --survivors saves what is left of them"
-            if away
-            else "its nodes reach this machine and elect nobody: look in their logs for 'lost node'"
-        )
-        if not away and any(fault.get("live") == 0 for fault in offline):
+        if away:
+            advice = (
+                f"start node {away} again, whichever can be had first: a partition works when a majority of its nodes is there. If that "
+                "cannot be, marble backup URL TARGET --survivors saves what is left of them"
+            )
+        elif any(fault.get("live") == 0 for fault in offline):
             advice = "start the nodes that were to give it away, as by a drain: it moves when they are back"
+        else:
+            advice = "its nodes reach this machine and elect nobody: look in their logs for 'lost node'"
         collector.problem("partitions", "; ".join(fault_words(offline, LINES_MAX)), advice)
     lacking = [fault for fault in faults if not fault.get("offline")]
     if lacking:
