@@ -652,6 +652,8 @@ class PlacementSimulation:
             if node.id in voters:
                 if process is None or not there or process.hosted.core(group).applied_index != core.applied_index:
                     return f"is not complete at node {node.id}"
+                if process.hosted.lacks_files(group):
+                    return f"lacks files at node {node.id}"
             elif there and node.id in leader.hosted.core(GROUP).members.all:
                 return f"is still at node {node.id}"
         return None
