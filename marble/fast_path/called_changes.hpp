@@ -81,6 +81,7 @@ class CalledChanges {
   // Nothing is taken or answered any more.
   void End() {
     const std::lock_guard lock(mutex_);
+    ended_ = true;
     for (const auto& [place, under] : under_) under->group->Leave(&under->client);
   }
 
@@ -100,9 +101,10 @@ class CalledChanges {
     const auto [group, table, session, kind] = place;
     const OpenedLine opened = open_(self_, PartWrite{0, session, 0, group, table, 0, 0}, kind);
     if (opened.group == nullptr) return opened;
+    const std::lock_guard lock(mutex_);
+    if (ended_) return {};  // Its group would know it for good.
     if (tables_.size() >= kKnownMax) tables_.clear();
     tables_[place] = opened;
-    const std::lock_guard lock(mutex_);
     auto& under = under_[{group, session}];
     const bool begins = under == nullptr;
     if (begins) under = std::make_unique<UnderWay>(opened.group);
@@ -122,6 +124,7 @@ class CalledChanges {
   std::map<Place, OpenedLine> tables_;  // the reader's
   std::mutex mutex_;                    // taken before a group's, never after it
   std::map<std::pair<uint32_t, uint64_t>, std::unique_ptr<UnderWay>> under_;  // by group and session; only the reader adds
+  bool ended_ = false;
 };
 
 }  // namespace marble

@@ -84,7 +84,7 @@ class ClientCalls {
       return Status::IOError("no thread can be begun: ", error.what());
     }
     Status status;
-    for (bool open = true; open && status.ok();) {
+    for (bool open = true; open && status.ok() && !ended_;) {
       std::vector<arrow::flight::FlightStreamChunk> messages;
       open = ReadArrived(reader, &messages);
       std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls;
@@ -318,7 +318,7 @@ class ClientCalls {
   std::mutex mutex_;  // taken before a group's, never after it
   std::condition_variable room_;
   std::deque<LookUp> open_;
-  bool ended_ = false;
+  std::atomic<bool> ended_ = false;  // nothing is answered any more
   std::mutex told_mutex_;  // nobody who has it asks for another
   std::string told_;       // answers that are ready to leave
 };

@@ -106,7 +106,7 @@ class WriteLines {
     }
     if (!slow.empty()) WriteSlowly(waiting, slow);
     const std::lock_guard lock(mutex_);
-    for (const auto& line : taking) line->taking = false;
+    for (const auto& line : taking) line->taken_messages = line->messages;
   }
 
   // What can be told now. Returns whether anything is owed after that.
@@ -114,10 +114,10 @@ class WriteLines {
     std::vector<std::pair<std::shared_ptr<Line>, uint64_t>> lines;
     {
       const std::lock_guard lock(mutex_);
-      for (const auto& line : busy_) lines.emplace_back(line, line->messages);
+      for (const auto& line : busy_) lines.emplace_back(line, line->taken_messages);
     }
     bool owes = false;
-    for (const auto& [line, messages] : lines) {
+    for (const auto& [line, taken_messages] : lines) {
       bool ended = line->group == nullptr, lost = false;
       if (line->group != nullptr) {
         const bool refuses = line->refuses;  // first: then nothing more is taken
@@ -135,13 +135,15 @@ class WriteLines {
       }
       const std::lock_guard lock(mutex_);
       if (ended) lines_.erase(line->number);
-      if (ended || (!line->taking && line->messages == messages)) busy_.erase(line);
+      // What was not taken whole before the look above may be owed by now.
+      if (ended || line->messages == taken_messages) busy_.erase(line);
     }
     return owes;
   }
   // Nothing is taken or answered any more.
   void End() {
     const std::lock_guard lock(mutex_);
+    ended_ = true;
     for (const auto& [number, line] : lines_) Leave(line.get());
   }
   // All that was taken is on the disk, or will be by others.
@@ -161,9 +163,8 @@ class WriteLines {
     std::deque<Written> written;
     uint64_t taken = 0, told = 0;  // quickly
     std::atomic<bool> refuses = false;
-    // Guarded as `lines_`: how many messages had something for it, and whether that is being taken.
-    uint64_t messages = 0;
-    bool taking = false;
+    // Guarded as `lines_`: how many messages had something for it, and how many of them were taken whole.
+    uint64_t messages = 0, taken_messages = 0;
   };
 
   void SyncBeside() {
@@ -229,18 +230,18 @@ class WriteLines {
     line->client.term = line->table.term;
     line->client.sequence = line->table.sequence;
     line->client.last_us = opened.used_us;
+    const std::lock_guard lock(mutex_);
+    if (ended_) return nullptr;  // Its group would know it for good.
     if (line->group != nullptr) {
-      const std::lock_guard lock(line->group->mutex_);
+      const std::lock_guard held(line->group->mutex_);
       line->group->clients_.push_back(&line->client);
     }
-    const std::lock_guard lock(mutex_);
     lines_[line->number] = line;
     return Busy(line);
   }
   // Its holder has `mutex_`.
   const std::shared_ptr<Line>& Busy(const std::shared_ptr<Line>& line) {
     ++line->messages;
-    line->taking = true;
     busy_.insert(line);
     return line;
   }
@@ -270,6 +271,7 @@ class WriteLines {
   std::map<uint64_t, std::shared_ptr<Line>> lines_;
   std::set<std::shared_ptr<Line>> busy_;  // of these, which may have answers to come
   std::set<Replicator*> unsynced_;  // what `disk_` is to write
+  bool ended_ = false;
   HelperThread disk_{"marble-disk", [this] { SyncBeside(); }};
 };
 

@@ -39,6 +39,7 @@ def test_no_sanitizer_finds_anything(tmp_path: Path, program: str, sanitizer: st
         f"-I{ROOT / 'marble' / folder}" for folder in ("_core", "fast_path", "transport/http2", "transport/sockets")
     ]
     command += ["-isystem", pa.get_include(), "-isystem", sysconfig.get_paths()["include"], str(ROOT / program)]
+    command += [str(Path(__file__).with_name("stalls.cc")), "-Wl,--wrap=pthread_mutex_unlock"]
     command += ["-o", str(tmp_path / "program"), f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-pthread"]
     command += [f"-l:lib{name}.so.{pa.cpp_build_info.so_version}" for name in ("arrow", "arrow_flight")]
     subprocess.run(command, check=True)

@@ -134,7 +134,8 @@ class Client {
     arrow::flight::FlightStreamChunk chunk;
     std::unique_lock lock(mutex_);
     if (sent_ == kMessages) return chunk;
-    if (sent_ % 16 == 0) answered_.wait_for(lock, std::chrono::milliseconds(1));
+    // No later message is to be needed for an answer.
+    if (sent_ % 32 >= 16) Check(answered_.wait_for(lock, std::chrono::seconds(60), [&] { return !owes(); }), "a write waits for the next");
     ++sent_;
     const auto count = sent_ % 5 == 0 ? static_cast<int64_t>(kBesideBytesMin / sizeof(int64_t) / kGroups) : 1;
     std::vector<PartWrite> writes;
@@ -177,12 +178,16 @@ class Client {
   };
   // What was answered, when all lines that are left owe nothing.
   const std::vector<Written>& written() const {
-    for (const auto& [line, owed] : owed_) Check(owed.empty(), "a write has no answer");
+    Check(!owes(), "a write has no answer");
     Check(ended_ > 0, "no line was ever refused");
     return written_;
   }
 
  private:
+  bool owes() const {
+    return std::any_of(owed_.begin(), owed_.end(), [](const auto& line) { return !line.second.empty(); });
+  }
+
   std::mutex mutex_;
   std::condition_variable answered_;
   int sent_ = 0, ended_ = 0;
@@ -523,6 +528,41 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   Check(found > kWritesEach && refused > 0, "hardly anything was looked up, or nothing refused");
 }
 
+// A stream's answers have ended, as when its client is gone or has lost its rights, and what that has sent before is still read.
+void PlayEnded(const std::shared_ptr<FrameAppender>& segment) {
+  const Callbacks nothing{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+  Replicator group(30, 1, nullptr, 0, segment, nothing);
+  group.Lead(1, 0, 0, 1, 1 << 20);
+  group.Accept(true, 1);
+  const auto open = [](void* self, const PartWrite& asked, uint32_t) {
+    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+    return OpenedLine{static_cast<Replicator*>(self), {table, 1 << 20, kIndexMax, asked.session, 0, 1}, 1};
+  };
+  CallsCallbacks callbacks{};
+  callbacks.self = &group;
+  callbacks.open_changed = open;
+  callbacks.take = [](void*, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>&) {};
+  auto calls = std::make_unique<ClientCalls>(callbacks, LineCallbacks{&group, open, nullptr});
+  Line there, back;
+  LineReader incoming(&there);
+  LineWriter outgoing(&back);
+  std::thread serving([&] { Check(calls->Serve(&incoming, &outgoing).ok(), "a call was at fault"); });
+  back.Take();
+  calls->Stop();
+  back.Take();
+  std::string message;
+  const auto rows = *EncodePayload(*Row(0));
+  AppendCall(Call{.number = 1, .session = 7, .sequence = 1, .table = 1, .kind = kWrite, .begins = 1}, std::string_view(*rows), &message);
+  AppendCall(Call{.number = 2, .session = 8, .sequence = 1, .kind = kLease}, std::string(kPayloadAlignment, 'x'), &message);
+  there.Put(Buffer::FromString(message));
+  there.Close();
+  serving.join();
+  calls.reset();
+  group.EndClients();  // It would tell whom it still knows.
+  Report report;
+  Check(group.Take(&report).ok() && report.runs.empty(), "something was written that nobody can answer");
+}
+
 }  // namespace
 
 int main() {
@@ -551,6 +591,7 @@ int main() {
   for (auto& thread : together) thread.join();
   PlayTogether(segment);
   PlayCalls(segment);
+  PlayEnded(segment);
   const auto written = segment->TakeWritten();
   uint64_t at = 0;
   for (const WrittenFrame& frame : written) {
