@@ -7,6 +7,7 @@ found wherever pyarrow is installed.
 
 from __future__ import annotations
 
+import atexit
 import importlib.util
 from typing import Final
 
@@ -36,3 +37,6 @@ if importlib.util.find_spec("marble._core.entry_batch") is None:
         "marble's compiled modules are missing: Python found a source tree, not an installation. Run pip install . there, "
         "and start Python elsewhere or with -P"
     )
+
+# Whoever uses kernels has threads that use pyarrow.
+atexit.register(importlib.import_module("marble.runtime._daemons").keep)

@@ -264,6 +264,14 @@ for read in reads:
     threading.Thread(target=forever, args=(read,), daemon=True).start()
 threading.Event().wait(0.05)
 """,
+    "while daemon threads let go of what pyarrow frees without the lock": """
+def forever():
+    while True:
+        pa.RecordBatchReader.from_batches(schema, [])
+for _ in range(4):
+    threading.Thread(target=forever, daemon=True).start()
+threading.Event().wait(0.05)
+""",
     "by sys.exit in a callback": """
 table.write_async(pa.record_batch({"id": [1], "text": ["y"]}, schema=schema))
 sys.exit(0)
