@@ -32,6 +32,9 @@ WITHOUT_S: Final = 30.0
 AGAIN_S: Final = 1.0
 """For how long a node is not asked again that knows no such streams, or could not be reached, or is about to stop."""
 
+END_S: Final = 1.0
+"""How long `close` waits for the streams' threads. One of them may be in a callback of the user's."""
+
 SILENT_S: Final = 1.0
 """Who owes answers to calls for so long, and gives none, is asked in another way, which finds out whether he is there."""
 
@@ -54,6 +57,7 @@ class CallStreams:
         self._watch = watch
         self._lock = threading.Lock()
         self._places: dict[str, _Place] = {}
+        self._threads: list[threading.Thread] = []
         self._closed = False
 
     def at(self, endpoint: str, connected: bool = False) -> CallStream | None:
@@ -115,6 +119,8 @@ class CallStreams:
             target=_hear, args=(stream, writer, reader), name=f"marble-calls-{endpoint}", daemon=True
         )
         thread.start()
+        with self._lock:
+            self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         self._watch()
         return stream, 0.0
 
@@ -140,6 +146,10 @@ class CallStreams:
                 if place.stream is not None:
                     place.stream.cancel()
                     place.stream = None  # It would keep the connection.
+        deadline = time.monotonic() + END_S
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
 
 
 class _Place:

@@ -18,9 +18,11 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.client.call_streams import CallStreams
 from marble.client.client import RemoteBackend
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, UsageError
+from marble.transport.stream._calls import CallTable
 from marble.transport.wire.tables import CALLS
 
 CALL, ANSWER = struct.Struct("<QQQIIIIQ16x"), struct.Struct("<QQIIq")
@@ -309,6 +311,7 @@ with marble.connect(sys.argv[1]) as db:
     table.delete(1)
     assert table.get(1) is None
     assert sockets() > 0
+assert [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
 left = 1000  # gRPC ends connections on threads of its own.
 while sockets() and left:
     left -= 1
@@ -332,6 +335,28 @@ def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table
                 asked.append(stream.get_async(place.table, (1,)))
             assert stream.get_async(place.table, (1,)) is None
             assert {each.result(WAIT_S) for each in asked if each is not None} <= {None, False}
+
+
+class Leaving(fl.FlightServerBase):
+    """Takes a stream of calls, and says at its first message that it takes no more. The end is left to the client."""
+
+    def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
+        writer.write_metadata(ANSWER.pack(0, 0, 0, 0, 0))
+        reader.read_chunk()
+        writer.write_metadata(ANSWER.pack(0, 0, 1, 0, 0))
+        with contextlib.suppress(fl.FlightError, pa.ArrowException):
+            reader.read_all()
+
+
+def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -> None:
+    with Leaving("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
+        with contextlib.closing(CallStreams(lambda _: client)) as streams:
+            stream = streams.at("node")
+            assert stream is not None
+            asked = stream.get_async(CallTable(0, 1, pa.schema([SCHEMA.field("id")]), SCHEMA), (1,))
+            assert asked is not None
+            assert asked.result(WAIT_S) is False
+            assert stream.ended
 
 
 def test_nothing_is_left_of_a_connection_that_was_closed(shared: Cluster) -> None:

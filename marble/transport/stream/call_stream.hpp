@@ -221,8 +221,6 @@ class CallStream final : public LineStream {
       const bool sound = chunk.ok() && ReadCalls(chunk->app_metadata, chunk->data, &answers).ok();
       if (!sound || (answers.size() == 1 && answers.front().first.number == kHello)) {
         End();
-        const std::lock_guard lock(mutex_);
-        news.asked = std::exchange(told_, {});
         break;
       }
       std::map<uint64_t, std::vector<uint64_t>> written;
@@ -247,7 +245,7 @@ class CallStream final : public LineStream {
     }
     return news;
   }
-  // Nothing is asked here any more: what has no answer is to be asked elsewhere.
+  // Nothing is asked here any more: what has no answer is to be asked elsewhere. Those who do not wait are told no more by `Read`.
   void End() {
     std::unique_lock lock(mutex_);
     ended_ = true;
@@ -444,7 +442,7 @@ class CallStream final : public LineStream {
     Finish(asked, good ? Asked::kAnswered : Asked::kNotHere);
   }
   void Finish(const AskedRef& asked, Asked::State state) {
-    if (!asked->tickets.empty()) told_.push_back(asked);
+    if (!asked->tickets.empty() && !ended_) told_.push_back(asked);
     asked->state = state;
     answered_.insert(answered_.end(), asked->callers.begin(), asked->callers.end());
   }
