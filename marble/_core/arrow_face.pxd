@@ -29,6 +29,7 @@ cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
     CResult[shared_ptr[CDataType]] unwrap_type "arrow::py::unwrap_data_type"(object type)
     object wrap_array(const shared_ptr[CArray]& array)
     object wrap_batch(const shared_ptr[CRecordBatch]& batch)
+    object wrap_buffer(const shared_ptr[CBuffer]& buffer)
     object wrap_schema(const shared_ptr[CSchema]& schema)
     object wrap_type "arrow::py::wrap_data_type"(const shared_ptr[CDataType]& type)
 

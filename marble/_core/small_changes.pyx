@@ -16,7 +16,7 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch
 
-from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, is_batch, raise_status, unwrap_buffer, wrap_batch
+from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, is_batch, raise_status, unwrap_buffer, wrap_batch, wrap_buffer
 from marble._core.gil cimport release_gil, take_gil
 from marble._core.lsm cimport CLsmReader, Reader
 from marble._core.memtable cimport CMemtable, CState, Memtable, Snapshot
@@ -25,10 +25,6 @@ from marble._core.plain_table cimport CPlainTable, PlainTable
 from marble.errors import UsageError
 
 import_pyarrow()
-
-
-cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
-    object wrap_buffer(const shared_ptr[CBuffer]& buffer)
 
 
 cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:

@@ -14,11 +14,7 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch
 
-from marble._core.arrow_face cimport import_pyarrow, raise_status, unwrap_buffer, wrap_batch
-
-
-cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
-    object wrap_buffer(const shared_ptr[CBuffer]& buffer)
+from marble._core.arrow_face cimport import_pyarrow, raise_status, unwrap_buffer, wrap_batch, wrap_buffer
 
 
 cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
