@@ -552,8 +552,10 @@ class PartitionGroups:
             if self._ticks - since >= KEEP_TICKS:
                 _hand_over(self._host, group, *(node for node in (voters[0], giver) if node != raft.id))
             return False
-        if raft.quiesced:
-            self._host.use(group).wake()  # Nobody who sleeps is known to be there.
+        slept = raft.quiesced
+        # Nobody who sleeps is known to be there, and to notice silence may take longer than to fall asleep.
+        self._host.use(group).wake()
+        if slept:
             return False
         changes = self._next_changes(group, raft, voters)
         if changes:
@@ -605,7 +607,9 @@ class PartitionGroups:
             return [Change(ChangeKind.ADD_LEARNER, new)]
         if new is not None:
             progress = raft.progress.get(new)
-            if progress is None or not progress.recent_active or progress.match_index + LAG_MAX < raft.last_index:
+            # Who comes back without its files does not acknowledge that it is taken in. With a vote it would hold up all writes.
+            needed = max([raft.last_index - LAG_MAX, *raft.log.changes])
+            if progress is None or not progress.recent_active or progress.match_index < needed:
                 return []
             return [Change(ChangeKind.ADD_VOTER, new), *(Change(ChangeKind.ADD_LEARNER, node) for node in gone[:1])]
         if gone:

@@ -397,8 +397,9 @@ class Raft(RaftStatus):
         return lending.take_back(self._state)
 
     def wake(self) -> None:
-        """Count time again: the node of this group's leader may be gone."""
+        """Count time again, and stay awake as after work: the node of this group's leader may be gone, or a member."""
         self._state.wake()
+        self._state.idle_ticks = 0
 
     def report_unreachable(self, peer: int) -> None:
         """A message to `peer` could not be sent."""

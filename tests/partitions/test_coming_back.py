@@ -1,4 +1,4 @@
-"""A partition comes straight back to a node that has left it, and has kept its log but not its files."""
+"""A partition comes back to a node that has left it, and has kept its log but not its files."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.node import partition_groups
 from marble.replica.repair import Repair
 
 ROWS = 20_000
@@ -24,6 +25,7 @@ TIME_S = 6.0
 def test_the_only_copy_stays_until_its_files_are_fetched(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
+    monkeypatch.setattr(partition_groups, "SILENT_TICKS", 1 << 30)  # It is still a member when it comes back.
     cluster = make_cluster(3, heartbeat_interval_ms=50)
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=1, replicas=1)
@@ -59,3 +61,36 @@ def test_the_only_copy_stays_until_its_files_are_fetched(
         fetches.set()
         eventually(lambda: has_files(first) and not has_files(other), "the move back")
         assert table.scan().count_rows() == ROWS
+
+
+@pytest.mark.long
+def test_writes_go_on_while_a_node_that_was_removed_fetches_its_files(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # To notice that it has stopped takes longer than to fall asleep.
+    cluster = make_cluster(3, heartbeat_interval_ms=50, election_timeout_ms=1500)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1, replicas=1)
+        table.write(rows(0, ROWS))
+        group, [first] = table.info.group(0), db.partitions("t")[0].nodes
+        other = first % 3 + 1
+
+        def members() -> Any:
+            requests = cluster.servers[other]._started("a test").node.requests
+            return requests(group).members
+
+        cluster.servers[first]._started("a test").node.snapshot(group).result(WAIT_S)
+        cluster.servers[other].database.partitions("t", prefer=[0])
+        eventually(lambda: any((cluster.directory / str(other) / "tables").glob(f"{group:08x}-*.arrow")), "the move")
+        eventually(lambda: list(members().all) == [other], "its removal")
+
+        fetches, fetch = threading.Event(), Repair._fetch_damaged
+        monkeypatch.setattr(Repair, "_fetch_damaged", lambda *given: fetches.is_set() and fetch(*given))
+        cluster.servers[first].database.partitions("t", prefer=[0])
+        eventually(lambda: first in members().all, "its return")
+        fetches.wait(TIME_S / 3)
+        assert first not in members().voters
+        table.write(rows(ROWS, ROWS + 1))
+        fetches.set()
+        eventually(lambda: first in members().voters, "its vote")
+        assert table.scan().count_rows() == ROWS + 1
