@@ -1,4 +1,4 @@
-"""Waiting in the main thread, which Python's signals reach only while it runs Python, or waits for a lock of Python's."""
+"""Waiting for work that cannot be interrupted. Signals reach the main thread only while it runs Python, or waits for a lock of Python's."""
 
 from __future__ import annotations
 
@@ -23,6 +23,16 @@ def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] 
     if not is_main():
         return work()
     done: Future[T] = Future()
+    try:
+        beside(work, name, done)
+        return done.result()
+    finally:
+        if leave is not None and not done.done():
+            leave()
+
+
+def beside(work: Callable[[], T], name: str, done: Future[T]) -> None:
+    """Give `done` the outcome of `work`, by a thread `name`. That goes on to its end, whether anybody waits or not."""
 
     def run() -> None:
         try:
@@ -32,10 +42,4 @@ def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] 
         else:
             done.set_result(found)
 
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    try:
-        thread.start()
-        return done.result()
-    finally:
-        if leave is not None and not done.done():
-            leave()
+    threading.Thread(target=run, name=name, daemon=True).start()

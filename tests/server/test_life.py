@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -274,6 +275,29 @@ def test_a_server_without_a_leader_stops_in_time_though_calls_wait(make_cluster:
     assert decode_ack(reader.read()).error_code in ("unavailable", "outcome_unknown")
     with pytest.raises((pa.ArrowException, flight.FlightError)):
         writer.close()
+
+
+def test_a_server_stops_though_the_leader_does_not_answer_what_it_has_passed_on(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster()
+    follower, came, goes_on = cluster.follower(), threading.Event(), threading.Event()
+
+    def hang(*_: object) -> bytes:
+        came.set()
+        goes_on.wait(WAIT_S)
+        return b"{}"
+
+    actions = cluster.servers[cluster.leader()]._started("a test").service._actions._actions
+    monkeypatch.setitem(actions, "create_table", hang)
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            created = pool.submit(cluster.create_table, "t", node=follower)
+            assert came.wait(WAIT_S)
+            cluster.stop_node(follower)
+        finally:
+            goes_on.set()
+    assert isinstance(from_flight_error(created.exception()), OutcomeUnknownError)
 
 
 # -- failover ----------------------------------------------------------------------------------------------------------

@@ -6,7 +6,8 @@ Rule 2: what is relayed has the rights of the client that gave it, never the nod
 judges it again.
 Rule 3: a relay repeats only what was certainly not done. Stamps of clients pass through; repeating under them is the client's.
 
-Thread-safe. One thread ("marble-relay-watch", while there are streams) holds the streams to their deadlines.
+Thread-safe. One thread ("marble-relay-watch", while there are streams) holds the streams to their deadlines, and each action has one
+("marble-relay-action").
 """
 
 from __future__ import annotations
@@ -14,18 +15,20 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Final
 
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.errors import NotLeaderError, ProtocolError, UnavailableError
+from marble.errors import NotLeaderError, OutcomeUnknownError, ProtocolError, UnavailableError
 from marble.runtime.failures import CurrentFailures, attempt
+from marble.runtime.main_thread import beside
 from marble.transport.link.pool import ClientPool
 from marble.transport.port.relayed_writes import RelayedWrites
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.acks import Stamp
-from marble.transport.wire.calls import call_options
+from marble.transport.wire.calls import CallOptions, call_options
 from marble.transport.wire.errors import from_flight_error
 
 RETRY_WAIT_S: Final = 0.02
@@ -97,6 +100,8 @@ class Relays:
         self._lock = threading.Lock()
         self._clients = ClientPool(credentials)
         self._streams: set[RelayStream] = set()
+        self._actions: set[threading.Event] = set()
+        """What ends the wait for each one that is under way."""
         self._stopping = threading.Event()
         self._failures = failures or CurrentFailures()
         self._watch: threading.Thread | None = None
@@ -178,7 +183,7 @@ class Relays:
             left_s = max(RETRY_WAIT_S, deadline - time.monotonic())
             options = call_options(left_s, forward=False, stamp=stamp, authority=authority)
             try:
-                results = list(self._client(endpoint).do_action(flight.Action(name, body), options))
+                results = self._act(endpoint, flight.Action(name, body), options)
             except pa.ArrowException as error:
                 told = from_flight_error(error, changes=not repeatable, peer=f"the leader, {endpoint}")
                 if not isinstance(told, NotLeaderError) and not (repeatable and isinstance(told, UnavailableError)):
@@ -194,7 +199,7 @@ class Relays:
         """The answer of the node at `endpoint` to an action without a body, which changes nothing. Raises MarbleError."""
         options = call_options(timeout_s, forward=False, authority=authority)
         try:
-            results = list(self._client(endpoint).do_action(flight.Action(name, b""), options))
+            results = self._act(endpoint, flight.Action(name, b""), options)
         except pa.ArrowException as error:
             raise from_flight_error(error, peer=endpoint) from None
         return b"".join(result.body.to_pybytes() for result in results)
@@ -204,11 +209,31 @@ class Relays:
         self._stopping.set()
         with self._lock:
             streams, watch = list(self._streams), self._watch
+            for ended in self._actions:
+                ended.set()
         for stream in streams:
             stream.abort()
         if watch is not None:
             watch.join()
         self._clients.close()
+
+    def _act(self, endpoint: str, action: flight.Action, options: CallOptions) -> list[flight.Result]:
+        """Flight cannot cancel an action, so a thread of its own waits for it: a stop leaves that to its deadline."""
+        ended = threading.Event()
+        with self._lock:
+            self._actions.add(ended)
+        try:
+            client = self._client(endpoint)
+            answer: Future[list[flight.Result]] = Future()
+            answer.add_done_callback(lambda _: ended.set())
+            beside(lambda: list(client.do_action(action, options)), "marble-relay-action", answer)
+            ended.wait()
+        finally:
+            with self._lock:
+                self._actions.remove(ended)
+        if not answer.done():
+            raise OutcomeUnknownError(f"the node stops, and {endpoint} has not answered what it has passed on")
+        return answer.result()
 
     def _leader(self, deadline: float) -> str:
         while True:
