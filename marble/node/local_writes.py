@@ -12,15 +12,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core.plain import plain_keys, plain_table
+from marble._core.plain import free_table, plain_keys, plain_table
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.machine import TableMachine
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
+
+
+class _Known(NamedTuple):
+    """A ``table`` when entry ``at`` had been applied, and what kernels could take for it then: ``rows``, and ``keys`` to be deleted."""
+
+    at: int
+    table: TableInfo | None
+    rows: PlainTable | None
+    keys: PlainTable | None
 
 
 class LocalWriter:
@@ -39,35 +49,37 @@ class LocalWriter:
         self._check_open = check_open
         self._machine = machine
         self._id = table.id
-        self._plain, self._plain_keys = plain_table(table), plain_keys(table)
-        self._known_at = 0
-        """The last entry after which the table was seen to be there."""
+        self._gathered = free_table(table)
+        """For writes that are answered when they have been applied."""
+        self._known = _Known(0, None, None, None)
 
     def write_async(self, batch: object) -> Future[int] | None:
         """The future of the index at which `batch` is written; None if it must go another way."""
-        if self._plain is None or self._group != GROUP:
+        if self._gathered is None or self._group != GROUP:
             return None
         gathered = self._inbox.gathered
-        if gathered is not None and (future := gathered.add(self._plain, batch)) is not None:
+        if gathered is not None and (future := gathered.add(self._gathered, batch)) is not None:
             return future
         self._check_open()
-        return self._node.gather(self._plain, batch)
+        return self._node.gather(self._gathered, batch)
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         """Write `batch`, of the table's columns; returns the index, or 0 if it must go another way.
 
         Raises as `marble.database.Table.write`.
         """
-        return self._change(self._plain, batch, timeout_s)
+        known = self._known
+        return self._change(known.rows, known.at, batch, timeout_s)
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
-        return self._change(self._plain_keys, keys, timeout_s)
+        known = self._known
+        return self._change(known.keys, known.at, keys, timeout_s)
 
-    def _change(self, plain: PlainTable | None, batch: pa.RecordBatch, timeout_s: float) -> int:
+    def _change(self, plain: PlainTable | None, known_at: int, batch: pa.RecordBatch, timeout_s: float) -> int:
         replicator = self._node.replicator(self._group)
-        if plain is None or replicator is None or self._inbox.has_offers or self._node.lacks_space:
+        if self._gathered is None or replicator is None or self._inbox.has_offers or self._node.lacks_space:
             return 0
-        written = replicator.write(plain, self._entry_bytes_max, self._known_at, batch)
+        written = None if plain is None else replicator.write(plain, self._entry_bytes_max, known_at, batch)
         if written is None:
             self._look()
             return 0
@@ -77,16 +89,18 @@ class LocalWriter:
         return index
 
     def _look(self) -> None:
-        """Make sure that the table is there, for the writes that come."""
-        applied = self._machine.applied_index
-        if applied == self._known_at:
+        """See what the table takes now, for the writes that come: rows of it may be held by now, or keys have moved."""
+        known, applied = self._known, self._machine.applied_index  # First: the table is then as it was there, or later.
+        if applied == known.at:
             return
         try:
             table = self._machine.table(self._id)
         except UsageError:
             return  # The usual way tells the caller.
-        if table.id == self._id:  # Rows in former columns may be refused when they are applied.
-            self._known_at = applied
+        if table is known.table:
+            self._known = known._replace(at=applied)
+        elif table.id == self._id:  # Rows in former columns may be refused when they are applied.
+            self._known = _Known(applied, table, plain_table(table), plain_keys(table))
 
     def _await(self, index: int, term: int, timeout_s: float) -> int:
         unknown = f"entry {index} of term {term} was not decided in time: it may still take effect"

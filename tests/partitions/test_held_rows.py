@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -33,10 +34,11 @@ DEADLINE_S = 20.0
 
 @dataclass
 class Bank:
-    """A client and its node. `held` and `free` are owners in `group`, `other` is one in another."""
+    """A client, its node, and the database of the node's `own` process. `held` and `free` are owners in `group`, `other` is one in another."""
 
     db: marble.Database
     node: Node
+    own: marble.Database
     group: int
     held: int
     free: int
@@ -79,7 +81,8 @@ def bank(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(leader_client, "FIRST_ATTEMPT_S", NEVER_S)
         monkeypatch.setattr(leader_client, "ATTEMPT_TIMEOUT_S", NEVER_S)
         monkeypatch.setattr(limits, "SILENCE_MAX_S", NEVER_S)
-        yield Bank(db, running.node, accounts.info.group(0), first[0], first[1], second[0], monkeypatch)
+        own = cluster.servers[1].database
+        yield Bank(db, running.node, own, accounts.info.group(0), first[0], first[1], second[0], monkeypatch)
 
 
 def add(bank: Bank) -> None:
@@ -110,6 +113,29 @@ def test_steps_pass_what_their_client_has_waiting(
     assert [offer.future.exception(DEADLINE_S) for offer in waiting] == [None] * callers, "none waited in vain"
     assert [each.result() for each in calls] == [None] * callers
     assert bank.db.table("accounts").get(bank.held) == {"owner": bank.held, "money": money}
+
+
+@pytest.mark.parametrize("deletes", [False, True], ids=["write", "delete"])
+def test_the_node_s_own_process_waits_for_held_rows_too(bank: Bank, deletes: bool) -> None:
+    """Its writes are answered before they are applied, if it knows that applying cannot refuse them."""
+    table, offers = bank.own.table("accounts"), bank.node.requests(bank.group)._held
+    calls: list[Future[int]] = []
+
+    def write_others() -> None:
+        for _ in range(3):
+            table.write({"owner": bank.free, "money": 1})
+
+    def call() -> None:
+        write_others()
+        change = partial(table.delete, bank.held) if deletes else partial(table.write, {"owner": bank.held, "money": 7})
+        calls.append(pool.submit(change))
+        eventually(lambda: offers.waiting or calls[0].done(), "a change that waits")
+
+    write_others()
+    with ThreadPoolExecutor(1) as pool:
+        bank.pay(call)
+    assert calls[0].result() > 0
+    assert table.get(bank.held) == (None if deletes else {"owner": bank.held, "money": 7})
 
 
 def test_what_follows_a_write_that_waited_in_vain_is_refused(bank: Bank) -> None:

@@ -28,6 +28,8 @@ COUNTERS = range(-4, 0)
 """Rows that all add to, two at a time."""
 COMMON = range(4)
 """Rows that all write, with those of their own."""
+MARKS = range(150, 150 + 100 * THREADS, 100)
+"""A row for each thread, which it writes and all others add a little to."""
 
 
 def batch(rows: dict[int, int]) -> pa.RecordBatch:
@@ -43,7 +45,7 @@ class Caller:
         self.random = Random(SEED + number)
         self.keys = range(100 * number, 100 * number + 8)
         self.rows: dict[int, int] = {}
-        self.added = 0
+        self.added = self.marked = 0
         self.under_way: list[Future[int]] = []
 
     def some_rows(self) -> pa.RecordBatch:
@@ -83,6 +85,19 @@ class Caller:
                 t.add(self.table, key, {"value": amount})
         self.added += 1001
 
+    def nudge(self) -> None:
+        with self.db.transaction() as t:
+            for key in self.random.sample(MARKS, 3):
+                t.add(self.table, key, {"value": 1})
+
+    def mark(self) -> None:
+        key = self.keys[0] + 50
+        for _ in range(5):
+            self.marked += 1
+            self.table.write({"id": key + 1, "value": 0})  # As who writes many does, it comes at any moment.
+            self.table.write({"id": key, "value": self.marked << 20})
+            assert self.table.get(key)["value"] >> 20 == self.marked
+
     def lease(self) -> None:
         with self.db.lease(f"of{self.keys[0]}", ttl_s=WAIT_S) as lease, self.db.transaction() as t:
             t.require(lease)
@@ -107,7 +122,7 @@ class Caller:
 
     def run(self) -> int:
         acts = [self.write, self.write_async, self.delete, self.delete_range, self.transact, self.add, self.lease]
-        acts += [self.look, self.count]
+        acts += [self.look, self.count, self.nudge, self.mark]
         for _ in range(STEPS):
             self.random.choice(acts)()
         self.look()
@@ -189,7 +204,7 @@ def test_each_thread_finds_what_it_did(
     known: dict[bytes, dict[str, Any]] = {}
     with ThreadPoolExecutor(THREADS + 2) as pool, table.changes() as changes:
         following = pool.submit(follow, changes, known, hashed=list(partitions) == ["partitions"])
-        table.write(batch(dict.fromkeys(COUNTERS, 0)))
+        table.write(batch(dict.fromkeys([*COUNTERS, *MARKS], 0)))
         disturbing = pool.submit(disturb, db, cluster, done)
         try:
             added = sum(pool.map(Caller.run, [Caller(db, table, 1 + number) for number in range(THREADS)]))
