@@ -26,7 +26,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
-from marble._core.plain import plain_table
+from marble._core.plain import free_table
 from marble.client.call_streams import SILENT_S, CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, EndpointTracker, Presence
@@ -283,7 +283,7 @@ class RemoteBackend:
 
     def _sharing(self, table: TableInfo, kind: EntryKind) -> Callable[[], Shared | None] | None:
         """As `share` of `WriteStream`."""
-        if plain_table(table) is None:
+        if free_table(table) is None:
             return None
 
         def share() -> Shared | None:

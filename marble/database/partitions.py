@@ -283,9 +283,9 @@ class Partitions:
     # -- single rows ---------------------------------------------------------------------------------------------------
 
     def writer(self, table: TableInfo) -> SingleRows | None:
-        """The short ways into `table`, and out of it. There are none where keys move between partitions."""
+        """The short ways into `table`, and out of it."""
         found = self._single_rows.get(table.id)
-        if found is not None or table.partitioning is None or table.partitioning.ranges is not None:
+        if found is not None or table.partitioning is None:
             return found
         home, id_, ids = table.home, table.id, [each.id for each in table.definitions]
 
@@ -295,6 +295,7 @@ class Partitions:
         made = SingleRows(
             table,
             self._codec(table),
+            partial(self._routing.ranges, table),
             lambda number: self._parts.get((home, number), {}).get(id_),
             is_settled,
             partial(self._check_there, table),

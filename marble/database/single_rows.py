@@ -1,12 +1,14 @@
 """What is about one partition of a table takes the short ways of a table without any.
 
 Rule 1: nothing here waits for a partition that is not known yet, and no write overtakes one that has no answer: these go the other way.
+Rule 2: so does what is refused because its key has moved; that way finds out where to.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 import pyarrow as pa
@@ -14,7 +16,8 @@ import pyarrow as pa
 from marble._core.key_codec import KeyCodec
 from marble._core.plain import plain_table
 from marble.database.backend import AskingBackend, Backend, Consistency, InProcessBackend, TableWriter, WritingBackend
-from marble.errors import UnavailableError
+from marble.errors import MovedError, UnavailableError
+from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
 
 
@@ -36,12 +39,14 @@ class _Ways(NamedTuple):
 
 
 class SingleRows:
-    """Of one table whose partitions are chosen by a hash; a `marble.database.backend.TableWriter`. Thread-safe.
+    """Of one table; a `marble.database.backend.TableWriter`. Thread-safe.
 
     Parameters
     ----------
     table, codec
         The table, and the columns that divide it.
+    ranges
+        Gives its ranges of keys as far as they are known; None if a hash chooses its partitions.
     known
         Gives a partition by its number, if that takes no asking.
     is_settled
@@ -54,6 +59,7 @@ class SingleRows:
         self,
         table: TableInfo,
         codec: KeyCodec,
+        ranges: Callable[[], KeyRanges | None],
         known: Callable[[int], Part | None],
         is_settled: Callable[[], bool],
         check_there: Callable[[], None],
@@ -64,6 +70,7 @@ class SingleRows:
         self._key_length = len(table.key)
         self._plain = plain_table(table)
         self._codec = codec
+        self._ranges = ranges
         self._known = known
         self._is_settled = is_settled
         self._check_there = check_there
@@ -97,11 +104,15 @@ class SingleRows:
     def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
         if not self._is_settled():
             return 0
-        ways = self._ways_of(self._codec.partition_of_each((batch,), self._count)[0])
+        ranges = self._ranges()
+        [place] = self._codec.partition_of_each((batch,), self._count if ranges is None else ranges.starts)
+        ways = self._ways_of(place if ranges is None or place < 0 else ranges.owners[place])
         if ways is None or ways.writer is None:
             return 0
         try:
             return change(ways.writer)
+        except MovedError:
+            return 0
         except UnavailableError:
             self._check_there()
             raise
@@ -109,6 +120,9 @@ class SingleRows:
     def _ways_to(self, key: tuple[object, ...]) -> _Ways | None:
         if len(key) != self._key_length:
             return None
+        if (ranges := self._ranges()) is not None:
+            encoded = self._codec.encode_values(key)
+            return None if encoded is None else self._ways_of(ranges.owner_of(encoded))
         return self._ways_of(self._codec.partition_of_values(tuple([key[at] for at in self._places]), self._count))
 
     def _ways_of(self, number: int) -> _Ways | None:
@@ -116,11 +130,11 @@ class SingleRows:
         ways = self._ways.get(number)
         if part is None or (ways is not None and ways.part is part):
             return part and ways
-        backend = part.backend
+        backend = part.backend  # It judges which keys it takes: what is known of that here gets old.
         ways = self._ways[number] = _Ways(
             part,
             backend if isinstance(backend, InProcessBackend) else None,
             backend if isinstance(backend, AskingBackend) else None,
-            backend.writer(part.info) if isinstance(backend, WritingBackend) else None,
+            backend.writer(replace(part.info, span=None, held=())) if isinstance(backend, WritingBackend) else None,
         )
         return ways

@@ -103,8 +103,12 @@ class TableView:
 
     def get_row(self, names: tuple[str, ...], key: tuple[object, ...]) -> dict[str, Any] | Literal[False] | None:
         """Look one row up, as `marble._core.lsm.Reader.get_row` does; False where only `get_many` can tell."""
-        if self.expired_until is not None or self.info.span is not None or not isinstance(self.snapshot, Reader):
+        if self.expired_until is not None or not isinstance(self.snapshot, Reader):
             return False
+        if (span := self.info.span) is not None:
+            encoded = KeyCodec(self.info.key_schema).encode_values(key)
+            if encoded is None or not span.answers_for(encoded):
+                return False
         try:
             return self.snapshot.get_row(names, key)
         except CorruptionError as error:

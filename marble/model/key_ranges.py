@@ -71,6 +71,10 @@ class KeyRanges:
         """The range of `partition`, if it has one."""
         return next((part for part in self if part.partition == partition), None)
 
+    def owner_of(self, key: bytes) -> int:
+        """The partition that has `key`."""
+        return self.owners[bisect_right(self.starts, key) - 1]
+
     def within(self, lower: bytes | None, upper: bytes | None) -> list[Part]:
         """What of the keys from `lower` on and before `upper` is whose, in order of the keys."""
         found = []
@@ -133,6 +137,10 @@ class KeySpan:
         """Raise MovedError unless all keys from `lower` on and before `upper` are here."""
         if self.closed or lower < self.lower or (self.upper is not None and (upper is None or upper > self.upper)):
             raise moved(name)
+
+    def answers_for(self, key: bytes) -> bool:
+        """Whether `key` is here."""
+        return not self.closed and self.lower <= key and (self.upper is None or key < self.upper)
 
     @property
     def writable(self) -> tuple[bytes, bytes | None]:

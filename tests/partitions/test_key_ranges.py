@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -20,6 +21,7 @@ from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
 from marble.commands.backup import backup, restore
+from marble.database.partitions import Partitions
 from marble.errors import CorruptionError, MovedError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -301,6 +303,47 @@ def test_a_transaction_finds_keys_that_have_moved(cluster: Cluster, db: marble.D
             t.require(known, 999, equals={"n": 1})
             t.write(known, some_rows([999], 2))
     assert table.get_many([999])["n"].to_pylist() == [2]
+
+
+def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster: Cluster) -> None:
+    with cluster.servers[1].database as db:
+        table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        eventually(lambda: db.partitions("events", prefer=[0])[0].leader == 1, "its lead")
+        first = table.partition(0)
+        table.write(some_rows([*range(1000)], 1))
+        eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
+        for _ in range(5):
+            first.write(some_rows([0], 2))
+            with pytest.raises(MovedError):
+                first.write(some_rows([999], 2))
+
+
+@pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
+def test_single_rows_take_the_short_ways_wherever_their_keys_have_moved(
+    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, remote: bool
+) -> None:
+    long: list[str] = []
+    for name in ("write", "delete", "get_many"):
+        way = getattr(Partitions, name)
+        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (long.append(name), way(*args))[1])
+
+    def all_go_the_short_way() -> bool:
+        long.clear()
+        for key in (0, 999):
+            n = next(counted)
+            known.write(some_rows([key], n))
+            assert known.get(key)["n"] == table.scan(between=(key, key)).to_table()["n"][0].as_py() == n
+            known.delete(key)
+            assert known.get(key) is None
+        return not long
+
+    counted = itertools.count(2)
+    table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as other:
+        known = (other if remote else db).table("events")
+        eventually(all_go_the_short_way, "a round without the long ways")
+        table.write(some_rows([*range(1000)], 1))
+        eventually(lambda: all_go_the_short_way() and len(ranges(db).starts) == 2, "such a round after a split")
 
 
 def test_what_cannot_be_is_said(db: marble.Database) -> None:
