@@ -9,12 +9,15 @@ from marble.model.schema import TableInfo, has_required_child
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
-    """What kernels must know of `table`; None if more than nulls can be wrong with its rows, or applying them has more to do."""
-    return None if table.held else free_table(table)
+    """What kernels must know of `table`; None if more than nulls can be wrong with its rows, or applying them has more to do.
+
+    What fits is acknowledged before it is applied, so this knows every reason for which applying refuses rows.
+    """
+    return None if table.held or table.partitioning is not None else free_table(table)
 
 
 def free_table(table: TableInfo) -> PlainTable | None:
-    """The same for rows that no transaction over several groups holds."""
+    """The same for rows that are in their partition, and that no transaction over several groups holds."""
     options = table.options
     if options.merge or options.ttl_stamped or table.promised is not None:
         return None

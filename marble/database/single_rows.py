@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
-from marble._core.plain import plain_table
+from marble._core.plain import free_table
 from marble.database.backend import AskingBackend, Backend, Consistency, InProcessBackend, TableWriter, WritingBackend
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
@@ -68,7 +68,7 @@ class SingleRows:
         self._count = table.partitioning.count
         self._places = [table.key.index(name) for name in table.partitioning.by]
         self._key_length = len(table.key)
-        self._plain = plain_table(table)
+        self._plain = free_table(table)
         self._codec = codec
         self._ranges = ranges
         self._known = known
@@ -135,6 +135,6 @@ class SingleRows:
             part,
             backend if isinstance(backend, InProcessBackend) else None,
             backend if isinstance(backend, AskingBackend) else None,
-            backend.writer(replace(part.info, span=None, held=())) if isinstance(backend, WritingBackend) else None,
+            backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
         )
         return ways

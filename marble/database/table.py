@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import key_bounds
-from marble._core.plain import plain_table
+from marble._core.plain import free_table
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
@@ -109,7 +109,7 @@ class Table:
         self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
         # Together, since other threads may be reading.
         self._row_form = info, tuple(info.schema.names)
-        self.plain = info, plain_table(info)
+        self.plain = info, free_table(info)
 
     @property
     def name(self) -> str:

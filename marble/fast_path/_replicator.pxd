@@ -131,6 +131,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         cbool Reaches()
         cbool TakeHeard()
         vector[uint64_t] Unapplied(uint64_t first, uint64_t last)
+        vector[uint64_t] TakeCertain(uint64_t first, uint64_t last)
         void Applied(const vector[COutcome]& outcomes)
         void Send()
         cbool Sync()

@@ -18,7 +18,7 @@ from marble._core.entry_batch cimport Proposal, ProposalData
 from marble._core.plain_table cimport PlainTable
 from marble.logstore.frame_appender cimport FrameAppender
 
-from marble.errors import UnavailableError
+from marble.errors import InvariantError, SessionExpiredError, UnavailableError
 
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
@@ -201,7 +201,13 @@ cdef class Replicator:
         cdef vector[COutcome] outcomes
         cdef CCallAnswer outcome
         cdef uint64_t index
-        for index in self.core.get().Unapplied(first, first + <uint64_t>len(results) - 1):
+        cdef uint64_t last = first + <uint64_t>len(results) - 1
+        for index in self.core.get().TakeCertain(first, last):
+            result = results[index - first]
+            # Whether a stamp is new is a client's word.
+            if result.error_code is not None and not result.index and result.error_code != SessionExpiredError.code:
+                raise InvariantError(f"entry {index} was acknowledged, and then refused: {result.message}")
+        for index in self.core.get().Unapplied(first, last):
             result = results[index - first]
             failed = result.error_code is not None
             outcome.index, outcome.value, outcome.outcome = result.index or index, result.value, kFailed if failed else kDone

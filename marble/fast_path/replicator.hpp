@@ -10,6 +10,7 @@
 //  1. Nothing is taken in, sent or answered for a lend that has ended: `lend_` tells.
 //  2. An append is answered when its entries are on the disk here, and not before.
 //  3. The engine is told of news once, and again only after it has looked (`Take`).
+//  4. What is answered before it is applied takes effect: else the node stops (`TakeCertain`).
 #pragma once
 
 #include <Python.h>
@@ -94,6 +95,7 @@ class Replicator final : public GroupEnd {
     sequences_.clear();
     other_ = held_ = last;
     awaited_.clear();
+    certain_.clear();
     leader_.emplace(group_, term, last, commit, voters, message_bytes_max);
     if (!followers_.empty()) leader_->recent.Begin(commit);
     followers_.Call(RecentEntries::kAnyTable);
@@ -210,7 +212,16 @@ class Replicator final : public GroupEnd {
     for (auto each = unapplied_.lower_bound(first); each != unapplied_.end() && each->first <= last; ++each) indexes.push_back(each->first);
     return indexes;
   }
-  // What one of them gave; `why`: if it failed.
+  // Which of them are answered without that. Those before are forgotten.
+  std::vector<uint64_t> TakeCertain(uint64_t first, uint64_t last) {
+    const std::lock_guard lock(mutex_);
+    std::vector<uint64_t> indexes;
+    for (; !certain_.empty() && certain_.front() <= last; certain_.pop_front()) {
+      if (certain_.front() >= first) indexes.push_back(certain_.front());
+    }
+    return indexes;
+  }
+  // What one that came as a call gave; `why`: if it failed.
   struct Outcome {
     uint64_t index = 0;
     CallAnswer answer;
@@ -403,7 +414,7 @@ class Replicator final : public GroupEnd {
     std::unique_lock lock(mutex_);
     if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
     write->term = leader_->term();
-    write->index = leader_->Append(std::move(entry), NowUs(), /*certain=*/true);
+    write->index = AppendCertain(std::move(entry), NowUs());
     local_.push_back(write);
     lock.unlock();
     Send();
@@ -592,6 +603,9 @@ class Replicator final : public GroupEnd {
   // The time of the log, as the engine last told it: no clock of this node's alone.
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }
 
+  // Takes in what is answered when it is committed.
+  uint64_t AppendCertain(ProposalData entry, uint64_t now_us) { return certain_.emplace_back(leader_->Append(std::move(entry), now_us, /*certain=*/true)); }
+
   // `waits`: until the client is owed less, if that is too much.
   bool TakeRows(const ClientTable& table, ClientStream* client, uint64_t session, uint64_t sequence,
                 const std::shared_ptr<RecordBatch>& rows, bool waits) {
@@ -610,7 +624,7 @@ class Replicator final : public GroupEnd {
     client->last_us = now_us;
     client->bytes += bytes;
     client->taken_bytes = bytes;
-    client->owed.push_back({leader_->Append(std::move(entry), now_us, /*certain=*/true), rows->num_rows(), bytes, came});
+    client->owed.push_back({AppendCertain(std::move(entry), now_us), rows->num_rows(), bytes, came});
     return true;
   }
   // A change that came as a call, and is answered when it has been applied.
@@ -640,7 +654,7 @@ class Replicator final : public GroupEnd {
     const bool used = now_us < client->last_us + kSessionIdleUs;
     if (used) client->last_us = now_us;
     early = early && same && used && sequence + kLateMax > latest;
-    const uint64_t index = leader_->Append(std::move(entry), now_us, early);
+    const uint64_t index = early ? AppendCertain(std::move(entry), now_us) : leader_->Append(std::move(entry), now_us);
     if (early) {
       client->bytes += bytes;
       client->owed.push_back({index, 0, bytes, came, number});
@@ -871,6 +885,7 @@ class Replicator final : public GroupEnd {
   std::unordered_map<uint64_t, uint64_t> sequences_;  // the last number of each session in this lend
   std::deque<uint64_t> awaited_;                      // entries whose outcome somebody waits for until they are applied
   std::map<uint64_t, Unanswered> unapplied_;          // those of them that came as calls, by index
+  std::deque<uint64_t> certain_;                      // entries that are answered before, until they are applied
   uint64_t other_ = 0;                                // the last entry that changed tables or sessions, as far as is known
   uint64_t held_ = 0;                                 // the last one that may hold rows, or let them go
   std::atomic<uint64_t> answered_ = 0;

@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar, cast
 
 import pyarrow as pa
 
-from marble._core.plain import plain_table
+from marble._core.plain import free_table
 from marble._core.plain_table import PlainTable
 from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
@@ -191,7 +191,7 @@ class NodeClient(RemoteBackend):
             with self._lock:
                 self._check_open()
                 client = super().write if kind is EntryKind.WRITE else super().delete
-                plain = plain_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
+                plain = free_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
                 found = self._writes.setdefault(
                     (table.id, kind),
                     OrderedWrites(

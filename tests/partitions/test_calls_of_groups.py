@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
+import struct
 import time
 from collections.abc import Callable, Iterator
 
 import adbc_driver_flightsql.dbapi as adbc
+import pyarrow as pa
+import pyarrow.flight as fl
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.test_calls import ANSWER, CALL
 
 import marble
+from marble._core.plain import free_table
 from marble.client.call_streams import CallStreams
 from marble.client.leader_client import open_session
 from marble.config import SqlConfig
+from marble.fast_path._client_streams import REFUSED
+from marble.lsm import payload
+from marble.model.requests import TableChange
+from marble.node import local_writes
 from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.wire.acks import Stamp, decode_acks, encode_stamp
+from marble.transport.wire.tables import CALLS
+from marble.types import EntryKind
+
+GET = 128
+ELSEWHERE, FAILED, OF_LINE = 1, 2, 3
 
 
 @pytest.fixture
@@ -42,6 +58,54 @@ def test_rows_that_a_node_writes_for_its_caller_arrive_in_their_partitions(endpo
     assert db.table("divided").get_many(range(20)).to_pylist() == rows(0, 20).to_pylist()
     assert db.table("plain").get_many(range(3)).to_pylist() == rows(0, 3, "plain").to_pylist()
     assert db.table("plain").count_rows() == 3
+
+
+def test_a_stream_of_writes_that_names_no_partition_has_none_acknowledged(endpoint: str, db: marble.Database) -> None:
+    """Group 0 knows the table, and has none of its rows."""
+    with fl.connect(f"grpc://{endpoint}") as client:
+        session = open_session(client, time.monotonic() + WAIT_S)
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path("divided", "upsert"))
+        writer.begin(SCHEMA)
+        for sequence in range(1, 6):
+            writer.write_with_metadata(rows(0, 1), encode_stamp(Stamp(session, sequence)))
+            [ack] = decode_acks(reader.read_chunk().app_metadata.to_pybytes())
+            assert "name a partition" in str(ack.error())
+        with contextlib.suppress(fl.FlightError, pa.ArrowException):
+            writer.close()
+
+
+@pytest.mark.parametrize("kind", [EntryKind.WRITE, EntryKind.DELETE, EntryKind.TRANSACTION, GET])
+def test_nor_has_a_small_call(endpoint: str, db: marble.Database, kind: int) -> None:
+    info = db.table("divided").info
+    written = TableChange(EntryKind.WRITE, info, rows(0, 1))
+    body = {
+        EntryKind.WRITE: payload.encode_rows(rows(0, 1)),
+        EntryKind.DELETE: payload.encode_rows(rows(0, 1).select(["id"])),
+        EntryKind.TRANSACTION: payload.encode_changes([written, written], ())[2],
+        GET: pa.py_buffer(struct.pack("<II8x", 1, 8)),
+    }[kind].to_pybytes()
+    with fl.connect(f"grpc://{endpoint}") as client:
+        session = open_session(client, time.monotonic() + WAIT_S)
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS))
+        writer.begin(pa.schema([]))
+        reader.read_chunk()
+        for number in range(1, 4):
+            writer.write_metadata(CALL.pack(number, session, number, 0, info.id, kind, len(body), 1) + body)
+            _, index, outcome, _, _ = ANSWER.unpack_from(reader.read_chunk().app_metadata.to_pybytes())
+            assert outcome in (ELSEWHERE, FAILED) or (outcome, index) == (OF_LINE, REFUSED)
+        writer.close()
+
+
+def test_a_node_stops_that_has_acknowledged_what_it_then_refuses(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_writes, "plain_table", free_table)  # The planted bug: partitions are overlooked.
+    server = make_cluster(1).servers[1]
+    info = server.database.create_table("divided", SCHEMA, ["id"], partitions=3).info
+    writer = server._started("a test").service._backend.writer(info)
+    eventually(lambda: writer.write(rows(0, 1), WAIT_S), "a write that is acknowledged")
+    assert server.wait(WAIT_S)
+    assert "was acknowledged, and then refused" in str(server.failure)
 
 
 def test_a_stream_of_calls_is_refused_if_it_names_a_group_twice(endpoint: str, db: marble.Database) -> None:

@@ -34,7 +34,7 @@ DEADLINE_S = 20.0
 
 @dataclass
 class Bank:
-    """A client, its node, and the database of the node's `own` process. `held` and `free` are owners in `group`, `other` is one in another."""
+    """A client, its node, and that one's `own` database. `held` and `free` are owners in `group`, `other` is one in another."""
 
     db: marble.Database
     node: Node
