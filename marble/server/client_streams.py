@@ -135,6 +135,7 @@ class _Lines:
         if not term or used_us is None or info.id != table:
             return None
         plain = plain_keys(info) if kind is EntryKind.DELETE else plain_table(info)
+        plain = None if info is LEASES else plain  # Conditions name it; nobody writes into it.
         return replicator, plain, node.options.entry_bytes_max, known_at, sequence, used_us, term
 
     def write(self, writes: Sequence[tuple[int, int, int, int, int, pa.RecordBatch, int]]) -> list[int]:
