@@ -5,7 +5,8 @@
 // Invariants:
 //  1. A change is answered when it is committed only if applying it cannot fail and it comes for the first time. Any other one is answered when it has
 //     been applied.
-//  2. What has no answer when a lend ends, and what met rows that a transaction holds, is sent another way by its client, under the same stamp.
+//  2. What has no answer when a lend ends may take effect, and its client is told so. What met rows that a transaction holds has done nothing. Both are sent
+//     again, under the same stamp.
 #pragma once
 
 #include <map>

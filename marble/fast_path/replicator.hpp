@@ -121,7 +121,7 @@ class Replicator final : public GroupEnd {
     follower_.reset();
     TellReaders();
     followers_.Call(RecentEntries::kAnyTable);
-    while (!unapplied_.empty()) EndChange(unapplied_.begin(), {0, 0, kElsewhere, 0, 0}, "");
+    while (!unapplied_.empty()) EndChange(unapplied_.begin(), {0, 0, kFailed, 0, 0}, EncodeUnknown(1));
     for (ClientStream* client : clients_) {
       // Their clients ask again, under the same stamps.
       client->lost |= !client->owed.empty();
@@ -675,7 +675,7 @@ class Replicator final : public GroupEnd {
   // Adds what this client can be told of changes that came as calls. Returns whether it is owed more.
   bool TakeOutcomes(ClientStream* client, std::string* message) {
     if (std::exchange(client->lost, false)) {
-      for (const auto& each : client->owed) AppendCall(CallAnswer{each.number, 0, kElsewhere, 0, 0}, "", message);
+      for (const auto& each : client->owed) AppendCall(CallAnswer{each.number, 0, kFailed, 0, 0}, EncodeUnknown(1), message);
       client->owed.clear();
       client->bytes = 0;
     }

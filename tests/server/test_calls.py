@@ -10,18 +10,20 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.call_streams import CallStreams
 from marble.client.client import RemoteBackend
 from marble.database import Database
-from marble.errors import ConditionError, ForbiddenError, UsageError
+from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
+from marble.runtime.deadlines import within
 from marble.transport.stream._calls import CallTable
 from marble.transport.wire.tables import CALLS
 
@@ -179,6 +181,35 @@ def test_a_leader_that_goes_is_followed(make_cluster: Callable[..., Cluster]) ->
                 t.write(table, rows(key, key + 1, "y"))
         assert table.get(9) == {"id": 9, "name": "y9"}
         assert answered(db) == 1
+
+
+@pytest.mark.parametrize("conditional", [False, True], ids=["certain", "conditional"])
+def test_what_is_in_the_log_of_a_leader_that_has_lost_the_others_may_take_effect(
+    make_cluster: Callable[..., Cluster], conditional: bool
+) -> None:
+    """Its caller must not be told that nothing was done."""
+    cluster = make_cluster(2, **PATIENT)
+
+    def transact(tag: str, timeout_s: float = WAIT_S) -> None:
+        with within(timeout_s), db.transaction() as t:
+            if conditional:
+                t.require(table, 99, absent=True)
+            t.write(table, rows(0, 1, tag))
+            t.write(table, rows(1, 2, tag))
+
+    with connect(cluster) as db, ThreadPoolExecutor(1) as pool:
+        table = db.create_table("t", SCHEMA, key=["id"])
+        for _ in range(5):
+            transact("before")
+        leader, follower = cluster.leader(), cluster.follower()
+        node = cluster.servers[leader]._started("a test").node
+        cluster.stop_node(follower)
+        last = node.status()["last_index"]
+        called = pool.submit(transact, "after", 2.0)
+        eventually(lambda: node.status()["last_index"] > last, "its entry")
+        node.stop()
+        cluster.stop_node(leader)
+        assert isinstance(called.exception(WAIT_S), OutcomeUnknownError)
 
 
 def test_conditions_are_told_as_ever(shared: Cluster) -> None:
