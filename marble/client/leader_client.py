@@ -16,11 +16,13 @@ from typing import Any, Final, TypeVar
 import pyarrow.flight as fl
 
 from marble.errors import (
+    ForbiddenError,
     MarbleError,
     NotLeaderError,
     OutcomeUnknownError,
     ProtocolError,
     SessionExpiredError,
+    UnauthenticatedError,
     UnavailableError,
     UsageError,
 )
@@ -152,6 +154,7 @@ class LeaderClient:
         failed = unresolved = too_long = False
         why: MarbleError
         while True:
+            client = None
             try:
                 client = self._locate(deadline, failed)
                 stamp = stamp or self._next_stamp(client, deadline, attempt_s)
@@ -168,6 +171,12 @@ class LeaderClient:
                 again, too_long = too_long, str(error) == TOO_LONG_ON_THE_WAY
                 if again and too_long:
                     raise why from None
+            except MarbleError as error:
+                if unresolved and (client is None or isinstance(error, ForbiddenError | UnauthenticatedError)):
+                    raise OutcomeUnknownError(
+                        f"{name} was sent, has no answer, and cannot be repeated: {error}"
+                    ) from error
+                raise
             failed, attempt_s = True, ATTEMPT_TIMEOUT_S
             backoff = backoff or Backoff(deadline, self._closed)
             backoff.wait(why)

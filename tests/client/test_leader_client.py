@@ -12,7 +12,15 @@ import pytest
 
 from marble.client import leader_client
 from marble.client.leader_client import LONG_BYTES, LeaderClient
-from marble.errors import OutcomeUnknownError, UnavailableError
+from marble.errors import (
+    ConditionError,
+    ForbiddenError,
+    MarbleError,
+    OutcomeUnknownError,
+    UnauthenticatedError,
+    UnavailableError,
+    UsageError,
+)
 
 WAIT_S = 30.0
 
@@ -42,6 +50,36 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
     go_on.set()
     patient.join(WAIT_S)
     assert (answers, leader.session) == ([b"first"], 7)
+
+
+@pytest.mark.parametrize(
+    ("locating", "sending", "told"),
+    [
+        (None, UnauthenticatedError, OutcomeUnknownError),
+        (None, ForbiddenError, OutcomeUnknownError),
+        (UsageError, None, OutcomeUnknownError),
+        (None, ConditionError, ConditionError),
+    ],
+)
+def test_a_repeat_that_is_turned_away_says_nothing_of_the_first_attempt(
+    monkeypatch: pytest.MonkeyPatch,
+    locating: type[MarbleError] | None,
+    sending: type[MarbleError] | None,
+    told: type[MarbleError],
+) -> None:
+    monkeypatch.setattr(leader_client, "open_session", lambda client, deadline: 7)
+    answers = [OutcomeUnknownError, sending]
+
+    def locate(deadline: float, failed: bool) -> Any:
+        if failed and locating is not None:
+            raise locating("no")
+        return "a client"
+
+    def send(*_: object) -> None:
+        raise answers.pop(0)("no")
+
+    with pytest.raises(told):
+        LeaderClient(locate, WAIT_S, threading.Event()).send("transaction", send)
 
 
 class _Proxy:
