@@ -15,6 +15,7 @@ import pyarrow.flight as fl
 import pytest
 
 from marble.errors import (
+    ForbiddenError,
     InvariantError,
     MarbleError,
     NotLeaderError,
@@ -227,6 +228,15 @@ def test_a_session_that_expired_over_an_open_outcome_leaves_that_outcome_unknown
     server.answers.put(Ack(3, 1, 1))
     assert stream.write_async(batch(1)).result(DEADLINE_S) == 3
     assert stamps(server, 3) == [(100, 1, 0), (100, 1, 0), (200, 1, 1)]
+
+
+def test_a_repeat_without_the_right_to_it_leaves_the_outcome_unknown(server: Server, stream: WriteStream) -> None:
+    for answer in (None, *[Ack.of_error(ForbiddenError("taken back"))] * 2):
+        server.answers.put(answer)
+    with pytest.raises(OutcomeUnknownError, match="taken back"):
+        stream.write_async(batch(0)).result(DEADLINE_S)
+    with pytest.raises(ForbiddenError):
+        stream.write_async(batch(1)).result(DEADLINE_S)
 
 
 def test_opening_a_session_is_tried_until_it_succeeds(server: Server, stream: WriteStream, sessions: Sessions) -> None:

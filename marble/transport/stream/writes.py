@@ -382,6 +382,8 @@ class WriteStream:
             self._give_up(earlier, refusals[earlier])
         if answer is None:
             self._pipeline.succeed(message, ack.index)
+        elif isinstance(answer, ForbiddenError | UnauthenticatedError):
+            self._give_up(message, answer)  # That says nothing of earlier attempts.
         else:
             self._pipeline.fail(message, answer)
         return True
