@@ -125,10 +125,10 @@ class KeyRouting:
             if left:
                 try:
                     self.wait(MovedError(str(refused[0][2].exception())), deadline, wait_s)
+                    self.look_again(table)
                 except UnavailableError as error:
                     return [*ended, *((number, _failed(error)) for number, _, _ in refused)]
                 wait_s = min(2 * wait_s, WAIT_MAX_S)
-                self.look_again(table)
         return ended
 
 

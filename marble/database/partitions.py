@@ -413,7 +413,7 @@ class Partitions:
                 raise
         answer = PartialOutcomes(table.name, len(rows))
         for number, batch in rows.items():
-            answer.wait_for(number, _begun(send, parts[number], batch))
+            answer.wait_for(number, _begun(partial(send, parts[number], batch)))
         return answer
 
     def _send_ranged(
@@ -425,7 +425,7 @@ class Partitions:
     ) -> Future[int]:
         """As `_send`, where keys may move meanwhile; the future has ended."""
         ended = self._routing.sent(
-            table, what, divide, lambda number, part: _begun(send, self.part(table, number), part)
+            table, what, divide, lambda number, each: _begun(lambda: send(self.part(table, number), each))
         )
         answer = PartialOutcomes(table.name, len(ended))
         for number, done in ended:
@@ -562,9 +562,7 @@ class Partitions:
         parts = self._each(lambda number: self.part(change.table, number), numbers)
         answer = PartialOutcomes(change.table.name, len(numbers))
         for number, part in zip(numbers, parts, strict=True):
-            answer.wait_for(
-                number, _begun(lambda part, _: part.backend.change([replace(change, table=part.info)]), part, None)
-            )
+            answer.wait_for(number, _begun(partial(part.backend.change, [replace(change, table=part.info)])))
         return answer
 
     # -- reads ---------------------------------------------------------------------------------------------------------
@@ -922,10 +920,10 @@ class Partitions:
             pool.shutdown()
 
 
-def _begun(send: Callable[[Part, T], Future[int]], part: Part, rows: T) -> Future[int]:
+def _begun(send: Callable[[], Future[int]]) -> Future[int]:
     """The future of a write; also if it was refused at once, since other partitions may have taken theirs by then."""
     try:
-        return send(part, rows)
+        return send()
     except MarbleError as error:
         refused: Future[int] = Future()
         refused.set_exception(error)

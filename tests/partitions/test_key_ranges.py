@@ -22,7 +22,7 @@ from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
 from marble.commands.backup import backup, restore
 from marble.database.partitions import Partitions
-from marble.errors import CorruptionError, MovedError, UsageError
+from marble.errors import CorruptionError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
@@ -344,6 +344,26 @@ def test_single_rows_take_the_short_ways_wherever_their_keys_have_moved(
         eventually(all_go_the_short_way, "a round without the long ways")
         table.write(some_rows([*range(1000)], 1))
         eventually(lambda: all_go_the_short_way() and len(ranges(db).starts) == 2, "such a round after a split")
+
+
+def test_a_delete_that_one_range_has_done_is_not_called_undone(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+    table.write(some_rows([*range(1000)], 1))
+    eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
+    assert table.get_many([999])["n"].to_pylist() == [1]
+    part = Partitions.part
+
+    def first_alone(partitions: Partitions, info: TableInfo, number: int, *more: Any) -> Any:
+        if number:
+            raise UnavailableError("it cannot be reached")
+        return part(partitions, info, number, *more)
+
+    monkeypatch.setattr(Partitions, "part", first_alone)
+    with pytest.raises(OutcomeUnknownError, match="1 of 2 partitions"):
+        table.delete([0, 999])
+    assert table.get(0) is None
 
 
 def test_what_cannot_be_is_said(db: marble.Database) -> None:
