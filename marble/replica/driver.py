@@ -312,7 +312,9 @@ class Driver:
 
     @property
     def lacks_files(self) -> bool:
-        """Whether files of the machine are damaged or missing, which `tick` has fetched."""
+        """Whether files of the machine, or of the snapshot that it would start from, are damaged or missing. `tick` mends that."""
+        if self.snapshots is not None and self.snapshots.outdated:
+            return True
         return self._healing is not None and bool(self._healing.damaged())
 
     def _note_missing(self) -> None:
@@ -458,7 +460,7 @@ class Driver:
                 self._sender.post_late()
                 self.raft.applied(job.info.index)
             if job.error is None:
-                self.snapshots.want()
+                self.snapshots.want(renew=True)
             return
         self._again = job.end if job.stalled is not None else 0
         for applied in job.memberships:

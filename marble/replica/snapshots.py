@@ -92,6 +92,10 @@ class Snapshots:
         self.applied_bytes = 0
         """Bytes of all entries applied in this run."""
         self._write: WriteJob | None = None
+        self.outdated = False
+        """Whether the machine was built anew, and no snapshot has its files yet: a start would look for those that were lacking."""
+        self._update: WriteJob | None = None
+        """What ends that."""
         self._collect = False
         """Whether files may have become superfluous."""
         self._out: FileJob | None = None
@@ -179,6 +183,7 @@ class Snapshots:
         index = job.state.applied_index
         meta = SnapshotMeta(index, self._raft.log.term_at(index), self._raft.members)
         self._write = WriteJob(self._group, self._store, meta, endpoints, job.state, self._pace)
+        self._update = self._write if self.outdated else None
         self._wanted, self._bytes = False, 0
 
     # -- files -------------------------------------------------------------------------------------------------------
@@ -214,8 +219,10 @@ class Snapshots:
         if isinstance(job, CollectJob):
             return
         if isinstance(job, WriteJob):
+            updates, self._update = job is self._update, None
             self._write, self.renewing = None, False
             if job.error is None:
+                self.outdated &= not updates
                 self._collect = True
                 self._raft.snapshot_taken(job.meta)
                 self.purger.purge()
@@ -343,12 +350,14 @@ class Snapshots:
         check(self._restore is not None and job is self._restore[1], "a restore finished that was not under way")
         self._restore = None
         self._store.unpin(job.info.index)
-        self._bytes, self.repair.stalled = 0, None
+        self._bytes, self.repair.stalled, self.outdated = 0, None, False
         self._collect = True
 
     def rebuilt(self, job: RebuildJob) -> bool:
         """`job` has run. Returns whether the machine is further than it was."""
         self._collect = True
+        if job.error is None:
+            self.outdated, self._update = True, None
         return self.repair.rebuilt(job)
 
     # -- time --------------------------------------------------------------------------------------------------------
@@ -368,7 +377,7 @@ class Snapshots:
             self._garbage_ticks += ticks
             if self._garbage_ticks >= GARBAGE_TICKS:
                 self._garbage_ticks = 0
-                if self._write is None and self._has_garbage(self._healing):
+                if self._write is None and (self.outdated or self._has_garbage(self._healing)):
                     self.want(renew=True)
         return self.transfer.tick(self._raft.progress)
 

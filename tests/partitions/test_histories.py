@@ -28,6 +28,10 @@ def test_who_comes_back_gets_its_files_although_all_that_it_knew_have_gone() -> 
     simulate_placement(103, 4000)
 
 
+def test_who_was_built_anew_can_give_its_files_to_the_next_who_comes_back() -> None:
+    simulate_placement(5022, 4000)
+
+
 @pytest.mark.long(sample=1)
 @pytest.mark.parametrize("offset", range(4))
 def test_nor_in_histories_that_nobody_has_played(offset: int) -> None:

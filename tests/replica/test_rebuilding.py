@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 
 import pytest
 from node.ring import ELECTION_TICKS, Ring, expected, write
@@ -71,6 +72,37 @@ def test_tables_are_built_anew_when_no_peer_has_the_file() -> None:
     ring.crash(2)
     ring.restart(2)
     assert ring[2].machines[0].damaged() == []
+
+
+def test_files_are_lacking_until_a_snapshot_of_its_own_has_what_was_built(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also where its last one is of the same entry. Others give their copies up on its word."""
+    ring = Ring(machine=eager)
+    ring.create()
+    ring.write(25)
+    ring.write(57)
+    compacted_alone(ring, 2)
+    ring[2].groups.use(0).snapshots.want(renew=True)
+    ring.tick(5)
+    assert ring[2].raft.snapshot.index == ring[2].raft.applied_index
+    damage_all(ring, 2)
+    with pytest.raises(CorruptionError):
+        ring[2].rows()
+
+    def full(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    with monkeypatch.context() as disk:
+        disk.setattr(ring[2].driver.snapshots.store, "write", full)
+        ring.tick(TICKS)
+        assert ring[2].rows() == expected(57)
+        assert ring[2].driver.lacks_files
+    ring.tick(TICKS)
+    assert not ring[2].driver.lacks_files
+    for other in (1, 3):
+        ring.kill(other)
+    ring.crash(2)
+    ring.restart(2)
+    assert ring[2].rows() == expected(57)
 
 
 def test_what_was_deleted_or_written_since_the_snapshot_is_not_lost() -> None:
