@@ -23,7 +23,7 @@ from marble.database.sql_inserts import insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import is_text
-from marble.errors import InvariantError, MarbleError, UsageError
+from marble.errors import InvariantError, MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
@@ -63,6 +63,12 @@ def run(
                 raise UsageError(
                     f"table {table.name!r} was altered while the statement ran: run it again, for the rows that it has not changed"
                 ) from None
+        except (UnavailableError, NotLeaderError) as error:
+            if not any(asking.made):  # 0: it is only gathered yet.
+                raise
+            raise OutcomeUnknownError(
+                f"the statement has changed some of its rows in table {table.name!r}, and could not go on: {error}"
+            ) from error
         else:
             return pa.table({"index": pa.array([index], pa.int64())}) if returned is None else returned.table()
     raise InvariantError("the last attempt returns or raises")

@@ -6,6 +6,7 @@ import datetime as dt
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -100,6 +101,23 @@ def test_large_changes_go_in_steps(db: marble.Database, monkeypatch: pytest.Monk
     assert [row["price"] for row in rows(db)] == [n + (n != 4) for n in range(9)]
     db.sql("delete from orders where price > 2")
     assert [row["id"] for row in rows(db)] == [0, 1]
+
+
+def test_a_change_that_ends_between_its_steps_is_not_called_undone(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Who repeated it would add twice."""
+    make = sql_changes.make
+
+    def once(*given: Any) -> int | None:
+        if given[-1].made:
+            raise marble.UnavailableError("no leader: nothing was written")
+        return make(*given)
+
+    monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 4)
+    monkeypatch.setattr(sql_changes, "make", once)
+    with pytest.raises(marble.OutcomeUnknownError, match="has changed some of its rows"):
+        db.sql("update orders set price = price + 1 where id <> 4")
 
 
 def test_a_column_called_at(db: marble.Database) -> None:
