@@ -6,19 +6,22 @@
 
 #include <Python.h>
 #include <pthread.h>
-#include <unistd.h>
 
+#include <chrono>
 #include <cstdlib>
 #include <exception>
+#include <thread>
 
 namespace marble {
 
 inline void KeepDaemons() {
+  // A process that has not ended by then waits for this thread, as a pool does for its own.
+  static constexpr std::chrono::seconds kKept{10};
   static const pthread_t ending = pthread_self();
   static const std::terminate_handler otherwise = std::get_terminate();
   std::set_terminate([] {
     const bool unwound = !Py_IsInitialized() && !pthread_equal(pthread_self(), ending) && std::current_exception() == nullptr;
-    while (unwound) pause();
+    if (unwound) std::this_thread::sleep_for(kKept);
     otherwise();
     std::abort();
   });
