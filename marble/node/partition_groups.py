@@ -552,10 +552,8 @@ class PartitionGroups:
             if self._ticks - since >= KEEP_TICKS:
                 _hand_over(self._host, group, *(node for node in (voters[0], giver) if node != raft.id))
             return False
-        slept = raft.quiesced
-        # Nobody who sleeps is known to be there, and to notice silence may take longer than to fall asleep.
-        self._host.use(group).wake()
-        if slept:
+        if raft.quiesced:
+            self._host.use(group).wake()  # Nobody who sleeps is known to be there.
             return False
         changes = self._next_changes(group, raft, voters)
         if changes:

@@ -397,9 +397,10 @@ class Raft(RaftStatus):
         return lending.take_back(self._state)
 
     def wake(self) -> None:
-        """Count time again, and stay awake as after work: the node of this group's leader may be gone, or a member."""
-        self._state.wake()
-        self._state.idle_ticks = 0
+        """Count time again: the node of this group's leader may be gone. A leader stays awake until it has seen who still answers."""
+        state = self._state
+        state.wake()
+        state.idle_ticks = min(0, state.config.quiesce_ticks - state.config.election_ticks - 1)
 
     def report_unreachable(self, peer: int) -> None:
         """A message to `peer` could not be sent."""

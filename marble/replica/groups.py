@@ -6,6 +6,7 @@ Rule 2: what all groups send to one peer in a turn is handed to the transport in
 Rule 3: a group that sleeps gets no ticks. In their place a node tells each peer with one NODE_BEAT that it is alive, for all
 groups that sleep under its lead. When that falls silent for an election timeout, or tells of a new life of its sender (which
 has forgotten whom it leads), the groups that follow it wake, and count time for themselves again.
+Rule 4: nobody answers those beats. So a node that knows no leader of group 0 for long, and may be cut off, wakes what it leads.
 
 Pure like the driver: no thread, no clock.
 """
@@ -113,7 +114,7 @@ class Groups:
         self._unasked: list[int] = []
         """Those that sleep and were not asked yet whether they lack a file, this time round."""
         self._beats: dict[int, _PeerHeartbeats] = {}
-        self._ticks = 0
+        self._ticks = self._leaderless_ticks = 0
         self._extended = False
 
     def add(self, driver: Driver) -> None:
@@ -218,6 +219,10 @@ class Groups:
             beats.silent_ticks += 1
             if leader != self._node_id and beats.silent_ticks > self._election_ticks:
                 self._wake(leader)
+        main = self._drivers.get(0)
+        self._leaderless_ticks = self._leaderless_ticks + 1 if main is not None and main.raft.leader == NO_NODE else 0
+        if self._leaderless_ticks == 2 * self._election_ticks:
+            self._wake(self._node_id)
 
     def _find_ailing(self) -> None:
         if not self._unasked:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -26,6 +27,9 @@ from marble.transport.wire.errors import to_flight_error
 
 BEAT_S: Final = 1.0
 """So often a client hears of this node, whether there is something or not, and this node of a client that has gone."""
+
+LEADERLESS_S: Final = 5.0
+"""A stream ends that has had nothing for so long while this node knew no leader: others may go on without it."""
 
 
 class ChangeStreams:
@@ -98,8 +102,13 @@ class ChangeStreams:
             with self._counted():
                 self._check_running()
                 yield encode_step(tables, schema, ChangeStep({}, changes.index, changes.span))
+                led = time.monotonic()
                 while (step := next(changes, None)) is not None:
                     still()
+                    if step.batches or self._backend.node.leader_endpoint is not None:
+                        led = time.monotonic()
+                    elif time.monotonic() - led > LEADERLESS_S:
+                        raise UnavailableError("this node knows no leader, and may be cut off: ask another one")
                     columns = [changes.columns_of(info) for info in tables]
                     if step.batches and stream_schema(columns, before) != schema:
                         raise UnavailableError("a table was altered: ask for the rest, which is in other columns")

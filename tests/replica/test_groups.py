@@ -128,6 +128,15 @@ def test_a_leader_that_falls_silent_wakes_those_who_follow_it() -> None:
         assert [ring[number].groups.use(group).raft.role for number in (2, 3)].count(Role.LEADER) == 1
 
 
+def test_a_node_that_is_cut_off_gives_up_what_sleeps_under_its_lead() -> None:
+    """Although to notice silence takes longer here than to fall asleep."""
+    ring = sleeping_ring(check_quorum=True)
+    ring.drop = lambda sender, to, envelope: 1 in (sender, to)
+    ring[1].groups.use(0).raft.wake()  # In a node it never sleeps.
+    ring.tick(8 * ELECTION_TICKS)
+    assert [driver.group for driver in ring[1].groups if driver.raft.role is Role.LEADER] == []
+
+
 def asleep_but(ring: Ring, down: int) -> bool:
     return not any(peer.groups.awake for number, peer in ring.peers.items() if number != down)
 
