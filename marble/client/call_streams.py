@@ -32,7 +32,7 @@ WITHOUT_S: Final = 30.0
 AGAIN_S: Final = 1.0
 """For how long a node is not asked again that knows no such streams, or could not be reached, or is about to stop."""
 
-END_S: Final = 1.0
+END_S: Final = 5.0
 """How long `close` waits for the streams' threads. One of them may be in a callback of the user's."""
 
 SILENT_S: Final = 1.0

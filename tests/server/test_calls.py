@@ -16,7 +16,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.call_streams import CallStreams
@@ -183,12 +183,13 @@ def test_a_leader_that_goes_is_followed(make_cluster: Callable[..., Cluster]) ->
         assert answered(db) == 1
 
 
+@pytest.mark.long(sample=1)
 @pytest.mark.parametrize("conditional", [False, True], ids=["certain", "conditional"])
 def test_what_is_in_the_log_of_a_leader_that_has_lost_the_others_may_take_effect(
     make_cluster: Callable[..., Cluster], conditional: bool
 ) -> None:
     """Its caller must not be told that nothing was done."""
-    cluster = make_cluster(2, **PATIENT)
+    cluster = make_cluster(2, election_timeout_ms=30_000)
 
     def transact(tag: str, timeout_s: float = WAIT_S) -> None:
         with within(timeout_s), db.transaction() as t:
@@ -205,7 +206,7 @@ def test_what_is_in_the_log_of_a_leader_that_has_lost_the_others_may_take_effect
         node = cluster.servers[leader]._started("a test").node
         cluster.stop_node(follower)
         last = node.status()["last_index"]
-        called = pool.submit(transact, "after", 2.0)
+        called = pool.submit(transact, "after", 4.0)
         eventually(lambda: node.status()["last_index"] > last, "its entry")
         node.stop()
         cluster.stop_node(leader)

@@ -297,7 +297,7 @@ def test_a_server_stops_though_the_leader_does_not_answer_what_it_has_passed_on(
             cluster.stop_node(follower)
         finally:
             goes_on.set()
-    assert isinstance(from_flight_error(created.exception()), OutcomeUnknownError)
+    assert isinstance(from_flight_error(created.exception(), changes=True), OutcomeUnknownError)
 
 
 # -- failover ----------------------------------------------------------------------------------------------------------

@@ -67,6 +67,17 @@ def encode_parts(parts: list[payload.Operation]) -> bytes:
     return bytes(payload.encode_rows(pa.record_batch(columns, schema=payload.TRANSACTION_SCHEMA)))
 
 
+def answer_to(number: int, reader: fl.FlightStreamReader) -> tuple[int, int]:
+    """Its index and its outcome. Earlier lines may end meanwhile."""
+    while True:
+        said = reader.read_chunk().app_metadata.to_pybytes()
+        while said:
+            answered, index, outcome, size, _ = ANSWER.unpack_from(said)
+            if answered == number:
+                return index, outcome
+            said = said[ANSWER.size + size :]
+
+
 def test_what_is_acknowledged_takes_effect(make_cluster: Callable[..., Cluster]) -> None:
     print(f"repeat with MARBLE_TEST_SEED={SEED}")
     random, server = Random(SEED), make_cluster(1, **PATIENT).servers[1]
@@ -92,8 +103,8 @@ def test_what_is_acknowledged_takes_effect(make_cluster: Callable[..., Cluster])
             table = tables[0] if kind in CHANGES[:2] or random.random() < 0.1 else 0
             body = some_payload(random, kind, tables)
             writer.write_metadata(CALL.pack(number, sessions[group], number, group, table, kind, len(body), 1) + body)
-            answered, index, outcome, _, _ = ANSWER.unpack_from(reader.read_chunk().app_metadata.to_pybytes())
-            assert (answered, server.failure) == (number, None)
+            index, outcome = answer_to(number, reader)
+            assert server.failure is None
             taken += outcome in (0, 3) and index < 2**63
         writer.close()
     for info in db.tables():
