@@ -12,7 +12,7 @@ from process.netns import NamespacesForbidden, Net, cut
 from process.observed import CLIENTS, DEADLINE_S, running_cluster
 
 FOLLOWER = """
-import sys, time
+import sys, threading
 from concurrent.futures import ThreadPoolExecutor
 import marble, pyarrow as pa
 
@@ -32,7 +32,13 @@ with marble.connect(sys.argv[1], timeout_s=60) as db, ThreadPoolExecutor(len(KIN
         table.write(rows)
         take(changes)
     taking = [pool.submit(take, changes) for changes in followed]
-    time.sleep(4)  # Partitions fall asleep, which nothing tells.
+    parts = [db.table("asleep").partition(number)._backend for number in range(3)]
+    for _ in range(600):
+        if all(part.status()["quiesced"] for part in parts):
+            break
+        threading.Event().wait(0.1)
+    else:
+        sys.exit("the partitions do not fall asleep")
     print(db.status()["leader_id"], flush=True)
     with marble.connect(input(), timeout_s=60) as others:
         for name in KINDS:
