@@ -4,6 +4,8 @@ See `marble.model.joint_changes`. The leader of a group that holds a part asks t
 The leader of the group that decided forgets a transaction when no group holds anything for it any more.
 
 Rule 1: each step follows from what the groups have applied. A message that is lost is sent again a while later, by whoever leads then.
+Rule 2: that nothing is held is said only behind an entry that does nothing. A leader that has been replaced, and does not know it, lacks
+what was held since; on its word a decision would be forgotten, and taken for given up.
 
 The engine thread owns it.
 """
@@ -20,7 +22,6 @@ from marble._core.entry_batch import Proposal
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import JointStep, StepKind
-from marble.raft.core import Raft
 from marble.types import EntryKind
 
 WAIT_S: Final = 1.0
@@ -31,7 +32,6 @@ class JointHost(Protocol):
     """What runs groups; see `marble.node.partition_groups.GroupHost`."""
 
     def leads(self, group: int) -> bool: ...
-    def core(self, group: int) -> Raft: ...
     def offer_to(self, group: int, proposal: Proposal) -> Future[Any]: ...
     def tell(self, proposal: Proposal, nodes: Sequence[int] | None = None) -> None: ...
 
@@ -128,10 +128,17 @@ class JointTransactions:
     def go_on(self) -> None:
         """Do what was heard."""
         heard, self._heard = self._heard, []
+        entries: dict[int, Future[Any]] = {}
         for step in heard:
             machine = self._machine(step.group)
-            if machine is not None and self._host.leads(step.group):
+            if machine is None or not self._host.leads(step.group):
+                continue
+            if step.kind is not StepKind.CHECK:
                 self._answer(step, machine)
+                continue
+            if step.group not in entries:
+                entries[step.group] = self._offer(step.group, payload.encode_step(JointStep(StepKind.FORGET)))
+            entries[step.group].add_done_callback(partial(self._tell_done, step, machine))
 
     def _answer(self, step: JointStep, machine: TableMachine) -> None:
         group, number = step.group, step.transaction
@@ -140,14 +147,14 @@ class JointTransactions:
             asked.add_done_callback(partial(self._tell, step))
         elif step.kind is StepKind.TELL and number in machine.joint.held:
             self._offer(group, payload.encode_end(machine.joint.held[number].part, step.times[0]))
-        elif step.kind is StepKind.CHECK:
-            raft = self._host.core(group)
-            if raft.applied_index == raft.last_index:  # Else something may still come to be held.
-                done = tuple(each for each in step.numbers if each not in machine.joint.held)
-                self._send(JointStep(StepKind.DONE, group=step.sender, numbers=done, sender=group))
         elif step.kind is StepKind.DONE:
             for each in machine.joint.decided.keys() & {*step.numbers}:
                 self._done[group, each].add(step.sender)
+
+    def _tell_done(self, asked: JointStep, machine: TableMachine, entry: Future[Any]) -> None:
+        if entry.exception() is None:
+            done = tuple(each for each in asked.numbers if each not in machine.joint.held)
+            self._send(JointStep(StepKind.DONE, group=asked.sender, numbers=done, sender=asked.group))
 
     def _tell(self, asked: JointStep, done: Future[Any]) -> None:
         if done.exception() is None:
