@@ -42,8 +42,12 @@ ON_A_TERMINAL = (
 """A shell starts what it runs in the background with SIGINT ignored; a test must not depend on where it runs."""
 
 
+EVERY_WAIT_IS_LONG = "from marble.client import leader_client; leader_client.TOLD_AFTER_S = 0;"
+"""What is printed must not depend on how long an election happens to take."""
+
+
 def demo(*arguments: str) -> list[str]:
-    return [sys.executable, "-P", "-c", ON_A_TERMINAL, "demo", *arguments]
+    return [sys.executable, "-P", "-c", EVERY_WAIT_IS_LONG + ON_A_TERMINAL, "demo", *arguments]
 
 
 def is_alive(pid: int) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import tempfile
 import threading
 import time
@@ -132,6 +133,10 @@ def run_demo(
         If a step could not be carried out; the nodes' directories are then left, and the display says where.
     """
     with contextlib.ExitStack() as stack:
+        # The client warns when an election takes long. Here that is the story, and the display tells it.
+        client_log = logging.getLogger("marble.client")
+        stack.callback(client_log.setLevel, client_log.level)
+        client_log.setLevel(logging.ERROR)
         if options.keep is not None:
             options.keep.mkdir(parents=True, exist_ok=True)
             directory = options.keep.absolute()
