@@ -68,6 +68,8 @@ class RemoteChanges:
         How long it is tried to go on when no node gives anything.
     closed
         Set when the client is closed.
+    refused
+        Told the endpoint of a node whose stream broke off: it may be cut off from the others, and still be taken for the leader.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class RemoteChanges:
         timeout_s: float,
         closed: threading.Event,
         wait: Wait = lambda _: None,
+        refused: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -90,6 +93,7 @@ class RemoteChanges:
         self._backoff: Backoff | None = None
         self._reader: tuple[str, fl.FlightStreamReader] | None = None
         self._wait = wait
+        self._refused = refused
         self._waiting: Followed | None = None
         self._tables = {info.id: TableChanges(info) for info in request.tables}
         """For what calls bring."""
@@ -233,6 +237,7 @@ class RemoteChanges:
             isinstance(error, UnavailableError | OutcomeUnknownError | NotLeaderError) or is_too_old(error)
         ):
             raise error
+        self._refused(had[0])
         if self._backoff is None:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return

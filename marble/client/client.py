@@ -759,7 +759,9 @@ class RemoteBackend:
             stream = self._call_streams.at(leader)
             return stream and stream.follow(self._group, [info.id for info in request.tables], wanted, since)
 
-        return RemoteChanges(request, self._follow, self._watched, self._options.timeout_s, self._closed, wait)
+        return RemoteChanges(
+            request, self._follow, self._watched, self._options.timeout_s, self._closed, wait, self._tracker.refused
+        )
 
     @in_time
     def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:

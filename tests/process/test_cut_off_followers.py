@@ -14,8 +14,9 @@ from process.observed import CLIENTS, DEADLINE_S, running_cluster
 FOLLOWER = """
 import sys, threading
 from concurrent.futures import ThreadPoolExecutor
-import marble, pyarrow as pa
+import marble, marble.client.endpoints, pyarrow as pa
 
+marble.client.endpoints.FRESH_S = 1e6  # That a node has just answered must not bring its follower back to it.
 KINDS = {"by_calls": {}, "by_a_stream": {"merge": {"n": "sum"}}, "asleep": {"partitions": 3}, "with_an_end": {}}
 schema = pa.schema([("id", pa.int64()), ("n", pa.int64())])
 rows = [{"id": key, "n": 1} for key in range(30)]
