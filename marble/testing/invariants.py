@@ -17,7 +17,7 @@ from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.cluster_clock import SLACK_US
 from marble.testing.ledger import ExpectedLog, LastSeen, Ledger, Violation
-from marble.types import EntryKind, HardState, Members, Role
+from marble.types import NO_NODE, EntryKind, HardState, Members, Role
 
 _SPEAKS_FOR_ITS_TERM: Final = frozenset(
     {
@@ -69,6 +69,8 @@ def after_input(ledger: Ledger, raft: Raft, cores: Mapping[int, Raft]) -> None:
         seen.persisted = raft.persisted_index
     if term < seen.term:
         raise Violation(f"node {raft.id} went back from term {seen.term} to {term}")
+    if raft.transferee != seen.transferee:
+        seen.transferee, seen.transfer_ticks = raft.transferee, 0
     seen.role, seen.term, seen.commit, seen.applied = role, term, raft.commit_index, raft.applied_index
 
 
@@ -100,6 +102,20 @@ def no_lease_beside_a_later_leader(ledger: Ledger, raft: Raft) -> None:
         f"node {raft.id} holds a lease of term {raft.term} for {left} us, and node {ledger.last_leader[1]} leads term "
         f"{ledger.last_leader[0]}",
     )
+
+
+def a_transfer_ends(ledger: Ledger, raft: Raft, election_ticks: int) -> None:
+    """A transfer of the lead is given up after an election timeout, so that proposals go on (thesis §3.10). Asked at each tick.
+
+    It allows two: transfers that were asked for in one turn look like one.
+    """
+    seen = ledger.seen[raft.id]
+    if raft.transferee != NO_NODE:
+        seen.transfer_ticks += 1
+        hold(
+            seen.transfer_ticks <= 2 * election_ticks,
+            f"node {raft.id} has been handing the lead to node {raft.transferee} for {seen.transfer_ticks} ticks",
+        )
 
 
 def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:

@@ -103,6 +103,8 @@ class LastSeen:
     persisted: int = 0
     last: int = 0
     last_term: int = 0
+    transferee: int = NO_NODE
+    transfer_ticks: int = 0
 
 
 @dataclass(slots=True)

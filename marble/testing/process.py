@@ -286,6 +286,9 @@ class SimulatedProcess:
         now = self.clock.monotonic()
         for replica in self.replicas.values():
             self._check(replica)
+            # A leader whose files are damaged begins the next transfer in the tick that ends the last.
+            if self._context.plan.tables is None:
+                invariants.a_transfer_ends(replica.ledger, replica.raft, self._context.plan.election_ticks)
             replica.pending.expire(now)
         if self._context.plan.tables is not None and self._log.room.rests(now):
             self._context.injected["logs at rest"] += 1
