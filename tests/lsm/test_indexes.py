@@ -170,7 +170,10 @@ def test_scans_give_the_same_with_and_without_indexes(seed: int, stored: bool) -
     life = Life(seed, stored)
     steps = [life.write] * 8 + [life.delete] * 2 + [life.index] * 4
     steps += [life.delete_range, life.alter, life.restart, life.compact, life.compact]
-    for _ in range(STEPS):
+    # Some lives have few indexes for long: they go on until enough scans have used one.
+    for step in range(10 * STEPS):
+        if step >= STEPS and life.used > 10:
+            break
         life.random.choice(steps)()
         for _ in range(4):
             life.look()
