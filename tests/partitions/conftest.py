@@ -8,6 +8,7 @@ import pytest
 from server.conftest import make_cluster, make_mixed_cluster
 
 from marble.client.client import RemoteBackend
+from marble.database.partitions import Partitions
 
 __all__ = ["called", "make_cluster", "make_mixed_cluster"]
 
@@ -24,3 +25,13 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(RemoteBackend, "_client", watch)
     return called
+
+
+@pytest.fixture
+def long_ways(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Gets the name of each way for batches when it is taken."""
+    taken: list[str] = []
+    for name in ("write", "delete", "get_many"):
+        way = getattr(Partitions, name)
+        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (taken.append(name), way(*args))[1])
+    return taken

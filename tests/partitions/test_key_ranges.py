@@ -320,22 +320,18 @@ def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster
 
 @pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
 def test_single_rows_take_the_short_ways_wherever_their_keys_have_moved(
-    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, remote: bool
+    cluster: Cluster, db: marble.Database, long_ways: list[str], remote: bool
 ) -> None:
-    long: list[str] = []
-    for name in ("write", "delete", "get_many"):
-        way = getattr(Partitions, name)
-        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (long.append(name), way(*args))[1])
 
     def all_go_the_short_way() -> bool:
-        long.clear()
+        long_ways.clear()
         for key in (0, 999):
             n = next(counted)
             known.write(some_rows([key], n))
             assert known.get(key)["n"] == table.scan(between=(key, key)).to_table()["n"][0].as_py() == n
             known.delete(key)
             assert known.get(key) is None
-        return not long
+        return not long_ways
 
     counted = itertools.count(2)
     table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)

@@ -67,20 +67,16 @@ def test_both_ways_find_the_same_partition(db: marble.Database, by: list[str]) -
             table.get(wrong)
 
 
-def test_the_long_ways_are_not_needed(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_long_ways_are_not_needed(db: marble.Database, long_ways: list[str]) -> None:
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=["id"])
-    long: list[str] = []
-    for name in ("write", "delete", "get_many"):
-        way = getattr(Partitions, name)
-        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (long.append(name), way(*args))[1])
 
     def all_go_the_short_way() -> bool:
-        long.clear()
+        long_ways.clear()
         for key in KEYS:
             table.write(row(key, 1))
             assert table.get(key) == row(key, 1)
             table.delete(key)
-        return not long
+        return not long_ways
 
     # A new partition takes them until its leader has streams to the others.
     eventually(all_go_the_short_way, "a round without the long ways")
