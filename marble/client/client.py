@@ -768,7 +768,9 @@ class RemoteBackend:
         """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
         without: dict[str, UsageError] = {}
         if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
-            self._seek_leader(until(self._options.timeout_s))
+            leader, _ = self._seek_leader(until(self._options.timeout_s))
+            if leader is not None:
+                self._tracker.helped(leader)  # Though its last stream broke off, as it does when a table is altered.
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             if closed.is_set():

@@ -240,6 +240,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def alter() -> bytes:
+            self._backend.learn(id_)
             table = self._machine.table(id_)
             if table.name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
@@ -262,6 +263,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def alter() -> bytes:
+            self._backend.learn(id_)
             table = self._machine.table(id_) if id_ else None
             if table is not None and table.name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
@@ -288,6 +290,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def index() -> bytes:
+            self._backend.learn(id_)
             if self._machine.catalog.get(id_).name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
             committed = self._commit(EntryKind.INDEX_TABLE, payload.encode_index(columns, dropped=dropped), stamp, id_)

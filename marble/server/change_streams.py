@@ -39,8 +39,6 @@ class ChangeStreams:
     ----------
     backend
         The node and its tables.
-    find
-        Gives the table with a name; raises UsageError if there is none.
     counted
         Counts a stream while it is open.
     check_running
@@ -50,12 +48,10 @@ class ChangeStreams:
     def __init__(
         self,
         backend: LocalBackend,
-        find: Callable[[str], TableInfo],
         counted: Callable[[], contextlib.AbstractContextManager[None]],
         check_running: Callable[[], None],
     ) -> None:
         self._backend = backend
-        self._find = find
         self._counted = counted
         self._check_running = check_running
         self._given = backend.node.metrics.counter("changes_bytes_given")
@@ -81,9 +77,11 @@ class ChangeStreams:
 
     def _table(self, name: str, id_: int | None) -> TableInfo:
         if id_ is None:
-            return self._find(name)
+            self._backend.confirm()  # The name may be that of another table by now.
+            return self._backend.machine.table(name)
+        self._backend.learn(id_)
         dropped = self._backend.machine.outcomes.dropped(id_)
-        info = self._find(name) if dropped is None else dropped[1]
+        info = self._backend.machine.table(name) if dropped is None else dropped[1]
         if info.name != name or not any(each.id == id_ for each in info.definitions):
             raise UsageError(f"the table {name!r} that was followed has been dropped: look it up by name again")
         return info

@@ -248,8 +248,7 @@ class FlightSql:
     def _ingest(self, context: Any, asked: Any, reader: Any) -> int:
         """Write a stream of rows to a table. Each batch takes effect as a whole."""
         _without_transaction(asked)
-        every = self._backend.machine.tables()
-        target = target_of(asked, reader.schema, self._caller(context).tables(), every)
+        target = target_of(asked, reader.schema, self._caller(context).tables(), self._backend.machine.tables())
         info, count = target.info, 0
         rows = fitted(reader, info, self._backend.node.options.entry_bytes_max)
         if target.creation is not None:

@@ -187,7 +187,7 @@ class TablesService:
         self._actions = Actions(backend, self._relays, self._result, self._confirm, watch, self._stopped)
         self._writes = WriteStreams(backend, self._relays, self._table, self._actions.not_leader)
         self._client_streams = ClientStreams(backend)
-        self._changes = ChangeStreams(backend, self._table, followers.one, self.check_running)
+        self._changes = ChangeStreams(backend, followers.one, self.check_running)
         self._sql = None if sql is None or partitions is None else FlightSql(backend, self._act, sql, partitions)
 
     def finish(self, deadline: float) -> None:

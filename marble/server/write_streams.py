@@ -162,11 +162,12 @@ class WriteStreams:
 
     def _meant(self, name: str, definition: int | None) -> TableInfo:
         """The table as its writer knows it. Who names a `definition` has seen it, so one that is not there was dropped."""
+        if definition is None:
+            return self._table(name)
+        self._backend.learn(definition)
         try:
             present = self._table(name)
         except UsageError:
-            if definition is None:
-                raise
             raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
         return _as_learnt(present, definition)
 
@@ -232,9 +233,9 @@ def _in_parts(cut: Iterator[pa.RecordBatch], write: Callable[[pa.RecordBatch], F
     return whole
 
 
-def _as_learnt(table: TableInfo, definition: int | None) -> TableInfo:
-    """`table` with the columns that it had as `definition`; the present ones if it never was that, or nobody says."""
-    if definition is None or definition == table.id:
+def _as_learnt(table: TableInfo, definition: int) -> TableInfo:
+    """`table` with the columns that it had as `definition`; the present ones if it never was that."""
+    if definition == table.id:
         return table
     return next((each for each in table.definitions if each.id == definition), table)
 
