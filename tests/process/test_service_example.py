@@ -13,7 +13,6 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 from process.test_kill import DEADLINE_S, SEED, wait_for
@@ -62,14 +61,23 @@ class Service:
     def workers(self) -> list[int]:
         """Their process ids."""
         children = Path(f"/proc/{self.supervisor.pid}/task/{self.supervisor.pid}/children").read_text().split()
-        return [int(each) for each in children if b"spawn_main" in Path(f"/proc/{each}/cmdline").read_bytes()]
+        found = []
+        for each in children:
+            with contextlib.suppress(OSError):  # It has ended meanwhile.
+                found += [int(each)] if b"spawn_main" in Path(f"/proc/{each}/cmdline").read_bytes() else []
+        return found
 
-    def ask(self, method: str, path: str, body: object = None, timeout_s: float = DEADLINE_S) -> tuple[int, Any]:
+    def failures(self) -> list[str]:
+        """What requests ended in, for which uvicorn answered 500; but for those that it cancelled when their worker was to end."""
+        told = self.log.read_text().split("Exception in ASGI application")[1:]
+        return [each for each in told if "timeout graceful shutdown exceeded" not in each]
+
+    def ask(self, method: str, path: str, body: object = None, timeout_s: float = DEADLINE_S) -> tuple[int, bytes]:
         """The answer's status and content. Raises OSError or HTTPException if there is none in time."""
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout_s)) as connection:
             connection.request(method, path, json.dumps(body), {"Content-Type": "application/json"})
             answer = connection.getresponse()
-            return answer.status, json.loads(answer.read() or b"null")
+            return answer.status, answer.read()
 
 
 class Buyer(threading.Thread):
@@ -116,6 +124,12 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
             return service.ask("PUT", f"/stock/pen?count={STOCK}")[0] == 200
         return False
 
+    def killed() -> bool:
+        with contextlib.suppress(IndexError, ProcessLookupError):  # Workers come and go.
+            os.kill(random.choice(service.workers()), signal.SIGKILL)
+            return True
+        return False
+
     random = Random(SEED)
     wait_for(filled)
     buyers = [Buyer(service, number) for number in range(BUYERS)]
@@ -126,8 +140,7 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
             if blow == 1:
                 service.supervisor.send_signal(signal.SIGHUP)  # All workers are replaced, one after the other.
             else:
-                wait_for(service.workers)
-                os.kill(random.choice(service.workers()), signal.SIGKILL)
+                wait_for(killed)
             goal = sum(len(buyer.bought) for buyer in buyers) + MORE
             wait_for(lambda goal=goal: sum(len(buyer.bought) for buyer in buyers) >= goal)
     finally:
@@ -141,8 +154,10 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
         events = listening.getresponse()
         assert events.readline() == b": orders follow\n"
         assert service.ask("POST", "/orders", {"id": "last", "item": "pen"})[0] == 200
-        assert [events.readline()[:4] for _ in range(2)] == [b"\n", b"id: "]
-        assert events.readline() == b'data: [{"id": "last", "item": "pen"}]\n'
+        heard: list[dict[str, str]] = []
+        while {"id": "last", "item": "pen"} not in heard:  # Orders for which nobody waited may come before it.
+            assert [events.readline()[:4] for _ in range(2)] == [b"\n", b"id: "]
+            heard = json.loads(events.readline().removeprefix(b"data: "))
     bought = {"last"} | {order for buyer in buyers for order in buyer.bought}
     with marble.connect(service.url, timeout_s=DEADLINE_S) as db:
         with db.transaction() as t:  # Nothing that is still under way comes between the two reads.
@@ -151,3 +166,4 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
         left = db.sql("select count from stock where item = 'pen'")["count"][0].as_py()
     assert bought <= set(orders)
     assert left == STOCK - len(orders)
+    assert service.failures() == []
