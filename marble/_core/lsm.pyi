@@ -192,7 +192,7 @@ class Reader:
         Parameters
         ----------
         batch_rows_max, lower, upper
-            As in `scan`.
+            As in `scan`. Batches have a few MiB, and end at the same rows however these were written.
         drop_tombstones
             Leave tombstones out after all. Right only if no older version of any key lies outside of this reader.
 

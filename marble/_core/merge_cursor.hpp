@@ -22,6 +22,7 @@
 #include <arrow/array/util.h>
 
 #include <algorithm>
+#include <bit>
 #include <cstdint>
 #include <limits>
 #include <memory>
@@ -33,6 +34,7 @@ namespace marble {
 
 constexpr size_t kScanBytesMax = 64 << 20;   // A batch is cut once its rows have about so many bytes.
 constexpr size_t kScanBatchRows = 100000;    // And it has no more rows than this.
+constexpr size_t kVersionsBytes = 2 << 20;   // Of a batch for a file: the next one gets its memory, and faults no pages in.
 constexpr size_t kScanBlockRows = 16 << 10;  // A block fits the cache together with its merge buffers.
 constexpr size_t kHeldBlocks = 64;           // Blocks held before it is asked which are still needed.
 constexpr size_t kResumeRows = 1 << 10;      // A merge behind blocks that went as they are begins small: often it is of few rows.
@@ -112,6 +114,7 @@ class MergeCursor {
         ARROW_RETURN_NOT_OK(AddEntries(&out->rows));
         Pass(rows);
         given_ += rows;
+        if (options_.versions) FitVersions(*out->rows);
         if (rows_are_long_) CountBytes();
         return arrow::Status::OK();
       }
@@ -495,8 +498,17 @@ class MergeCursor {
   // Rows of a batch, at most: so many that they have about as many bytes as wanted, if all are as long as those of that source
   // whose rows are longest.
   uint64_t RowsMost() const noexcept {
+    if (options_.versions) return std::min(options_.batch_rows_max, versions_rows_);
     const uint64_t fit = longest_ == 0 ? options_.batch_rows_max : options_.batch_bytes_max / longest_;
     return std::min(options_.batch_rows_max, std::max<uint64_t>(1, fit));
+  }
+
+  // The next batch is sized by the rows of the last one, not by their sources: a file's bytes depend on where batches end, and
+  // replicas that have the same rows in other sources are to write the same file.
+  void FitVersions(const arrow::RecordBatch& last) {
+    uint64_t bytes = 1;
+    for (const auto& column : last.column_data()) bytes += static_cast<uint64_t>(AboutBytes(*column));
+    versions_rows_ = std::bit_ceil(kVersionsBytes * static_cast<uint64_t>(last.num_rows()) / bytes);
   }
 
   uint64_t BytesOf(uint64_t ref) const noexcept {
@@ -648,6 +660,7 @@ class MergeCursor {
   size_t drop_at_ = kHeldBlocks;
   PieceFolder folder_;
   size_t block_rows_ = kScanBlockRows;
+  uint64_t versions_rows_ = 1024;
   std::vector<uint64_t> pending_;
   std::vector<uint64_t> pending_words_;
   size_t pending_at_ = 0;

@@ -53,7 +53,7 @@ class CompactionPolicy:
     file_bytes_max: int = 32 * _MIB
     """About where files of level 1 and below are split."""
     merge_rows: int = 65536
-    """So many rows are merged at a time; a file ends between two such parts."""
+    """So many rows are merged at a time, or a few MiB of them; a file ends between two such parts."""
     compressed_level: int = 2
     """From this level on, files are compressed if the table says how. What is above is written anew too often."""
     worn_share: int = 2

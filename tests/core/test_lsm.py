@@ -302,6 +302,22 @@ def test_a_merge_gives_no_damage_a_new_checksum() -> None:
         next(scan)
 
 
+def test_versions_come_in_small_batches_that_end_alike_however_the_rows_were_written() -> None:
+    chance = random.Random(1)
+    rows = pa.record_batch({"k": range(30_000), "v": [bytes(chance.randrange(2000)) for _ in range(30_000)]})
+
+    def batches(rows_a_write: int) -> list[pa.RecordBatch]:
+        table = Memtable(rows.schema, ["k"], keep_tombstones=True)
+        for index, first in enumerate(range(0, rows.num_rows, rows_a_write), start=1):
+            table.upsert(rows.slice(first, rows_a_write), index)
+        return [batch for batch, _, _ in Reader([table.snapshot()], []).scan_versions()]
+
+    whole = batches(rows.num_rows)
+    assert max(batch.nbytes for batch in whole) < 5 << 20
+    assert len(whole) < 20
+    assert batches(7) == whole
+
+
 def test_a_merge_leaves_the_cache_as_it_was() -> None:
     cache = BlockCache(1 << 20)
     reader = Reader([], [[int_file(ints(range(1000)), 1, cache)]])
