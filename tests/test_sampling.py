@@ -15,7 +15,7 @@ FOLDER = "tests/mutants"
 def collected(*words: str, **environment: str) -> set[str]:
     """The tests that a `pytest` in the project's directory would run."""
     command = [sys.executable, "-P", "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", *words]
-    inherited = {name: value for name, value in os.environ.items() if name != "MARBLE_TEST_ALL"}
+    inherited = {name: value for name, value in os.environ.items() if name not in ("MARBLE_TEST_ALL", "PYTEST_ADDOPTS")}
     done = subprocess.run(
         command, cwd=Path(__file__).parents[1], env=inherited | environment, capture_output=True, text=True, check=True
     )

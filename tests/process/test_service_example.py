@@ -70,7 +70,7 @@ class Service:
     def failures(self) -> list[str]:
         """What requests ended in, for which uvicorn answered 500; but for those that it cancelled when their worker was to end."""
         told = self.log.read_text().split("Exception in ASGI application")[1:]
-        return [each for each in told if "timeout graceful shutdown exceeded" not in each]
+        return [each for each in told if "CancelledError" not in each]
 
     def ask(self, method: str, path: str, body: object = None, timeout_s: float = DEADLINE_S) -> tuple[int, bytes]:
         """The answer's status and content. Raises OSError or HTTPException if there is none in time."""
