@@ -18,7 +18,7 @@ struct WriteRun {
   std::shared_ptr<Buffer> indexes;   // u64: the entry that each row is from
 };
 
-constexpr int64_t kJoinedBytesMax = 16 << 10;  // A larger write is cheaper to keep than to copy.
+constexpr int64_t kJoinedBytesMax = 128 << 10;  // To copy a larger write costs more than a look of Python's at it.
 constexpr int64_t kRunBytesMax = 16 << 20;
 
 // The small writes into one table that `batch` has from `row` on.

@@ -16,7 +16,7 @@ from marble.model.machine import Result
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("v", pa.string())])
-LARGE = "x" * 20_000
+LARGE = "x" * 140_000
 
 
 def proposals(rng: random.Random, sessions: list[int]) -> list[Proposal]:
