@@ -38,13 +38,14 @@ class Presence:
     """Which nodes there are, which do not answer, and who asks them: shared by all partitions that one client knows. Thread-safe.
 
     - ``nodes`` gives the endpoints of all, without asking for each partition.
-    - ``silent`` has those that did not answer, with how many times in a row. It is a hint: threads may overtake one another here, at the
-      cost of a question.
+    - ``silent`` has those that did not answer, with how many times in a row, and ``heard`` when the others last did. Both are hints: threads
+      may overtake one another here, at the cost of a question.
     """
 
     def __init__(self, nodes: Callable[[], Iterable[str]] = tuple) -> None:
         self.nodes = nodes
         self.silent: dict[str, int] = {}
+        self.heard: dict[str, float] = {}
         self.farewell_s = FAREWELL_S
         """What is left of that time."""
         self._asked: set[str] = set()
@@ -122,7 +123,7 @@ class EndpointTracker:
 
     def answered(self, endpoint: str) -> None:
         """It is there."""
-        self._heard[endpoint] = self._clock()
+        self._heard[endpoint] = self.presence.heard[endpoint] = self._clock()
         self._silent.pop(endpoint, None)
 
     def helped(self, endpoint: str) -> None:
@@ -134,6 +135,7 @@ class EndpointTracker:
         """It could not do what was asked of it, or did not in time."""
         self._unwilling.add(endpoint)
         self._heard.pop(endpoint, None)
+        self.presence.heard.pop(endpoint, None)
         if self.leader == endpoint:
             self.leader = None
 
@@ -149,6 +151,10 @@ class EndpointTracker:
     def is_fresh(self, endpoint: str) -> bool:
         """Whether it answered a moment ago."""
         return self._clock() - self._heard.get(endpoint, -FRESH_S) < FRESH_S
+
+    def is_there(self, endpoint: str) -> bool:
+        """The same, also if that was about another partition."""
+        return self._clock() - self.presence.heard.get(endpoint, -FRESH_S) < FRESH_S
 
     def patience_s(self, endpoint: str) -> float:
         """How long it may take to say that it is there."""
