@@ -151,6 +151,12 @@ class Calls:
     def get_many(self, _: int) -> Step:
         return lambda: self.table.get_many([self.next_key() for _ in range(BATCH_ROWS)])
 
+    def scan(self, _: int) -> Step:
+        def step() -> None:
+            assert sum(batch.num_rows for batch in self.table.scan()) == self.rows, "rows are missing"
+
+        return step
+
     def write(self, _: int) -> Step:
         return lambda: self.table.write(self.next_row())
 

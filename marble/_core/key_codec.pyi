@@ -16,6 +16,8 @@ class KeyColumn:
     def nbytes(self) -> int:
         """Bytes held, offsets included."""
     def __len__(self) -> int: ...
+    def order(self) -> pa.Int64Array:
+        """The numbers of all rows by ascending key, equal ones in their order."""
     def divide(self, partitions: int) -> tuple[pa.Int64Array, list[int]]:
         """Which rows belong to which of so many partitions.
 

@@ -71,6 +71,10 @@ cdef extern from "partition.hpp" namespace "marble" nogil:
     cbool c_all_within "marble::AllWithin"(const CKeyColumn& keys, string_view lower, const string_view* upper) noexcept
 
 
+cdef extern from "key_sort.hpp" namespace "marble" nogil:
+    vector[int64_t] SortedRows(const CKeyColumn& keys) except +
+
+
 cdef extern from "key_decode.hpp" namespace "marble" nogil:
     CStatus decode_keys "marble::KeyDecoder::DecodeBatch"(
         const CKeyCodec& codec, const vector[string]& keys, shared_ptr[CRecordBatch]* out) noexcept
@@ -108,6 +112,12 @@ cdef class KeyColumn:
 
     def __len__(self):
         return self.column.get().rows
+
+    def order(self):
+        cdef vector[int64_t] rows
+        with nogil:
+            rows = SortedRows(self.column.get()[0])
+        return order_of(rows)
 
     def divide(self, int64_t partitions):
         if partitions < 1:

@@ -17,6 +17,7 @@
 #include <cstring>
 #include <memory>
 #include <string_view>
+#include <vector>
 
 namespace marble {
 
@@ -112,6 +113,17 @@ inline void SortKeys(const KeyColumn& keys, SortItem* items, SortItem* scratch, 
     }
     first = end;
   }
+}
+
+// The rows of `keys`, of which there are fewer than 2^32, by ascending key.
+inline std::vector<int64_t> SortedRows(const KeyColumn& keys) {
+  const auto size = static_cast<size_t>(keys.rows);
+  std::vector<SortItem> items(size), scratch(size);
+  for (size_t row = 0; row < size; ++row) items[row] = {keys.Word(static_cast<int64_t>(row), 0), static_cast<uint32_t>(row)};
+  SortKeys(keys, items.data(), scratch.data(), size, 0);
+  std::vector<int64_t> rows(size);
+  std::transform(items.begin(), items.end(), rows.begin(), [](const SortItem& item) { return item.row; });
+  return rows;
 }
 
 // Fills `items` with one item per distinct key, ascending, naming the last row that has it; returns how many. The keys

@@ -1,15 +1,30 @@
 """Rows of several streams, each in key order, as one stream in that order.
 
 Rule 1: what is given out is complete up to its last row: no stream has a row before it that is still to come.
+Rule 2: what is left after a sort is sorted again only when as much has come anew, and only what is given out is copied. So a row costs
+the same however many streams there are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from bisect import insort
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
+
+from marble._core.key_codec import KeyCodec, KeyColumn
+
+PIECE_BYTES: Final = 8 * 1024 * 1024
+"""About so much is put in order at a time: the batches of hundreds of streams are more than a column of texts can hold."""
+
+_LARGE: Final = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
+"""Their keys may be, too."""
+
+Held = list[tuple[int, pa.RecordBatch]]
+"""Rows that are still to be given out, with the numbers of their streams; those of one stream in its order."""
 
 
 def merged(
@@ -17,38 +32,61 @@ def merged(
 ) -> Iterator[pa.RecordBatch]:
     """The rows of `streams`, which have no key in common, by ascending `key`; descending if `reverse`, as they then are.
 
-    It holds a batch of each stream, and about as much again while it sorts.
+    It holds a batch of each stream, and at most as much again.
     """
-    order = [(name, "descending" if reverse else "ascending") for name in key]
-    left: list[Iterator[pa.RecordBatch] | None] = list(streams)
-    held = [schema.empty_table() for _ in streams]
-    while True:
-        for number, stream in enumerate(left):
-            while stream is not None and not held[number].num_rows:
-                batch = next(stream, None)
-                if batch is None:
-                    stream = left[number] = None
-                else:
-                    held[number] = pa.Table.from_batches([batch], schema)
-        present = [number for number, rows in enumerate(held) if rows.num_rows]
-        if not present:
-            return
-        if len(present) == 1:
-            yield from held[present[0]].to_batches()
-            held[present[0]] = schema.empty_table()
-            continue
-        ends = np.cumsum([held[number].num_rows for number in present])
-        together = pa.concat_tables([held[number] for number in present])
-        sorted_rows = pc.sort_indices(together.select(list(key)), sort_keys=order)
-        places = np.empty(together.num_rows, np.int64)
-        places[sorted_rows.to_numpy()] = np.arange(together.num_rows)
-        # Behind the last row of a stream that goes on others of it may have to come first.
-        open_ends = [
-            int(places[end - 1]) for number, end in zip(present, ends, strict=True) if left[number] is not None
-        ]
-        count = min(open_ends, default=together.num_rows - 1) + 1
-        yield from together.take(sorted_rows.slice(0, count)).combine_chunks().to_batches()
-        begin = 0
-        for number, end in zip(present, ends.tolist(), strict=True):
-            held[number] = held[number].slice(int(np.count_nonzero(places[begin:end] < count)))
-            begin = end
+    names = list(key)
+    wide = pa.schema([field.with_type(_LARGE.get(field.type, field.type)) for field in map(schema.field, names)])
+    codec = KeyCodec(wide)
+    held: Held = []
+    going_on: list[tuple[bytes, int]] = []  # The last key that each stream has given, ascending, and its number.
+    nearest = -1 if reverse else 0
+
+    def encoded(batches: Iterable[pa.RecordBatch]) -> KeyColumn:
+        return codec.encode(pa.concat_batches([batch.select(names).cast(wide) for batch in batches]))
+
+    def fetch(number: int) -> int:
+        batch = next((batch for batch in streams[number] if batch.num_rows), None)
+        if batch is None:
+            return 0
+        [last] = encoded([batch.slice(batch.num_rows - 1)]).to_pylist()
+        insort(going_on, (last, number))
+        held.append((number, batch))
+        return int(batch.nbytes)
+
+    for number in range(len(streams)):
+        fetch(number)
+    while held:
+        order = encoded(batch for _, batch in held).order().to_numpy()[:: -1 if reverse else 1]
+        if going_on:
+            # Behind the last row of a stream that goes on others of it may have to come first.
+            order = order[: np.argmax(order == _last_place(held, going_on[nearest][1])) + 1]
+        held[:] = yield from _give(held, order, schema)
+        wanted = sum(batch.nbytes for _, batch in held)
+        while going_on and wanted >= 0:
+            wanted -= fetch(going_on.pop(nearest)[1])
+
+
+def _last_place(held: Held, stream: int) -> int:
+    """Where the last row of `stream` is among all of `held`."""
+    at = max(at for at, (number, _) in enumerate(held) if number == stream)
+    return sum(batch.num_rows for _, batch in held[: at + 1]) - 1
+
+
+def _give(held: Held, order: npt.NDArray[np.int64], schema: pa.Schema) -> Generator[pa.RecordBatch, None, Held]:
+    """The rows at the places `order` among all of `held`, which are the first ones of each batch. Returns the others."""
+    sizes = np.array([batch.num_rows for _, batch in held])
+    firsts = np.cumsum(sizes) - sizes
+    given = np.zeros_like(sizes)
+    piece_rows = max(1, PIECE_BYTES * int(sizes.sum()) // sum(batch.nbytes for _, batch in held))
+    for start in range(0, len(order), piece_rows):
+        places = order[start : start + piece_rows]
+        sources = np.searchsorted(firsts, places, "right") - 1
+        counts = np.bincount(sources, minlength=len(held))
+        parts = [held[at][1].slice(given[at], counts[at]) for at in np.flatnonzero(counts)]
+        if len(parts) > 1:
+            shifts = np.cumsum(counts) - counts - firsts - given
+            parts = pa.Table.from_batches(parts, schema).take(places + shifts[sources]).combine_chunks().to_batches()
+        yield from parts
+        given += counts
+    rest = zip(held, given.tolist(), strict=True)
+    return [(number, batch.slice(count)) for (number, batch), count in rest if count < batch.num_rows]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 
 import pyarrow as pa
 import pytest
 
 from marble._core.key_codec import KeyCodec
+from marble.database import merging
 from marble.database.merging import merged
 from marble.errors import UsageError
 
@@ -74,7 +76,9 @@ def test_no_rows_are_in_no_partition() -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_streams_in_order_become_one(reverse: bool) -> None:
+@pytest.mark.parametrize("piece_bytes", [1, 100, merging.PIECE_BYTES])
+def test_streams_in_order_become_one(reverse: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merging, "PIECE_BYTES", piece_bytes)
     for seed in range(30):
         random_ = random.Random(seed)
         rows = sorted(
@@ -101,3 +105,58 @@ def test_streams_in_order_become_one(reverse: bool) -> None:
             row for batch in merged(sources, SCHEMA, ["word", "number"], reverse=reverse) for row in batch.to_pylist()
         ]
         assert [(row["word"], row["number"]) for row in found] == rows
+
+
+def test_keys_are_ordered_by_all_of_their_bytes() -> None:
+    random_ = random.Random(1)
+    words = [
+        "".join(random_.choices("ab\0", k=random_.randrange(3))).join(["x" * 20, "y" * 70] * 2) for _ in range(500)
+    ]
+    rows = [(word, random_.randrange(-3, 3)) for word in words]
+    batch = pa.record_batch([list(column) for column in zip(*rows, strict=True)], schema=SCHEMA)
+    codec = KeyCodec(SCHEMA)
+    assert codec.encode(batch).order().to_pylist() == sorted(range(len(rows)), key=rows.__getitem__)
+    assert codec.encode(batch.slice(0, 0)).order().to_pylist() == []
+
+
+STREAMS, ROWS, BATCH_ROWS = 64, 64_000, 50
+NUMBERS = pa.schema([("number", pa.int64())])
+
+
+@pytest.mark.parametrize(
+    "stream_of",
+    [
+        pytest.param(lambda number: hash((number, 1)) % STREAMS, id="mixed"),
+        pytest.param(lambda number: number * STREAMS // ROWS, id="one after the other"),
+        pytest.param(lambda number: 0 if number < ROWS * 0.9 else number % STREAMS, id="one has most"),
+    ],
+)
+def test_a_row_costs_the_same_however_many_streams_there_are(
+    stream_of: Callable[[int], int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parts: list[list[int]] = [[] for _ in range(STREAMS)]
+    for number in range(ROWS):
+        parts[stream_of(number)].append(number)
+    fetched = given = sorted_rows = 0
+
+    def stream(numbers: list[int]) -> Iterator[pa.RecordBatch]:
+        nonlocal fetched
+        for start in range(0, len(numbers), BATCH_ROWS):
+            batch = pa.record_batch([numbers[start : start + BATCH_ROWS]], schema=NUMBERS)
+            fetched += batch.num_rows
+            yield batch
+
+    def concat(
+        batches: list[pa.RecordBatch], join: Callable[..., pa.RecordBatch] = pa.concat_batches
+    ) -> pa.RecordBatch:
+        nonlocal sorted_rows
+        sorted_rows += sum(batch.num_rows for batch in batches)
+        return join(batches)
+
+    monkeypatch.setattr(pa, "concat_batches", concat)
+    for batch in merged([stream(part) for part in parts], NUMBERS, ["number"]):
+        assert fetched - given <= (2 * STREAMS + 1) * BATCH_ROWS, "it holds too much"
+        assert batch["number"].to_pylist() == list(range(given, given + batch.num_rows))
+        given += batch.num_rows
+    assert given == ROWS
+    assert ROWS <= sorted_rows <= 2.2 * ROWS
