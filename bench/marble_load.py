@@ -149,7 +149,8 @@ class Calls:
         return step
 
     def get_many(self, _: int) -> Step:
-        return lambda: self.table.get_many([self.next_key() for _ in range(BATCH_ROWS)])
+        lists = [[self.next_key() for _ in range(BATCH_ROWS)] for _ in range(-(-self.rows // BATCH_ROWS))]
+        return lambda: self.table.get_many(lists[next(self.count) % len(lists)])
 
     def scan(self, _: int) -> Step:
         def step() -> None:

@@ -38,8 +38,8 @@ class Presence:
     """Which nodes there are, which do not answer, and who asks them: shared by all partitions that one client knows. Thread-safe.
 
     - ``nodes`` gives the endpoints of all, without asking for each partition.
-    - ``silent`` has those that did not answer, with how many times in a row, and ``heard`` when the others last did. Both are hints: threads
-      may overtake one another here, at the cost of a question.
+    - ``silent`` has those that did not answer, with how many times in a row, and ``heard`` when the others last did. Both are hints:
+      threads may overtake one another here, at the cost of a question.
     """
 
     def __init__(self, nodes: Callable[[], Iterable[str]] = tuple) -> None:

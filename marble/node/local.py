@@ -492,7 +492,7 @@ class LocalBackend:
         except TimeoutError:
             raise UnavailableError("the engine does not answer (a disk that hangs?)") from None
 
-    def learn(self, definition: int) -> None:
+    def await_definition(self, definition: int) -> None:
         """Wait until this node knows of the table with this id, which a caller has seen elsewhere: a new leader may lag, too."""
         if definition >= self.machine.catalog.next_id:
             self.confirm()

@@ -240,7 +240,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def alter() -> bytes:
-            self._backend.learn(id_)
+            self._backend.await_definition(id_)
             table = self._machine.table(id_)
             if table.name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
@@ -263,7 +263,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def alter() -> bytes:
-            self._backend.learn(id_)
+            self._backend.await_definition(id_)
             table = self._machine.table(id_) if id_ else None
             if table is not None and table.name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
@@ -290,7 +290,7 @@ class Actions:
         stamp = stamp_of(context)
 
         def index() -> bytes:
-            self._backend.learn(id_)
+            self._backend.await_definition(id_)
             if self._machine.catalog.get(id_).name != name:
                 raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
             committed = self._commit(EntryKind.INDEX_TABLE, payload.encode_index(columns, dropped=dropped), stamp, id_)
@@ -355,7 +355,7 @@ class Actions:
         return self._at_leader(context, ACTIONS_OF[kind], body, transact, repeatable=False)
 
     def _check_transaction(self, context: Any, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:
-        return checked_transaction(context, self._machine, self._confirm, body, kind)
+        return checked_transaction(context, self._backend, body, kind)
 
     def _lease(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         encoded = payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))

@@ -6,7 +6,7 @@ Rule 1: nothing waits here. What one message brings is offered to the log at onc
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
@@ -16,7 +16,6 @@ import pyarrow as pa
 from marble.errors import InvariantError, MarbleError, UsageError
 from marble.fast_path._client_streams import ClientCalls
 from marble.lsm import payload
-from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import StepKind
 from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
@@ -69,7 +68,7 @@ class CallChanges:
             data = payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
         elif kind in payload.TOGETHER:
             check_size(body, backend.entry_bytes_max)
-            data = checked_transaction(self._context, backend.machine, backend.confirm, body, EntryKind(kind))
+            data = checked_transaction(self._context, backend, body, EntryKind(kind))
         else:
             raise UsageError(f"there is no call of kind {kind}")
         return backend.propose(EntryKind(kind), 0, data, stamp=stamp)
@@ -81,27 +80,19 @@ def check_size(body: bytes | pa.Buffer, limit: int) -> None:
         raise UsageError(f"the transaction has {len(body):,} bytes, more than max_entry_size ({limit:,}): split it")
 
 
-def checked_transaction(
-    context: Any, machine: TableMachine, confirm: Callable[[], None], body: bytes | pa.Buffer, kind: EntryKind
-) -> pa.Buffer:
+def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:
     """`body` as the payload of a `kind`, whose operations and conditions fit the tables that there are, and its sender's rights."""
     data = aligned(body, len(body))
     if kind is EntryKind.JOINT and payload.decode_step(data).kind not in CALLERS_STEPS:
         raise UsageError("this step of a transaction is one that leaders take")
     conditions, operations = payload.decode_together(kind, data)
-    confirmed = False
     parts: list[payload.Condition | payload.Operation] = [*payload.gathered(conditions), *payload.gathered(operations)]
     for part in parts:
         if isinstance(part, payload.Condition) and part.table == LEASES.id:
             payload.decode_condition(part, LEASES)
             continue
-        try:
-            info = machine.table(part.table)
-        except UsageError:
-            # It may have been created elsewhere a moment ago.
-            if not confirmed:
-                confirm()
-            confirmed, info = True, machine.table(part.table)
+        backend.await_definition(part.table)
+        info = backend.machine.table(part.table)
         written = info.as_of(part.table)
         if isinstance(part, payload.Condition):
             # Whether it holds, and the row with the error, tell what is in the table.

@@ -79,7 +79,7 @@ class ChangeStreams:
         if id_ is None:
             self._backend.confirm()  # The name may be that of another table by now.
             return self._backend.machine.table(name)
-        self._backend.learn(id_)
+        self._backend.await_definition(id_)
         dropped = self._backend.machine.outcomes.dropped(id_)
         info = self._backend.machine.table(name) if dropped is None else dropped[1]
         if info.name != name or not any(each.id == id_ for each in info.definitions):

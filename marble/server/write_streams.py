@@ -164,9 +164,9 @@ class WriteStreams:
         """The table as its writer knows it. Who names a `definition` has seen it, so one that is not there was dropped."""
         if definition is None:
             return self._table(name)
-        self._backend.learn(definition)
+        self._backend.await_definition(definition)
         try:
-            present = self._table(name)
+            present = self._backend.machine.table(name)
         except UsageError:
             raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
         return _as_learnt(present, definition)

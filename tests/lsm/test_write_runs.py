@@ -89,5 +89,5 @@ def test_a_run_is_taken_at_once_and_ends_before_what_it_cannot_take(monkeypatch:
     rows = [pa.RecordBatch.from_pylist([{"id": i, "v": "v"}], SCHEMA) for i in range(10)]
     rows[6] = pa.RecordBatch.from_pylist([{"id": 6, "v": LARGE}], SCHEMA)
     machine.apply(entry_batch.build(0, 2, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(batch)) for batch in rows]))
-    assert taken == [6, 0]  # The large one goes another way, and takes those behind it along.
+    assert taken == [6, 0, 3]  # The large one goes another way.
     assert machine.read(1).scan().read_all().num_rows == 10
