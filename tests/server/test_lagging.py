@@ -8,12 +8,14 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
 from server.cluster import WAIT_S, Cluster, options
 
 import marble
+from marble.config import SqlConfig
 from marble.model.changes import OPERATION, ChangesRequest
 from marble.node import engine
 from marble.transport.wire.changes import encode_changes_ticket
@@ -64,6 +66,16 @@ Change = Callable[[marble.Database, marble.Table], marble.Table]
 changed = pytest.mark.parametrize("change", [swap_columns, make_anew])
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    class WithSql(Cluster):
+        sql = SqlConfig()
+
+    made = WithSql(tmp_path_factory.mktemp("lagging"), max_entry_size=256 * 1024)
+    yield made
+    made.stop()
+
+
 @pytest.fixture
 def db(shared: Cluster) -> Iterator[marble.Database]:
     with marble.connect("grpc://" + ",".join(shared.config.endpoints.values()), timeout_s=WAIT_S) as database:
@@ -94,7 +106,19 @@ def test_a_follower_gives_the_changes_of_the_table_that_is_meant(
 
 
 @changed
-@pytest.mark.parametrize("call", ["write", "alter", "index"])
+def test_a_follower_ingests_into_the_table_that_is_there_now(
+    shared: Cluster, db: marble.Database, old: marble.Table, change: Change
+) -> None:
+    node = shared.follower()
+    address = f"grpc://{shared.config.endpoints[node]}"
+    with adbc.connect(address, autocommit=True) as connection, connection.cursor() as cursor, lagging(shared, node):
+        table = change(db, old)
+        assert cursor.adbc_ingest(table.name, pa.Table.from_pylist([ROW], SCHEMA), mode="append") == 1
+    assert table.scan(list(ROW)).to_table().to_pylist() == [ROW]
+
+
+@changed
+@pytest.mark.parametrize("call", ["write", "alter", "index", "transaction"])
 def test_a_new_leader_takes_calls_about_a_table_that_it_does_not_know_yet(
     shared: Cluster, db: marble.Database, old: marble.Table, change: Change, call: str
 ) -> None:
@@ -108,6 +132,9 @@ def test_a_new_leader_takes_calls_about_a_table_that_it_does_not_know_yet(
             table.alter(add={"note": pa.string()})
         elif call == "index":
             db.create_index(table.name, ["left"])
+        elif call == "transaction":
+            with db.transaction() as transaction:
+                transaction.write(table, many)
         table.write(many)
     assert table.scan(list(ROW)).to_table().to_pylist() == [ROW]
 
