@@ -82,8 +82,8 @@ def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], s
     ranges = [_key_range(info, demands)]
     for column, op, values in said:
         if column == first.name and op == "in" and len(values) <= CHOICES_MAX:
-            exact = [_exact(value, first.type) for value in values]
-            if None not in exact:
+            exact = _exact(values, first.type)
+            if exact is not None:
                 ranges = [_key_range(info, [*demands, _Comparison(column, "==", value)]) for value in exact]
     return ranges, {demand.column for demand in demands}
 
@@ -122,14 +122,11 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
         return None
     type_ = schema.field(column).type
     if op == "in":
-        values = value.drop_null()
-        if len(values) == 0 or len(values) < len(value) or not _has_order(type_):
+        exact = _exact(value, type_) if len(value) and _has_order(type_) else None
+        if exact is None:
             return None
-        exact = [each for each in (_exact(each, type_) for each in values) if each is not None]
-        if len(exact) < len(values):
-            return None
-        least = pc.min_max(pa.array([each.as_py() for each in exact], type_))
-        return _Comparison(column, op, (least["min"], least["max"]))
+        ends = pc.min_max(exact)
+        return _Comparison(column, op, (ends["min"], ends["max"]))
     exact_value = _exact(value, type_)
     if exact_value is None or (op == "starts_with" and type_ not in _BYTES):
         return None
@@ -140,14 +137,15 @@ def _has_order(type_: pa.DataType) -> bool:
     return bool(pa.types.is_integer(type_) or type_ in _BYTES)
 
 
-def _exact(value: pa.Scalar, type_: pa.DataType) -> pa.Scalar | None:
-    """`value` as one of the column's type, if it is one."""
+def _exact(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Array | None:
+    """`value` as one of the column's type, if it is one; the same of all values of an array."""
     # Arrow would compare the column as floats, and so find numbers equal that are not.
     if pa.types.is_floating(value.type) and not pa.types.is_floating(type_):
         return None
     try:
         cast = value.cast(type_)
-        same = cast.is_valid and cast.cast(value.type).equals(value)
+        valid = cast.is_valid if isinstance(cast, pa.Scalar) else not cast.null_count
+        same = valid and cast.cast(value.type).equals(value)
     except pa.ArrowException:
         return None
     return cast if same else None

@@ -6,6 +6,7 @@ import datetime
 import decimal
 import random
 from collections.abc import Callable
+from functools import partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -108,6 +109,18 @@ def test_any_filter_over_any_tree_gives_what_arrow_gives(seed: int) -> None:
         columns = chance.sample(SCHEMA.names, 2)
         some = view.scan(columns, filter_).read_all().to_pylist()
         assert plain(some) == plain([{name: row[name] for name in columns} for row in expected])
+
+
+def test_the_values_of_isin_are_looked_at_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    s, n = pc.field("s") == "a", pc.field("n")
+    casts: list[object] = []
+    cast = pc.cast
+    monkeypatch.setattr(pc, "cast", lambda *arguments, **named: casts.append(0) or cast(*arguments, **named))
+    at = partial(encode_start, INFO)
+    assert push_down(INFO, s & n.isin(range(5, 5000))).keys == KeyRange(at(["a", 5]), at(["a", 5000]))
+    assert 0 < len(casts) < 20
+    for values in ([], [3, None], [3, 2**31], [3.0, 4.0]):
+        assert push_down(INFO, s & n.isin(values)).keys == prefix_range(INFO, ["a"]), values
 
 
 def test_what_a_filter_says_of_keys() -> None:
