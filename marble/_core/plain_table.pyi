@@ -33,3 +33,9 @@ class PlainTable:
 
         None: as for `rows_of`.
         """
+
+def bytes_of_buffers(batch: pa.RecordBatch) -> int:
+    """No less than the columns of `batch` take when they are written; quick, and lets no other thread run.
+
+    A buffer counts in full, and for each column that has it: `pyarrow.RecordBatch.get_total_buffer_size` counts it once.
+    """

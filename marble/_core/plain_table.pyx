@@ -38,6 +38,10 @@ cdef int64_t PLAIN_BYTES_MAX = 64 * 1024
 cdef int64_t KEYS_MAX = 1024
 
 
+def bytes_of_buffers(batch not None):
+    return BytesOfBuffers(unwrap_batch(batch).ValueOrDie().get()[0])
+
+
 cdef shared_ptr[CRecordBatch] small_rows(PlainTable table, batch) except *:
     cdef shared_ptr[CRecordBatch] rows
     if not is_batch(batch):

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from marble._core.plain_table import bytes_of_buffers
 from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s, until, within
@@ -366,5 +367,5 @@ def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> in
 
     `pyarrow.RecordBatch.nbytes` lets other threads run. If it did so with each write, hardly any would go out together.
     """
-    most: int = batch.get_total_buffer_size()
+    most = bytes_of_buffers(batch)
     return most if most <= small_bytes_max else batch.nbytes

@@ -172,6 +172,17 @@ def test_a_full_log_refuses_writes_and_stays_readable(tmp_path: Path, monkeypatc
         assert table.scan().count_rows() == written * 100
 
 
+@pytest.mark.parametrize("nested", [False, True])
+def test_columns_that_are_one_array_count_each_for_itself(tmp_path: Path, nested: bool) -> None:
+    numbers = pa.array(range(1000))
+    columns = dict.fromkeys("abcdefghijklmnopqrst", numbers)
+    rows = pa.table({"id": numbers} | ({"all": pa.table(columns).to_struct_array()} if nested else columns))
+    with marble.open(tmp_path, max_entry_size=64 * 1024) as db:
+        table = db.create_table("t", rows.schema, key=["id"])
+        table.write(rows)
+        assert table.scan().to_table().to_pylist() == rows.to_pylist()
+
+
 def test_a_row_above_the_limit_is_refused_and_what_was_written_before_it_is_told(tmp_path: Path) -> None:
     with marble.open(tmp_path, max_entry_size=4096) as db:
         table = db.create_table("t", pa.schema({"id": pa.int64(), "text": pa.string()}), key=["id"])
