@@ -21,7 +21,7 @@ PIECE_BYTES: Final = 8 * 1024 * 1024
 """About so much is put in order at a time: the batches of hundreds of streams are more than a column of texts can hold."""
 
 _LARGE: Final = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
-"""Their keys may be, too."""
+"""Keys are sorted all at once, and so as these."""
 
 Held = list[tuple[int, pa.RecordBatch]]
 """Rows that are still to be given out, with the numbers of their streams; those of one stream in its order."""
