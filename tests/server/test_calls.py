@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import decimal
+import gc
 import struct
 import subprocess
 import sys
@@ -367,6 +368,40 @@ def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table
                 asked.append(stream.get_async(place.table, (1,)))
             assert stream.get_async(place.table, (1,)) is None
             assert {each.result(WAIT_S) for each in asked if each is not None} <= {None, False}
+
+
+@pytest.mark.parametrize("collection", range(1, 7))
+def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table: str, collection: int) -> None:
+    """Python 3.11 collects where an object is made, in Cython too, and other threads may run then."""
+    with connect(shared) as db:
+        found = db.table(table)
+        assert found.get(1) is None
+        backend = db._backend
+        assert isinstance(backend, RemoteBackend)
+        place = backend._call_place(found.info)
+        stream = eventually(lambda: backend._calls(place), "a stream")
+        asker, key, left = threading.get_ident(), (1,), collection
+
+        def end_in_time(phase: str, _: object) -> None:
+            nonlocal left
+            if phase == "stop" and threading.get_ident() == asker:
+                left -= 1
+                if left == 0:
+                    backend._call_streams.close()
+                # So that the very next object begins a collection.
+                kept.extend([set(), set()])
+
+        # Pairs that were freed are used again without a collection: none may be left.
+        kept: list[object] = [(number, number) for number in range(5000)]
+        thresholds = gc.get_threshold()
+        gc.callbacks.append(end_in_time)
+        gc.set_threshold(1)
+        try:
+            asked = stream.get_async(place.table, key)
+        finally:
+            gc.set_threshold(*thresholds)
+            gc.callbacks.remove(end_in_time)
+        assert asked is None or asked.result(WAIT_S) in (None, False)
 
 
 class Leaving(fl.FlightServerBase):

@@ -273,13 +273,14 @@ cdef class CallStream:
         if not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return None
         future = LazyFuture()
-        # Only now: to make it may let `end` run.
-        if self.ended:
-            return None
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
         self._futures[ticket] = future, table
+        # Only now: to make any object, even that tuple, may collect garbage, and so let `end` run.
+        if self.ended:
+            self._futures.pop(ticket, None)
+            return None
         with nogil:
             self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
         return future
