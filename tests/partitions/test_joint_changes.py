@@ -217,26 +217,32 @@ def test_sql_changes_all_partitions_at_one_moment(db: marble.Database, accounts:
 def test_they_are_made_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
     cluster = make_mixed_cluster(FeatureLevel.FLOATS_IN_PARTITIONS)
     db = cluster.servers[cluster.leader()].database
-    accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=3)
+    # So many that others lead some: node 3 only says that it is older, and lets all pass where it leads.
+    accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=12)
     accounts.write([{"owner": owner, "money": MONEY} for owner in OWNERS])
-    taker = next(owner for owner in OWNERS if accounts.partition_of(owner) != accounts.partition_of(0))
+
+    def pay_all() -> None:
+        with db.transaction() as t:
+            for owner in OWNERS:
+                t.add(accounts, owner, {"money": 1})
+
     with pytest.raises(
         UsageError, match=r"transactions over partitions can be used when .* node 3 runs an older marble"
     ):
-        pay(db, 0, taker, 1)
+        pay_all()
     assert money(accounts) == [MONEY] * len(OWNERS)
     cluster.stop_node(3)
     cluster.start_node(3)
 
     def paid() -> bool:
         try:
-            pay(db, 0, taker, 1)
+            pay_all()
         except UnavailableError:
             return False  # The node has not said yet what it knows.
         return True
 
     eventually(paid, "that all know how")
-    assert accounts.get(taker) == {"owner": taker, "money": MONEY + 1}
+    assert money(accounts) == [MONEY + 1] * len(OWNERS)
 
 
 def test_asyncio_has_them_too(tmp_path: Path) -> None:
