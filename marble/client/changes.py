@@ -11,10 +11,8 @@ import contextlib
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 import pyarrow.flight as fl
@@ -24,10 +22,10 @@ from marble.client.leader_client import Backoff
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
-from marble.runtime.later import later
 from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
+from marble.types import INDEX_MAX
 
 SILENCE_S: Final = 10.0
 """A node says something every second. After so long without a word it is given up, if it has not been found to be gone before."""
@@ -70,6 +68,8 @@ class RemoteChanges:
         Set when the client is closed.
     refused
         Told the endpoint of a node whose stream broke off: it may be cut off from the others, and still be taken for the leader.
+    applied
+        Up to which entry the node at an endpoint has applied, at least.
     """
 
     def __init__(
@@ -81,6 +81,7 @@ class RemoteChanges:
         closed: threading.Event,
         wait: Wait = lambda _: None,
         refused: Callable[[str], None] = lambda _: None,
+        applied: Callable[[str], int] = lambda _: 0,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -89,26 +90,26 @@ class RemoteChanges:
         self._timeout_s = timeout_s
         self._client_closed = closed
         self._closed = threading.Event()
-        self._deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
+        self.deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._backoff: Backoff | None = None
         self._reader: tuple[str, fl.FlightStreamReader] | None = None
         self._wait = wait
         self._refused = refused
+        self._applied = applied
+        self._there = 0
+        """Changes up to this entry are known to be there."""
+        self._until = INDEX_MAX if request.until is None else request.until
         self._waiting: Followed | None = None
         self._tables = {info.id: TableChanges(info) for info in request.tables}
         """For what calls bring."""
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
-        self._resting: deque[Callable[[], None]] = deque()
-        """What is to be called, by whoever takes it out: at the deadline, or when the call has news."""
-        self._alarm: threading.Thread | None = None
         self._begun = False
         # The first message of a stream says where it begins: what is written from now on comes. A call would wait for news.
         self._first: ChangeStep | None = self._take()
         self._begun = True
         self.span = None if self._first is None else self._first.span
-        if self._first is not None:
-            self._waits()  # Nobody may ask for the next step for long.
+        self._again = 0.0  # A call that was refused at once came too early: the next one follows when this has caught up.
 
     def __next__(self) -> ChangeStep:
         step, self._first = self._first or self._take(), None
@@ -116,22 +117,21 @@ class RemoteChanges:
             raise StopIteration
         return step
 
+    @property
+    def is_behind(self) -> bool:
+        waits_for_news = self.index is not None and self._there <= self.index < self._until and self._left_s
+        return self._closed.is_set() or not waits_for_news
+
     def rest(self, wake: Callable[[], None]) -> bool:
-        """See `marble.model.changes.RestingStream`."""
-        if self._waiting is None or self._closed.is_set() or not self._left_s:
+        if self._first is not None:
+            wake()
+        elif self._waiting is None or self.is_behind:
             return False
-        if self._alarm is None and self._deadline < math.inf:
-            self._alarm = threading.Thread(target=_wake, args=(self._resting,), name="marble-changes-end", daemon=True)
-            later.add(self._alarm, self._left_s)
-        self._resting.append(wake)
-        if self._first is None and self._left_s:
-            self._waiting.rest(partial(_wake, self._resting))
         else:
-            _wake(self._resting)
+            self._waiting.rest(wake)
         return True
 
     def take_ready(self) -> ChangeStep | None:
-        """See `marble.model.changes.RestingStream`."""
         step, self._first = self._first, None
         return step or self._waited(0.0)
 
@@ -142,16 +142,12 @@ class RemoteChanges:
             reader[1].cancel()
         if waiting is not None:
             waiting.close()
-        if self._alarm is not None:
-            later.cancel(self._alarm)
 
     def _take(self) -> ChangeStep | None:
         """The next step, from whoever gives it; None at the end."""
         while not self._closed.is_set() and not self._client_closed.is_set():
-            reads = self._reader is not None
-            if self._begun and self._waits():
-                # Where a call has taken the place of a stream, its taker may rest.
-                step = ChangeStep({}, self.index) if reads else self._waited(min(QUIET_S, self._left_s))
+            if self._begun and self._reader is None and self._waits():
+                step = self._waited(min(QUIET_S, self._left_s))
                 if step is not None:
                     return step
                 continue
@@ -174,6 +170,7 @@ class RemoteChanges:
                     raise
                 continue
             self.index, self._backoff = step.index, None
+            self._waits()  # Now: nobody may ask for the next step for long.
             return step
         self.close()
         return None
@@ -183,11 +180,15 @@ class RemoteChanges:
         if self._waiting is not None and not self._left_s:
             self._waiting.close()
             self._waiting = None
-        if self._waiting is not None or self.index is None or time.monotonic() < self._again or self._left_s < WORTH_S:
-            return self._waiting is not None
+        if self._waiting is not None:
+            return True
+        if self.index is None or self.is_behind or time.monotonic() < self._again or self._left_s < WORTH_S:
+            return False
         waiting = self._wait(self.index)
         if waiting is None or (self._reader is not None and not waiting.begins(BEGIN_S)):
             self._wait_later()
+            if self._reader is not None:
+                self._there = self._applied(self._reader[0])
             return False
         self._waiting = waiting
         if self._reader is not None:
@@ -199,7 +200,7 @@ class RemoteChanges:
 
     @property
     def _left_s(self) -> float:
-        return max(0.0, self._deadline - time.monotonic())
+        return max(0.0, self.deadline - time.monotonic())
 
     def _wait_later(self) -> None:
         self._again = time.monotonic() + self._again_s
@@ -219,7 +220,7 @@ class RemoteChanges:
         return ChangeStep(changes_in(decode_payload(entries, ENTRY_SCHEMA), self._tables, CERTAIN), self.index)
 
     def _begin(self) -> tuple[str, fl.FlightStreamReader]:
-        left_s = None if self._deadline == math.inf else self._left_s
+        left_s = None if self.deadline == math.inf else self._left_s
         # Of a state a part may have come, with the end of all rows before it: then nothing but a whole one will do.
         asked = replace(self._request, since=self.index, timeout_s=left_s)
         found = self._follow(encode_changes_ticket(asked), self._closed)
@@ -242,11 +243,6 @@ class RemoteChanges:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return
         self._backoff.wait(error)
-
-
-def _wake(resting: deque[Callable[[], None]]) -> None:
-    with contextlib.suppress(IndexError):
-        resting.pop()()
 
 
 def is_too_old(error: MarbleError) -> bool:

@@ -29,7 +29,7 @@ from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.plain import free_table
 from marble.client.call_streams import SILENT_S, CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
-from marble.client.endpoints import FAREWELL_S, EndpointTracker, Presence
+from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
 from marble.client.leader_client import (
     ATTEMPT_TIMEOUT_S,
     LONG_BYTES,
@@ -759,9 +759,14 @@ class RemoteBackend:
             stream = self._call_streams.at(leader)
             return stream and stream.follow(self._group, [info.id for info in request.tables], wanted, since)
 
+        timeout_s, refused = self._options.timeout_s, self._tracker.refused
         return RemoteChanges(
-            request, self._follow, self._watched, self._options.timeout_s, self._closed, wait, self._tracker.refused
+            request, self._follow, self._watched, timeout_s, self._closed, wait, refused, self._applied
         )
+
+    def _applied(self, endpoint: str) -> int:
+        """Up to which entry a node has applied, at least. Only who follows partitions has a use for more than this."""
+        return 0
 
     @in_time
     def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:
@@ -948,6 +953,12 @@ class RemotePartition(RemoteBackend):
 
     def _refresh(self) -> None:
         self._tracker.learn_all(self._tracker.presence.nodes())
+
+    def _applied(self, endpoint: str) -> int:
+        try:
+            return int(self.ask_one(endpoint, "status", b"", PROBE_TIMEOUT_S)["applied_index"])
+        except MarbleError:
+            return 0
 
     def _look_around(self) -> None:
         # All of its nodes may have been removed since it was made.

@@ -3,27 +3,22 @@
 Rule 1: those of one partition come in the order of its log. Between partitions there is no order, unless keys move between them: then
 `marble.model.followed_ranges` says who is followed when.
 Rule 2: what has been given out, and nothing else, counts in the position from which to go on.
-
-Partitions rest where they can: whoever iterates takes what comes for them. For each of the others there is a thread
-("marble-partition-changes"), which holds at most one step that nobody has taken. They end with the last change, with
-`PartitionChanges.close`, and when nobody has the iterator any more.
 """
 
 from __future__ import annotations
 
-import queue
-import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import pyarrow as pa
 
 from marble.database.backend import check_count
 from marble.database.changes import Changes
+from marble.database.followed_streams import FollowedStreams
 from marble.errors import UsageError
-from marble.model.changes import ChangeStep, ChangeStream, RestingStream, change_schema
+from marble.model.changes import ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
@@ -32,9 +27,6 @@ PARTITION: Final = "_marble_partition"
 """The column of a change that says in which partition it was made."""
 
 _PARTITION: Final = pa.field(PARTITION, pa.int32(), nullable=False)
-
-_CLOSED: Final = -1
-
 
 TABLE: Final = "table"
 """Beside the indexes of its partitions a position names the table: another one of its name has other partitions."""
@@ -84,115 +76,6 @@ class MovingKeys(Protocol):
         ...
 
 
-class _Found(NamedTuple):
-    number: int
-    step: ChangeStep | Exception | None
-    ranges: KeyRanges | None = None
-
-
-class _Streams:
-    """Those of the partitions, and what has been found in them. It knows nothing of the iterator, so that this can go."""
-
-    def __init__(self, keys: MovingKeys | None) -> None:
-        self.closed = False
-        self._keys = keys
-        self._found: queue.SimpleQueue[_Found | int] = queue.SimpleQueue()
-        """Or the number of a partition that has rested."""
-        self._lock = threading.Lock()
-        self._streams: list[ChangeStream] = []
-        self._able_to_rest: dict[int, RestingStream] = {}
-        self._taken: dict[int, threading.Semaphore] = {}
-        """Of those that have a thread."""
-
-    def follow(self, number: int, stream: ChangeStream) -> None:
-        """Follow partition `number`."""
-        self._keep(number, stream)
-        self._go_on(number, stream)
-
-    def follow_later(self, number: int, begin: Callable[[], ChangeStream]) -> None:
-        """Follow partition `number` by what `begin` returns, which may take long."""
-        self._start(number, lambda: self._keep(number, begin()))
-
-    def next(self) -> _Found:
-        """What is found next, in any partition. `take` follows a step."""
-        while not isinstance(found := self._found.get(), _Found):
-            stream = self._able_to_rest[found]
-            try:
-                step = stream.take_ready()
-            except Exception as error:
-                return _Found(found, error)
-            if step is not None:
-                return _Found(found, step)
-            self._start(found, partial(_same, stream))
-        return found
-
-    def take(self, number: int) -> None:
-        """A step of partition `number` has been given out: the next one may come."""
-        taken = self._taken.get(number)
-        if taken is None:
-            self._go_on(number, self._able_to_rest[number])
-        else:
-            taken.release()
-
-    def close(self) -> None:
-        """On any thread. Idempotent."""
-        self.closed = True
-        with self._lock:
-            streams, waiting = [*self._streams], [*self._taken.values()]
-        for stream in streams:
-            stream.close()
-        for taken in waiting:
-            taken.release()
-        # For whoever waits.
-        self._found.put(_Found(_CLOSED, None))
-
-    def _keep(self, number: int, stream: ChangeStream) -> ChangeStream:
-        with self._lock:
-            self._streams.append(stream)
-        if isinstance(stream, RestingStream):
-            self._able_to_rest[number] = stream
-        if self.closed:
-            stream.close()
-        return stream
-
-    def _go_on(self, number: int, stream: ChangeStream) -> None:
-        if not self._rests(number):
-            self._start(number, partial(_same, stream))
-
-    def _rests(self, number: int) -> bool:
-        stream = self._able_to_rest.get(number)
-        return stream is not None and stream.rest(partial(self._found.put, number))
-
-    def _start(self, number: int, begin: Callable[[], ChangeStream]) -> None:
-        threading.Thread(
-            target=self._follow, args=(number, begin), name="marble-partition-changes", daemon=True
-        ).start()
-
-    def _follow(self, number: int, begin: Callable[[], ChangeStream]) -> None:
-        taken = threading.Semaphore(0)
-        try:
-            stream = begin()
-            while True:
-                with self._lock:
-                    self._taken[number] = taken
-                if self.closed:
-                    return
-                step = next(stream, None)
-                ranges = None
-                if self._keys is not None and step is not None and step.index is None and step.span is not None:
-                    ranges = self._keys.ranges(step.span.step // 2)
-                self._found.put(_Found(number, step, ranges))
-                if step is None:
-                    return
-                taken.acquire()
-                with self._lock:
-                    del self._taken[number]
-                if self._rests(number):
-                    return
-        except Exception as error:
-            self._found.put(_Found(number, error))
-
-
 class FollowedPartitions:
     """What following one table with partitions and several that lie together have in common."""
 
@@ -203,7 +86,7 @@ class FollowedPartitions:
     def begin(self, begun: Mapping[int, ChangeStream], positions: dict[int, int | None]) -> None:
         self._positions = positions
         self._left = len(begun)
-        self._streams = _Streams(self._keys)
+        self._streams = FollowedStreams(None if self._keys is None else self._keys.ranges)
         weakref.finalize(self, self._streams.close)
         for number, stream in begun.items():
             self._streams.follow(number, stream)
@@ -218,10 +101,8 @@ class FollowedPartitions:
 
     def next_batches(self) -> dict[int, pa.RecordBatch]:
         """What comes next, by id of the table there. Raises StopIteration at the end."""
-        while self._left and not self._streams.closed:
-            number, step, ranges = self._streams.next()
-            if number == _CLOSED:
-                break
+        while self._left and not self._streams.closed and (found := self._streams.next()) is not None:
+            number, step, ranges = found
             if isinstance(step, Exception):
                 self.close()
                 raise step
@@ -229,7 +110,7 @@ class FollowedPartitions:
                 self._left -= 1
                 continue
             batches = self._take(number, step, ranges)
-            self._streams.take(number)
+            self._streams.go_on(number)
             if batches:
                 return {id_: _with_partition(batch, number) for id_, batch in batches.items()}
         self.close()
@@ -292,7 +173,3 @@ class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a 
 
 def _with_partition(batch: pa.RecordBatch, number: int) -> pa.RecordBatch:
     return batch.append_column(_PARTITION, pa.repeat(pa.scalar(number, pa.int32()), batch.num_rows))
-
-
-def _same(stream: ChangeStream) -> ChangeStream:
-    return stream

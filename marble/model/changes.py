@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Protocol
 
 import pyarrow as pa
 
@@ -149,10 +149,17 @@ class ChangeStream(Protocol):
         """End it, also for who waits for a step. Any thread; idempotent."""
         ...
 
+    # For who follows many with few threads. All of this is the taker's, and waits for nobody.
 
-@runtime_checkable
-class RestingStream(ChangeStream, Protocol):
-    """One for which at times no thread need wait. Both calls are its taker's, and wait for nobody."""
+    @property
+    def is_behind(self) -> bool:
+        """Whether the next step, or the end, is there already: who fetches it does not wait for news."""
+        ...
+
+    @property
+    def deadline(self) -> float:
+        """When it is to be woken if it rests, by ``time.monotonic()``; infinite: never."""
+        ...
 
     def rest(self, wake: Callable[[], None]) -> bool:
         """Have `wake` called once, on any thread, when there may be a step. False: a thread has to wait for it."""

@@ -9,6 +9,7 @@ Rule 3: the rows that a partition is given before its range of keys opens are no
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -60,7 +61,7 @@ class FollowedNode(Protocol):
 
 
 class LocalChanges:
-    """A `marble.model.changes.RestingStream` of a node in this process.
+    """A `marble.model.changes.ChangeStream` of a node in this process.
 
     Parameters
     ----------
@@ -103,7 +104,7 @@ class LocalChanges:
         self._attention: deque[contextlib.AbstractContextManager[None]] = deque()
         """What is entered while it rests. Whoever takes it out leaves it."""
         self._until = INDEX_MAX if request.until is None else request.until
-        self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
+        self.deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._snapshot = request.snapshot
         self._spans = request.spans
         self._before = request.before
@@ -151,8 +152,14 @@ class LocalChanges:
                 return step
         raise StopIteration
 
+    @property
+    def is_behind(self) -> bool:
+        if self.index is None or self.index >= self._until or time.monotonic() >= self.deadline:
+            return True
+        return self._closed or self._outcomes.ended or not self._tables or self._node.is_elsewhere
+
     def rest(self, wake: Callable[[], None]) -> bool:
-        if self.index is None or self._may_end():
+        if self.index is None or self.is_behind:
             return False
         attentive = self._node.attentive(self._group)
         attentive.__enter__()
@@ -165,7 +172,7 @@ class LocalChanges:
     def take_ready(self) -> ChangeStep | None:
         if not self._node.is_elsewhere:
             self._leave_attention()
-        if self.index is None or self._may_end():
+        if self.index is None or self.is_behind:
             return None
         if self._outcomes.last <= self.index:
             return ChangeStep({}, self.index)
@@ -183,11 +190,6 @@ class LocalChanges:
             self._leave_attention()
             self._outcomes.wake()
 
-    def _may_end(self) -> bool:
-        """Whether anything else than another entry may come next."""
-        limited = self._deadline is not None or self._until != INDEX_MAX
-        return limited or self._closed or self._outcomes.ended or not self._tables or self._node.is_elsewhere
-
     def _leave_attention(self) -> None:
         with contextlib.suppress(IndexError):
             self._attention.pop().__exit__(None, None, None)
@@ -198,9 +200,9 @@ class LocalChanges:
             self._node.decides_alone(self._group)  # raises: nothing will ever come in a forked child
         outcomes, index = self._outcomes, self.index
         assert index is not None
-        if self._deadline is not None and time.monotonic() >= self._deadline:
+        if time.monotonic() >= self.deadline:
             self._node.catch_up(self._group)  # All that was acknowledged by now is to come.
-            self._until, self._deadline = min(self._until, self._machine.applied_index), None
+            self._until, self.deadline = min(self._until, self._machine.applied_index), math.inf
         if index >= self._until or not self._tables:
             self.complete = True
             raise StopIteration
@@ -216,7 +218,7 @@ class LocalChanges:
         if index < (last := outcomes.last):
             self._state = self._alter(index + 1)
             return next(self._state, None) or self._read(index + 1, min(last, self._until) + 1)
-        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        left_s = None if self.deadline == math.inf else max(0.0, self.deadline - time.monotonic())
         beats = self._beat_s is not None and (left_s is None or self._beat_s < left_s)
         with self._node.attentive(self._group):
             news = outcomes.wait(index, self._beat_s if beats else left_s, lambda: self._closed)

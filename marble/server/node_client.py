@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
@@ -34,7 +34,7 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, RestingStream
+from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -371,12 +371,20 @@ class _Followed:
             self._stream.close()
         return next(self._stream)
 
+    @property
+    def is_behind(self) -> bool:
+        return self._stream.is_behind
+
+    @property
+    def deadline(self) -> float:
+        return self._stream.deadline
+
     def rest(self, wake: Callable[[], None]) -> bool:
-        return cast(RestingStream, self._stream).rest(wake)
+        return self._stream.rest(wake)
 
     def take_ready(self) -> ChangeStep | None:
         try:
-            return cast(RestingStream, self._stream).take_ready()
+            return self._stream.take_ready()
         except (UnavailableError, UsageError):
             return None  # A thread meets it again, and may go on elsewhere.
 

@@ -107,15 +107,13 @@ def test_who_waits_gets_what_is_written_until_somebody_closes(table: marble.Tabl
     eventually(lambda: not followers(), "the end of the threads")
 
 
-@pytest.mark.parametrize(("timeout_s", "threads"), [(None, 0), (3600, PARTITIONS)])
-def test_what_nobody_has_any_more_ends(
-    db: marble.Database, table: marble.Table, timeout_s: float | None, threads: int
-) -> None:
+@pytest.mark.parametrize("timeout_s", [None, 3600])
+def test_what_nobody_has_any_more_ends(db: marble.Database, table: marble.Table, timeout_s: float | None) -> None:
     def watched() -> int:
         return sum(requests.watchers for requests in db._backend.node._requests.values())
 
     changes = table.changes(timeout_s=timeout_s)
-    assert len(followers()) == threads
+    assert not followers()
     eventually(lambda: watched() == PARTITIONS, "attention for each partition")
     del changes
     gc.collect()

@@ -1,0 +1,165 @@
+"""The streams of changes of many partitions, for one thread that takes from whichever has a step.
+
+Rule 1: a stream is asked for its next step only when the one before has been taken.
+Rule 2: one that rests costs no thread. Those that are behind share `SHARED_THREADS`. Only one that waits for news and cannot rest has a
+thread to itself, or it would hold up the others.
+
+Threads ("marble-partition-changes") end when they have nothing to fetch, and with `FollowedStreams.close`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from marble.model.changes import ChangeStep, ChangeStream
+from marble.model.key_ranges import KeyRanges
+
+SHARED_THREADS: Final = 4
+
+
+class Found(NamedTuple):
+    """What partition `number` gave: a step, an error, or None at its end. `ranges`: the catalog's, for a state that says its keys."""
+
+    number: int
+    step: ChangeStep | Exception | None
+    ranges: KeyRanges | None = None
+
+
+class FollowedStreams:
+    """It knows nothing of the iterator, so that this can go. Any thread may `close`; the rest is the taker's.
+
+    Parameters
+    ----------
+    ranges
+        Where partitions have ranges of keys: gives them as the catalog has them when it knows of so many splits.
+    """
+
+    def __init__(self, ranges: Callable[[int], KeyRanges] | None) -> None:
+        self.closed = False
+        self._ranges = ranges
+        self._found: queue.SimpleQueue[Found | int | None] = queue.SimpleQueue()
+        """Or the number of a partition that has rested, or None when this is closed."""
+        self._resting: dict[int, ChangeStream] = {}
+        self._deadline = math.inf
+        """None of those that rest has an earlier one."""
+        self._lock = threading.Lock()
+        """Guards what follows."""
+        self._streams: dict[int, ChangeStream] = {}
+        self._behind: deque[int] = deque()
+        self._sharing = 0
+
+    def follow(self, number: int, stream: ChangeStream) -> None:
+        """Follow partition `number`."""
+        self._keep(number, stream)
+        self.go_on(number)
+
+    def follow_later(self, number: int, begin: Callable[[], ChangeStream]) -> None:
+        """Follow partition `number` by what `begin` returns, which may take long."""
+        _start(partial(self._begin, number, begin))
+
+    def next(self) -> Found | None:
+        """What is found next, in any partition; None when this is closed. `go_on` follows a step."""
+        while isinstance(found := self._wait(), int):
+            stream = self._resting.pop(found, None)
+            if stream is None:
+                continue  # Both its deadline and news have woken it.
+            try:
+                step = stream.take_ready()
+            except Exception as error:
+                return Found(found, error)
+            if step is not None:
+                return Found(found, step)
+            self._ask(found)
+        return found
+
+    def go_on(self, number: int) -> None:
+        """The next step of partition `number` may come."""
+        stream = self._streams[number]
+        if stream.rest(partial(self._found.put, number)):
+            self._resting[number] = stream
+            self._deadline = min(self._deadline, stream.deadline)
+        else:
+            self._ask(number)
+
+    def close(self) -> None:
+        """Idempotent."""
+        self.closed = True
+        with self._lock:
+            streams = [*self._streams.values()]
+            self._behind.clear()
+        for stream in streams:
+            stream.close()
+        self._found.put(None)
+
+    def _wait(self) -> Found | int | None:
+        """What comes next. Those that rest are woken at their deadlines."""
+        while self._deadline < math.inf:
+            now = time.monotonic()
+            if now < self._deadline:
+                with contextlib.suppress(queue.Empty):
+                    return self._found.get(timeout=self._deadline - now)
+                continue
+            self._deadline = math.inf
+            for number, stream in self._resting.items():
+                if stream.deadline <= now:
+                    self._found.put(number)
+                else:
+                    self._deadline = min(self._deadline, stream.deadline)
+        return self._found.get()
+
+    def _keep(self, number: int, stream: ChangeStream) -> None:
+        with self._lock:
+            self._streams[number] = stream
+        if self.closed:
+            stream.close()
+
+    def _ask(self, number: int) -> None:
+        """Have a thread fetch the next step."""
+        if not self._streams[number].is_behind:
+            _start(partial(self._fetch, number))
+            return
+        with self._lock:
+            self._behind.append(number)
+            if self._sharing == SHARED_THREADS:
+                return
+            self._sharing += 1
+        _start(self._fetch_behind)
+
+    def _fetch_behind(self) -> None:
+        while True:
+            with self._lock:
+                if not self._behind:
+                    self._sharing -= 1
+                    return
+                number = self._behind.popleft()
+            self._fetch(number)
+
+    def _begin(self, number: int, begin: Callable[[], ChangeStream]) -> None:
+        try:
+            self._keep(number, begin())
+        except Exception as error:
+            self._found.put(Found(number, error))
+        else:
+            self._fetch(number)
+
+    def _fetch(self, number: int) -> None:
+        try:
+            step, ranges = next(self._streams[number], None), None
+            if self._ranges is not None and step is not None and step.index is None and step.span is not None:
+                ranges = self._ranges(step.span.step // 2)
+        except Exception as error:
+            self._found.put(Found(number, error))
+        else:
+            self._found.put(Found(number, step, ranges))
+
+
+def _start(work: Callable[[], None]) -> None:
+    threading.Thread(target=work, name="marble-partition-changes", daemon=True).start()

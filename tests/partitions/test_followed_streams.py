@@ -1,0 +1,92 @@
+"""Many partitions are followed by few threads, and none of them holds up the others."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+
+import marble
+from marble.model.changes import OPERATION, WRITE
+
+PARTITIONS = 24
+ROWS = 500
+
+
+@pytest.fixture(params=["embedded", "remote"])
+def table(
+    request: pytest.FixtureRequest, tmp_path: Path, make_cluster: Callable[..., Cluster]
+) -> Iterator[marble.Table]:
+    if request.param == "embedded":
+        opened = marble.open(tmp_path / "data")
+    else:
+        opened = marble.connect("grpc://" + ",".join(make_cluster(3).config.endpoints.values()), timeout_s=WAIT_S)
+    with opened as db:
+        yield db.create_table("orders", SCHEMA, ["id"], partitions=PARTITIONS)
+    eventually(lambda: not followers(), "the end of all threads")
+
+
+def followers() -> int:
+    return sum(thread.name == "marble-partition-changes" for thread in threading.enumerate())
+
+
+def position(table: marble.Table) -> Any:
+    with table.changes() as changes:
+        return changes.index
+
+
+def written(changes: marble.Changes) -> tuple[list[int], int]:
+    """The first `ROWS` keys that were written, and how many threads there were at most."""
+    keys: list[int] = []
+    threads = followers()
+    while len(keys) < ROWS:
+        keys += [change["id"] for change in next(changes).to_pylist() if change[OPERATION] == WRITE]
+        threads = max(threads, followers())
+    return sorted(keys), threads
+
+
+def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
+    table.delete_range(between=(0, 5))  # A call does not tell this.
+    table.write(rows(0, ROWS))
+    begin = dict.fromkeys(range(PARTITIONS), 0)
+    for asked in (
+        {"since": begin},
+        {"since": begin, "until": position(table)},
+        {"since": begin, "timeout_s": 0},
+        {"since": begin, "timeout_s": 3600},
+        {"snapshot": True},
+    ):
+        with table.changes(**asked) as changes:
+            keys, threads = written(changes)
+        assert keys == [*range(ROWS)], asked
+        assert threads < PARTITIONS // 2, asked
+        eventually(lambda: not followers(), "the end of the threads")
+
+
+@pytest.mark.parametrize(("table", "threads"), [("embedded", 0), ("remote", PARTITIONS)], indirect=["table"])
+def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table, threads: int) -> None:
+    """They would keep it, and the others waiting. A call cannot end at an entry, so from afar these cannot rest."""
+    with table.changes(until=dict.fromkeys(range(PARTITIONS), 10**6)) as changes, ThreadPoolExecutor(1) as taker:
+        try:
+            taken = taker.submit(written, changes)
+            eventually(lambda: followers() == threads, "that all wait")
+            table.write(rows(0, ROWS))
+            assert taken.result(WAIT_S)[0] == [*range(ROWS)]
+        finally:
+            changes.close()
+
+
+def test_those_that_rest_end_at_the_deadline(table: marble.Table) -> None:
+    begun = time.monotonic()
+    with table.changes(timeout_s=3) as changes:
+        table.write(rows(0, ROWS))
+        in_time = time.monotonic() - begun < 3
+        keys = [key for batch in changes for key in batch["id"].to_pylist()]
+    assert time.monotonic() - begun >= 3
+    assert not in_time or sorted(keys) == [*range(ROWS)]
