@@ -919,7 +919,7 @@ class RemoteBackend:
                 share_s = max(RETRY_WAIT_MIN_S, (deadline - time.monotonic()) / (len(candidates) - number))
                 try:
                     with within(min(share_s, ATTEMPT_TIMEOUT_S)):
-                        if not tracker.is_there(endpoint) and len(candidates) > 1:
+                        if not tracker.node_is_fresh(endpoint) and len(candidates) > 1:
                             self._watchdog.ping(endpoint, tracker.patience_s(endpoint))
                         answer = attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(share_s)))
                     tracker.helped(endpoint)

@@ -152,7 +152,7 @@ class EndpointTracker:
         """Whether it answered a moment ago."""
         return self._clock() - self._heard.get(endpoint, -FRESH_S) < FRESH_S
 
-    def is_there(self, endpoint: str) -> bool:
+    def node_is_fresh(self, endpoint: str) -> bool:
         """The same, also if that was about another partition."""
         return self._clock() - self.presence.heard.get(endpoint, -FRESH_S) < FRESH_S
 

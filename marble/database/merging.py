@@ -20,8 +20,8 @@ from marble._core.key_codec import KeyCodec, KeyColumn
 PIECE_BYTES: Final = 8 * 1024 * 1024
 """About so much is put in order at a time: the batches of hundreds of streams are more than a column of texts can hold."""
 
-_LARGE: Final = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
-"""Keys are sorted all at once, and so as these."""
+_WIDE_TYPES: Final = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
+"""The keys of all that is held are joined to be sorted, and may be more than the 2 GiB of the narrow types."""
 
 Held = list[tuple[int, pa.RecordBatch]]
 """Rows that are still to be given out, with the numbers of their streams; those of one stream in its order."""
@@ -35,7 +35,7 @@ def merged(
     It holds a batch of each stream, and at most as much again.
     """
     names = list(key)
-    wide = pa.schema([field.with_type(_LARGE.get(field.type, field.type)) for field in map(schema.field, names)])
+    wide = pa.schema([field.with_type(_WIDE_TYPES.get(field.type, field.type)) for field in map(schema.field, names)])
     codec = KeyCodec(wide)
     held: Held = []
     going_on: list[tuple[bytes, int]] = []  # The last key that each stream has given, ascending, and its number.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 from collections.abc import Iterator
@@ -57,6 +58,33 @@ def test_what_was_written_is_read_in_key_order(table: marble.Table) -> None:
         row for row in in_order(orders(0, 1000)) if row["customer"] == 3
     ]
     assert table.scan(between=(38, None)).to_table().num_rows == 50
+
+
+NUMBERS = random.Random(1).sample(range(-20_000, 20_000), 300)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        pa.array([2**63 + number for number in NUMBERS], pa.uint64()),
+        pa.array([*(number / 3 for number in NUMBERS), math.inf, -math.inf]),
+        pa.array(NUMBERS).cast(pa.decimal128(21, 2)),
+        pa.array(NUMBERS, pa.timestamp("us", "UTC")),
+        pa.array(["", *(f"ä\0{number}" for number in NUMBERS)]),
+        pa.array([b"%d\xff" % number for number in NUMBERS]),
+        pa.array([number.to_bytes(4, signed=True) for number in NUMBERS], pa.binary(4)),
+        pa.array([True, False]),
+    ],
+    ids=lambda keys: str(keys.type),
+)
+def test_keys_of_any_type_have_the_order_of_a_plain_table(db: marble.Database, keys: pa.Array) -> None:
+    written = pa.table({"place": range(len(keys)), "key": keys})
+    plain = db.create_table("plain", written.schema, ["key"])
+    divided = db.create_table("divided", written.schema, ["key"], partitions=5)
+    plain.write(written)
+    divided.write(written)
+    for asked in ({}, {"reverse": True}, {"limit": 7}, {"columns": ["place"]}):
+        assert divided.scan(**asked).to_table() == plain.scan(**asked).to_table(), asked
 
 
 def test_keys_are_found_wherever_they_are(table: marble.Table) -> None:

@@ -78,13 +78,13 @@ def test_who_answers_about_one_partition_is_there_for_all() -> None:
     clock, presence = Clock(), Presence()
     first, second = (EndpointTracker(["a:1"], clock, presence) for _ in range(2))
     first.answered("a:1")
-    assert second.is_there("a:1")
+    assert second.node_is_fresh("a:1")
     assert not second.is_fresh("a:1"), "whether it leads the other one is not known"
     clock.now += FRESH_S
-    assert not second.is_there("a:1")
+    assert not second.node_is_fresh("a:1")
     first.answered("a:1")
     second.fell_silent("a:1")
-    assert not first.is_there("a:1")
+    assert not first.node_is_fresh("a:1")
 
 
 def test_who_shares_knows_who_is_silent_and_asks_for_all() -> None:
