@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 from collections import Counter
 from collections.abc import Iterator
 
@@ -29,6 +30,11 @@ def pytest_configure() -> None:
         share = (processes.PORTS_MAX - processes.PORTS_MIN) // int(workers)
         processes.PORTS_MIN += share * int(worker.removeprefix("gw"))  # type: ignore[misc]
         processes.PORTS_MAX = processes.PORTS_MIN + share  # type: ignore[misc]
+
+
+def pytest_sessionstart() -> None:
+    """A shell starts what it runs in the background with SIGINT ignored, and so would the processes of tests be."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -72,6 +72,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
 
     cdef cppclass CCounts "marble::Counts":
         vector[CAnswered] answered
+        vector[pair[double, int64_t]] confirmed
         map[uint64_t, pair[uint64_t, uint64_t]] messages
         int64_t followed_bytes
 
@@ -122,6 +123,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         vector[uint64_t] TakeLeft()
         cbool WriteHere(const CPlainTable& table, int64_t entry_bytes_max, uint64_t known_at, shared_ptr[CRecordBatch] rows,
                         CLocalWrite* write)
+        uint64_t ConfirmHere(uint32_t patience_ms)
         uint64_t Append(const vector[const ProposalData*]& entries, uint64_t time_us)
         cbool AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)

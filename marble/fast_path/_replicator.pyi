@@ -85,6 +85,9 @@ class Replicator:
             next turn. None: it must take another way.
         """
 
+    def confirm(self, patience_s: float) -> int:
+        """The entry that a read must see applied, once a majority has said that it still follows this leader. 0: the core is to ask."""
+
     def append(self, proposals: Sequence[Proposal], time_us: int) -> int: ...
     def add_peer(self, node: int, votes: bool, match: int) -> bool: ...
     def drop_peer(self, node: int) -> None: ...
@@ -92,9 +95,11 @@ class Replicator:
     def take(
         self,
     ) -> tuple[list[pa.RecordBatch], int, int, dict[int, int], list[int], bool, bool] | None: ...
-    def take_counts(self) -> tuple[list[tuple[float, int, int]], dict[int, tuple[int, int]], int]:
-        """Since the last call: seconds, writes and bytes of what was answered together; messages sent to each node, and received; bytes
-        given to who follows tables.
+    def take_counts(
+        self,
+    ) -> tuple[list[tuple[float, int, int]], list[tuple[float, int]], dict[int, tuple[int, int]], int]:
+        """Since the last call: seconds, writes and bytes of what was answered together; seconds and number of reads that were
+        confirmed; messages sent to each node, and received; bytes given to who follows tables.
         """
 
     def applied(self, first: int, results: Sequence[Result]) -> None:

@@ -162,6 +162,12 @@ cdef class Replicator:
             taken = self.core.get().WriteHere(table.core, entry_bytes_max, known_at, rows, &write)
         return (write.index, write.term, write.state == CWriteState.kCommitted) if taken else None
 
+    def confirm(self, double patience_s):
+        cdef uint64_t index
+        with nogil:
+            index = self.core.get().ConfirmHere(<uint32_t>(1000 * patience_s))
+        return index
+
     def append(self, proposals, uint64_t time_us):
         cdef vector[const ProposalData*] entries
         for proposal in proposals:
@@ -195,7 +201,8 @@ cdef class Replicator:
     def take_counts(self):
         # Whoever counts holds this lock for a moment only. To let go of Python's for it would take longer, when many threads want that.
         cdef CCounts counts = self.core.get().TakeCounts()
-        return [(each.seconds, each.writes, each.bytes) for each in counts.answered], counts.messages, counts.followed_bytes
+        answered = [(each.seconds, each.writes, each.bytes) for each in counts.answered]
+        return answered, counts.confirmed, counts.messages, counts.followed_bytes
 
     def applied(self, uint64_t first, results):
         cdef vector[COutcome] outcomes

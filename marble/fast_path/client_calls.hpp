@@ -129,7 +129,6 @@ class ClientCalls {
     Table* table;
     Replicator::Read read;
     std::shared_ptr<Buffer> keys;
-    std::chrono::steady_clock::time_point came = std::chrono::steady_clock::now();
   };
 
   void Take(std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls) {
@@ -250,13 +249,17 @@ class ClientCalls {
     const std::lock_guard lock(mutex_);
     const auto late = std::chrono::steady_clock::now() - kUnconfirmedMax;
     for (auto each = open_.begin(); each != open_.end();) {
-      if (each->came < late) each->table->replicator->GiveUp(each->read);
+      if (each->read.came < late) each->table->replicator->GiveUp(each->read);
       const auto state = each->table->replicator->StateOf(each->read);
       if (state == Replicator::ReadState::kWaits) {
         ++each;
         continue;
       }
-      if (state == Replicator::ReadState::kLost) each->keys = nullptr;
+      if (state == Replicator::ReadState::kLost) {
+        each->keys = nullptr;
+      } else {
+        each->table->replicator->CountRead(each->read);
+      }
       ready.push_back(std::move(*each));
       each = open_.erase(each);
     }

@@ -167,11 +167,13 @@ class FastPathReplication:
     def count(self, metrics: Metrics) -> None:
         """Add what was done without Python since the last call to what is counted elsewhere."""
         answered: list[tuple[float, int, int]] = []
+        confirmed: list[tuple[float, int]] = []
         sent: Counter[int] = Counter()
         received: Counter[int] = Counter()
         for replicator in [*self._replicators.values()]:
-            newly, messages, followed_bytes = replicator.take_counts()
+            newly, reads, messages, followed_bytes = replicator.take_counts()
             answered += newly
+            confirmed += reads
             if followed_bytes:
                 metrics.counter("changes_bytes_given").add(followed_bytes)
             for peer, (there, back) in messages.items():
@@ -183,6 +185,10 @@ class FastPathReplication:
             metrics.counter("write_bytes_committed").add(sum(nbytes))
             for name in ("write_seconds", "commit_seconds"):
                 metrics.histogram(name).observe_all(seconds, writes)
+        if confirmed:
+            seconds, counts = zip(*confirmed, strict=True)
+            metrics.counter("reads_confirmed").add(sum(counts))
+            metrics.histogram("read_index_seconds").observe_all(seconds, counts)
         for peer in sent:
             metrics.counter("transport_messages_sent", peer=peer).add(sent[peer])
             metrics.counter("transport_messages_received", peer=peer).add(received[peer])

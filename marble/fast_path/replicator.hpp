@@ -60,6 +60,7 @@ struct Report {
 // What happened since the last look.
 struct Counts {
   std::vector<Answered> answered;
+  std::vector<std::pair<double, int64_t>> confirmed;            // after so many seconds, so many reads
   std::map<uint64_t, std::pair<uint64_t, uint64_t>> messages;  // sent to each node, and received
   int64_t followed_bytes = 0;                                   // given to who follows tables
 };
@@ -333,6 +334,7 @@ class Replicator final : public GroupEnd {
   // To be answered from a state that has applied `index`, once that is confirmed.
   struct Read {
     uint64_t lend = 0, question = 0, index = 0;
+    std::chrono::steady_clock::time_point came;
   };
   enum class ReadState { kWaits, kConfirmed, kLost };
 
@@ -341,7 +343,7 @@ class Replicator final : public GroupEnd {
     {
       const std::lock_guard lock(mutex_);
       if (!leader_ || !CanAsk()) return false;
-      *read = {lend_, leader_->AddRead(), leader_->commit()};
+      *read = {lend_, leader_->AddRead(), leader_->commit(), std::chrono::steady_clock::now()};
       if (std::find(readers_.begin(), readers_.end(), bell) == readers_.end()) readers_.push_back(bell);
     }
     return true;
@@ -382,6 +384,29 @@ class Replicator final : public GroupEnd {
   void EndReads(const Bell* bell) {
     const std::lock_guard lock(mutex_);
     std::erase(readers_, bell);
+  }
+  // `read` is confirmed.
+  void CountRead(const Read& read) {
+    const double seconds = std::chrono::duration<double>(std::chrono::steady_clock::now() - read.came).count();
+    const std::lock_guard lock(counts_mutex_);
+    if (counts_.confirmed.size() < kCountsMax) counts_.confirmed.emplace_back(seconds, 0);
+    ++counts_.confirmed.back().second;
+  }
+  // All of this for a caller of this process, on its own thread: the entry that its read must see applied. 0: others are to ask.
+  uint64_t ConfirmHere(uint32_t patience_ms) {
+    Bell bell;
+    Read read;
+    if (!BeginRead(&bell, &read)) return 0;
+    Ask();
+    const auto until = read.came + std::chrono::milliseconds(patience_ms);
+    while (StateOf(read) == ReadState::kWaits) {
+      const auto left = std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now());
+      if (left.count() <= 0 || !bell.WaitFor(left)) GiveUp(read);
+    }
+    EndReads(&bell);
+    if (StateOf(read) != ReadState::kConfirmed) return 0;
+    CountRead(read);
+    return read.index;
   }
   void TakeWord(uint64_t node, const WireMessage& message) override {
     {

@@ -485,6 +485,8 @@ class LocalBackend:
         if self.node.decides_alone(group):
             self.node.catch_up(group)
             return
+        if not self.lease_reads and self.node.confirm_quickly(group):
+            return
         try:
             self.node.read_index(group, lease=self.lease_reads).result(
                 self.node.options.read_timeout_s + ANSWER_MARGIN_S

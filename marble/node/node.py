@@ -393,6 +393,14 @@ class Node:
         self._post(group, lambda: pending.add_read(future, self._clock.monotonic(), lease), future)
         return future
 
+    def confirm_quickly(self, group: int = GROUP) -> bool:
+        """As waiting for `read_index`, without the core and without waking the group. False: that is needed, as at a follower."""
+        replicator = self.replicator(group) if self.requests(group).role is Role.LEADER else None
+        index = 0 if replicator is None else replicator.confirm(self.options.confirm_timeout_s / 4)
+        if index:
+            self.catch_up(group, index)
+        return index > 0
+
     def is_there(self, other: int) -> bool:
         """Whether this node hears of node `other` now."""
         transport: object = self._transport
@@ -443,7 +451,7 @@ class Node:
             replicator = self.replicator(group)
             assert replicator is not None
             index = replicator.answered
-        elif self.machines[group].applied_index >= index:
+        elif (machine := self.machines.get(group)) is not None and machine.applied_index >= index:
             return
         future: Future[int] = promise()
         pending = self.requests(group).pending

@@ -92,7 +92,11 @@ _ALL: Final = (
     # Writes and reads.
     _counter("writes_committed", "writes", "writes of this node's callers that took effect; batches, not rows"),
     _counter("write_bytes_committed", "bytes", "payload of these writes"),
-    _counter("reads_confirmed", "reads", "linearizable reads of this node's callers that were confirmed"),
+    _counter(
+        "reads_confirmed",
+        "reads",
+        "linearizable reads of this node's callers that were confirmed; a client's look-ups that travel together count once",
+    ),
     _counter("proposals_refused", "writes", "writes refused because too many waited"),
     _counter("entries_applied", "entries", "entries applied to the tables since the start, whoever wrote them"),
     _counter("bytes_applied", "bytes", "payload of these entries"),

@@ -331,15 +331,10 @@ def test_a_signal_reaches_who_waits(server: Server, stream: WriteStream) -> None
         assert server.got.get(timeout=DEADLINE_S) == [0]
         signal.raise_signal(signal.SIGINT)
 
-    # A shell starts what it runs in the background with SIGINT ignored.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        thread = threading.Thread(target=interrupt)
-        thread.start()
-        with pytest.raises(KeyboardInterrupt):
-            stream.write(batch(0), DEADLINE_S)
-    finally:
-        signal.signal(signal.SIGINT, before)
+    thread = threading.Thread(target=interrupt)
+    thread.start()
+    with pytest.raises(KeyboardInterrupt):
+        stream.write(batch(0), DEADLINE_S)
     thread.join(DEADLINE_S)
     server.answers.put(Ack(7, 1, 1))
 
