@@ -9,7 +9,8 @@
 //  1. persisted <= given_to_disk <= last; of each peer match <= sent <= last; commit <= last. None of them falls.
 //  2. commit is at most what a majority of the voters has on its disks. This leader counts by `Persisted` alone.
 //  3. The disk gets every entry once, in the order of the log; so does the core, by `TakeNew`.
-//  4. A read is confirmed by answers of a majority of the voters to a question that was asked after it came.
+//  4. A read is confirmed by answers of a majority of the voters to a question that was asked after it came. At a follower that majority is itself
+//     and its leader, who says how far to read.
 #pragma once
 
 #include <algorithm>
@@ -22,6 +23,7 @@
 
 #include "entry_batch.hpp"
 #include "frame.hpp"
+#include "questions.hpp"
 #include "recent_entries.hpp"
 
 namespace marble {
@@ -148,10 +150,12 @@ class FastPathLeader {
     bool owes_word = false;          // the answer to what it was asked last has not come
   };
 
-  FastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max)
-      : log(last), group_(group), term_(term), last_(last), commit_(commit), voters_(voters), message_bytes_max_(message_bytes_max) {}
+  FastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max, uint64_t last_question)
+      : log(last), questions(last_question), group_(group), term_(term), last_(last), commit_(commit), voters_(voters),
+        message_bytes_max_(message_bytes_max) {}
 
   FastPathLog log;
+  Questions questions;   // to the other voters
   RecentEntries recent;  // kept while somebody follows tables
 
   // `node` is to get what comes from now on; all before has been sent to it. `votes`: it counts for the majority.
@@ -270,17 +274,17 @@ class FastPathLeader {
 
   // A read has come: returns the number of the question that confirms it.
   uint64_t AddRead() {
-    wanted_ = question_ + 1;
-    if (voters_ <= 1) confirmed_ = question_ = wanted_;
-    return wanted_;
+    const uint64_t question = questions.AddRead();
+    if (voters_ <= 1 && questions.GoOn()) questions.Confirm();
+    return question;
   }
   // What `node` is to be asked now; 0: nothing.
   uint64_t NextQuestion(uint64_t node) {
-    if (confirmed_ == question_) question_ = wanted_;
+    questions.GoOn();
     Peer& peer = Find(node, false);
-    if (confirmed_ == question_ || !peer.votes || peer.owes_word || peer.asked == question_) return 0;
+    if (!questions.is_open() || !peer.votes || peer.owes_word || peer.asked == questions.asked()) return 0;
     peer.owes_word = true;
-    return peer.asked = question_;
+    return peer.asked = questions.asked();
   }
   // The answer of `node`: it `follows` this leader still, or not. Returns whether this decides about reads.
   bool TakeWord(uint64_t node, uint64_t question, bool follows) {
@@ -288,7 +292,7 @@ class FastPathLeader {
     if (!peer.owes_word || question != peer.asked) return false;
     peer.owes_word = false;
     if (follows) peer.confirmed = question;
-    return Decide(question != question_);
+    return Decide(question != questions.asked());
   }
   // The way on which `node` was asked has ended: what it owes does not come. Returns whether this decides about reads.
   bool LoseWord(uint64_t node) {
@@ -297,12 +301,11 @@ class FastPathLeader {
     peer.asked = peer.confirmed;
     return Decide(0);
   }
-  // Nobody is to confirm the reads that wait. They have to be asked for anew.
-  void GiveUpReads() { given_up_ = confirmed_ = question_ = wanted_; }
-  // Whether the reads of `question` are confirmed.
-  bool confirms(uint64_t question) const { return question <= confirmed_ && question > given_up_; }
-  // Whether they never will be.
-  bool gave_up(uint64_t question) const { return question <= given_up_; }
+  // The entry that the reads of `node` must see applied, which followed this leader when it asked. 0: the two are no majority.
+  uint64_t ReadIndexOf(uint64_t node) const {
+    const bool votes = std::any_of(peers_.begin(), peers_.end(), [node](const Peer& peer) { return peer.node == node && peer.votes; });
+    return 2 * (1 + votes) > voters_ ? commit_ : 0;
+  }
 
   // Whether what is appended here can be committed without the core: a majority of the voters is in step.
   bool commits() const {
@@ -323,19 +326,19 @@ class FastPathLeader {
   // Whether the question has its outcome now. `next`: so many voters are about to be asked. Others that owe no word cannot be reached, or have
   // said no: to wait for them would hold up all reads until they are back.
   bool Decide(int next) {
-    if (confirmed_ == question_) return false;
+    if (!questions.is_open()) return false;
     int yes = 1, open = next;
     for (const Peer& each : peers_) {
       if (!each.votes) continue;
-      yes += each.confirmed == question_;
+      yes += each.confirmed == questions.asked();
       open += each.owes_word;
     }
     if (2 * yes > voters_) {
-      confirmed_ = question_;
+      questions.Confirm();
     } else if (2 * (yes + open) <= voters_) {
-      GiveUpReads();
+      questions.GiveUp();
     }
-    return confirmed_ == question_;
+    return !questions.is_open();
   }
   Peer& Find(uint64_t node, bool votes) {
     for (Peer& peer : peers_) {
@@ -350,9 +353,6 @@ class FastPathLeader {
   const int voters_;
   const int64_t message_bytes_max_;
   uint64_t time_us_ = 0;
-  uint64_t question_ = 0, wanted_ = 0;  // asked last, and by reads: the same, or the next
-  uint64_t confirmed_ = 0;              // the last one that is decided
-  uint64_t given_up_ = 0;               // of these the last one that brought no answer
   std::vector<ProposalData> fresh_;
   std::deque<uint64_t> uncertain_;  // entries that are not committed, and may come to nothing
   std::vector<uint32_t> touched_;
@@ -363,10 +363,11 @@ class FastPathLeader {
 // What a follower knows while it takes one append after the other from one leader.
 class FastPathFollower {
  public:
-  FastPathFollower(uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit)
-      : log(last), group_(group), leader_(leader), term_(term), last_term_(last_term), commit_(commit) {}
+  FastPathFollower(uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit, uint64_t last_question)
+      : log(last), questions(last_question), group_(group), leader_(leader), term_(term), last_term_(last_term), commit_(commit) {}
 
   FastPathLog log;
+  Questions questions;  // to the leader
 
   // Whether entries that `leader` sends in `term`, behind entry `previous`, follow directly on what is here.
   bool Follows(uint64_t leader, uint64_t term, uint64_t previous, uint64_t previous_term) const {
@@ -382,21 +383,41 @@ class FastPathFollower {
   }
   // The leader has committed up to `index`, which may lie beyond what is here. Returns whether that is news.
   bool Commit(uint64_t index) {
+    // A log that ends in the leader's term is a part of the leader's. Any other may have entries that will be replaced.
+    if (last_term_ == term_) index = std::max(index, read_index_);
     index = std::min(index, log.persisted());
     log.Forget(log.last() + 1);
     if (index <= commit_) return false;
     commit_ = index;
     return true;
   }
+  // What the leader is to be asked now; 0: nothing.
+  uint64_t NextQuestion() { return questions.GoOn() ? questions.asked() : 0; }
+  // The answer of `node` to `question`: see `FastPathLeader::ReadIndexOf`. Returns whether this decides about reads.
+  bool TakeWord(uint64_t node, uint64_t question, uint64_t read_index) {
+    if (node != leader_ || !questions.is_open() || question != questions.asked()) return false;
+    if (read_index == 0) {
+      questions.GiveUp();
+      return true;
+    }
+    questions.Confirm();
+    read_index_ = std::max(read_index_, read_index);
+    Commit(0);
+    return true;
+  }
 
   uint32_t group() const { return group_; }
+  uint64_t leader() const { return leader_; }
   uint64_t term() const { return term_; }
   uint64_t commit() const { return commit_; }
+  // What the reads that are confirmed must see applied.
+  uint64_t read_index() const { return read_index_; }
 
  private:
   const uint32_t group_;
   const uint64_t leader_, term_;
   uint64_t last_term_, commit_;
+  uint64_t read_index_ = 0;
 };
 
 }  // namespace marble

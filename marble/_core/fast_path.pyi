@@ -9,9 +9,14 @@ from marble._core.entry_batch import Proposal
 
 @final
 class FastPathLeader:
-    """The log of a leader while nothing changes: it ends at `last` when that begins, and is committed up to `commit`."""
+    """The log of a leader while nothing changes: it ends at `last` when that begins, and is committed up to `commit`.
 
-    def __new__(cls, group: int, term: int, last: int, commit: int, voters: int, message_bytes_max: int) -> Self: ...
+    `last_question`: that of whoever asked on the same streams before, for reads.
+    """
+
+    def __new__(
+        cls, group: int, term: int, last: int, commit: int, voters: int, message_bytes_max: int, last_question: int = 0
+    ) -> Self: ...
     def add_peer(self, node: int, votes: bool, match: int) -> None:
         """`node` is to get what comes from now on; all before has been sent to it. `votes`: it counts for the majority."""
 
@@ -66,6 +71,9 @@ class FastPathLeader:
     def lose_word(self, node: int) -> bool:
         """The way on which `node` was asked has ended: it may be asked again. Returns whether this decides about reads."""
 
+    def read_index_of(self, node: int) -> int:
+        """The entry that the reads of `node` must see applied, which followed this leader when it asked. 0: the two are no majority."""
+
     def confirms(self, question: int) -> bool:
         """Whether the reads of `question` are confirmed."""
 
@@ -84,6 +92,8 @@ class FastPathLeader:
     @property
     def matches(self) -> dict[int, int]: ...
     @property
+    def last_question(self) -> int: ...
+    @property
     def term(self) -> int: ...
     @property
     def last_index(self) -> int: ...
@@ -98,7 +108,9 @@ class FastPathLeader:
 class FastPathFollower:
     """The log of a follower while nothing changes: it ends at `last`, an entry of `last_term`, when that begins."""
 
-    def __new__(cls, group: int, leader: int, term: int, last: int, last_term: int, commit: int) -> Self: ...
+    def __new__(
+        cls, group: int, leader: int, term: int, last: int, last_term: int, commit: int, last_question: int = 0
+    ) -> Self: ...
     def follows(self, leader: int, term: int, previous: int, previous_term: int) -> bool:
         """Whether entries that `leader` sends in `term`, behind entry `previous`, follow directly on what is here."""
 
@@ -108,6 +120,32 @@ class FastPathFollower:
     def commit(self, index: int) -> bool:
         """The leader has committed up to `index`, which may lie beyond what is here. Returns whether that is news."""
 
+    def add_read(self) -> int:
+        """See `FastPathLeader.add_read`."""
+
+    def next_question(self) -> int:
+        """What the leader is to be asked now; 0: nothing."""
+
+    def take_word(self, node: int, question: int, read_index: int) -> bool:
+        """The answer of `node`: see `FastPathLeader.read_index_of`. Returns whether this decides about reads."""
+
+    def give_up(self) -> None:
+        """Nobody is to confirm the reads that wait."""
+
+    def confirms(self, question: int) -> bool:
+        """See `FastPathLeader.confirms`."""
+
+    def gave_up(self, question: int) -> bool:
+        """See `FastPathLeader.gave_up`."""
+
+    @property
+    def read_index(self) -> int:
+        """What the reads that are confirmed must see applied."""
+
+    @property
+    def leader(self) -> int: ...
+    @property
+    def last_question(self) -> int: ...
     def next_write(self) -> list[tuple[int, pa.RecordBatch]]:
         """See `FastPathLeader.next_write`."""
 

@@ -41,13 +41,22 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         void Begin(uint64_t commit)
         CResult[CFoundEntries] After(uint64_t since, const vector[uint32_t]& tables)
 
+    cdef cppclass CQuestions "marble::Questions":
+        uint64_t AddRead()
+        void GiveUp()
+        uint64_t last()
+        cbool confirms(uint64_t question)
+        cbool gave_up(uint64_t question)
+
     cdef cppclass CPeer "marble::FastPathLeader::Peer":
         uint64_t node, match
         cbool in_step
 
     cdef cppclass CFastPathLeader "marble::FastPathLeader":
-        CFastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max)
+        CFastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max,
+                        uint64_t last_question)
         CFastPathLog log
+        CQuestions questions
         CRecentEntries recent
         void AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)
@@ -64,19 +73,24 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         uint64_t NextQuestion(uint64_t node)
         cbool TakeWord(uint64_t node, uint64_t question, cbool follows)
         cbool LoseWord(uint64_t node)
-        cbool confirms(uint64_t question)
-        cbool gave_up(uint64_t question)
+        uint64_t ReadIndexOf(uint64_t node)
         const vector[CPeer]& peers()
         uint64_t term()
         uint64_t last()
         uint64_t commit()
 
     cdef cppclass CFastPathFollower "marble::FastPathFollower":
-        CFastPathFollower(uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit)
+        CFastPathFollower(uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit,
+                          uint64_t last_question)
         CFastPathLog log
+        CQuestions questions
         cbool Follows(uint64_t leader, uint64_t term, uint64_t previous, uint64_t previous_term)
         void Append(CEntryRun run)
         cbool Commit(uint64_t index)
+        uint64_t NextQuestion()
+        cbool TakeWord(uint64_t node, uint64_t question, uint64_t read_index)
+        uint64_t read_index()
+        uint64_t leader()
         uint64_t term()
         uint64_t commit()
 
@@ -89,9 +103,10 @@ cdef list batches_of(vector[CEntryRun]& runs):
 
 
 cdef class _Log:
-    """What both kinds do with the entries of their log."""
+    """What both kinds do with the entries of their log, and with their questions."""
 
     cdef CFastPathLog* log
+    cdef CQuestions* questions
 
     cdef int cut(self) except -1:
         """Make what was taken in a part of the log."""
@@ -111,6 +126,16 @@ cdef class _Log:
         raise_status(runs.status())
         return [wrap_batch(run.rows) for run in runs.ValueOrDie()]
 
+    def confirms(self, uint64_t question):
+        return self.questions.confirms(question)
+
+    def gave_up(self, uint64_t question):
+        return self.questions.gave_up(question)
+
+    @property
+    def last_question(self):
+        return self.questions.last()
+
     @property
     def given_index(self):
         return self.log.given()
@@ -126,9 +151,10 @@ cdef class FastPathLeader(_Log):
 
     cdef unique_ptr[CFastPathLeader] core
 
-    def __cinit__(self, uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max):
-        self.core.reset(new CFastPathLeader(group, term, last, commit, voters, message_bytes_max))
-        self.log = &self.core.get().log
+    def __cinit__(self, uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max,
+                  uint64_t last_question=0):
+        self.core.reset(new CFastPathLeader(group, term, last, commit, voters, message_bytes_max, last_question))
+        self.log, self.questions = &self.core.get().log, &self.core.get().questions
 
     cdef int cut(self) except -1:
         raise_status(self.core.get().Cut())
@@ -191,11 +217,8 @@ cdef class FastPathLeader(_Log):
     def lose_word(self, uint64_t node):
         return self.core.get().LoseWord(node)
 
-    def confirms(self, uint64_t question):
-        return self.core.get().confirms(question)
-
-    def gave_up(self, uint64_t question):
-        return self.core.get().gave_up(question)
+    def read_index_of(self, uint64_t node):
+        return self.core.get().ReadIndexOf(node)
 
     @property
     def matches(self):
@@ -221,9 +244,10 @@ cdef class FastPathFollower(_Log):
 
     cdef unique_ptr[CFastPathFollower] core
 
-    def __cinit__(self, uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit):
-        self.core.reset(new CFastPathFollower(group, leader, term, last, last_term, commit))
-        self.log = &self.core.get().log
+    def __cinit__(self, uint32_t group, uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit,
+                  uint64_t last_question=0):
+        self.core.reset(new CFastPathFollower(group, leader, term, last, last_term, commit, last_question))
+        self.log, self.questions = &self.core.get().log, &self.core.get().questions
 
     def follows(self, uint64_t leader, uint64_t term, uint64_t previous, uint64_t previous_term):
         return self.core.get().Follows(leader, term, previous, previous_term)
@@ -236,6 +260,26 @@ cdef class FastPathFollower(_Log):
 
     def commit(self, uint64_t index):
         return self.core.get().Commit(index)
+
+    def add_read(self):
+        return self.questions.AddRead()
+
+    def next_question(self):
+        return self.core.get().NextQuestion()
+
+    def take_word(self, uint64_t node, uint64_t question, uint64_t read_index):
+        return self.core.get().TakeWord(node, question, read_index)
+
+    def give_up(self):
+        self.questions.GiveUp()
+
+    @property
+    def read_index(self):
+        return self.core.get().read_index()
+
+    @property
+    def leader(self):
+        return self.core.get().leader()
 
     @property
     def term(self):

@@ -86,7 +86,7 @@ class Replicator:
         """
 
     def confirm(self, patience_s: float) -> int:
-        """The entry that a read must see applied, once a majority has said that it still follows this leader. 0: the core is to ask."""
+        """The entry that a read must see applied, once a majority has said that the leader still is one. 0: the core is to ask."""
 
     def append(self, proposals: Sequence[Proposal], time_us: int) -> int: ...
     def add_peer(self, node: int, votes: bool, match: int) -> bool: ...

@@ -136,7 +136,9 @@ class GroupEnd {
   virtual void Lost(uint64_t node, const PeerStream& stream) = 0;
   // Whether this node follows the leader of `term`, and has voted for nobody since. Waits for nobody.
   virtual bool Follows(uint64_t term) const = 0;
-  // What `node` says to such a question of this one.
+  // What the reads of `node` must see applied, which follows in `term`; 0: this node does not lead then, or the two are no majority.
+  virtual uint64_t ReadIndexOf(uint64_t node, uint64_t term) = 0;
+  // What `node` says to one of these questions.
   virtual void TakeWord(uint64_t node, const WireMessage& message) = 0;
 
  protected:
@@ -273,7 +275,7 @@ class PeerStreams {
     for (Chunk& chunk : packets) {
       OnePacket packet;
       if (ReadPacket(*chunk.app_metadata, route, kConfirm, &packet)) {
-        const auto word = IsSound(packet, nullptr) ? EncodePacket(back, WordOn(packet.message), nullptr) : Status::Invalid("a checksum");
+        const auto word = IsSound(packet, nullptr) ? EncodePacket(back, WordOn(sender, packet.message), nullptr) : Status::Invalid("a checksum");
         if (!word.ok()) return false;
         answers.push_back(*word);
         continue;
@@ -319,10 +321,12 @@ class PeerStreams {
     return ForEngine(sender, others);
   }
 
-  WireMessage WordOn(const WireMessage& question) {
-    const GroupEnd* end = Find(question.group);
+  WireMessage WordOn(uint64_t sender, const WireMessage& question) {
+    GroupEnd* end = Find(question.group);
     const bool follows = end != nullptr && end->Follows(question.term);
-    return {question.group, kConfirmResponse, follows ? uint8_t{0} : kReject, 0, question.term, 0, 0, 0, 0, question.context};
+    const uint64_t read_index = end == nullptr || follows ? 0 : end->ReadIndexOf(sender, question.term);
+    const uint8_t flags = follows || read_index > 0 ? 0 : kReject;
+    return {question.group, kConfirmResponse, flags, 0, question.term, 0, 0, read_index, 0, question.context};
   }
 
   // Whether the engine took them all.

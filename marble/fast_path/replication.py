@@ -46,7 +46,7 @@ _log = logging.getLogger("marble.transport")
 
 
 QUESTIONS: Final = 255
-"""The lane on which peers are asked, for reads, whether they still follow this node: there nobody waits for a disk."""
+"""The lane on which a leader and its followers ask each other, for reads, whether they still are so: there nobody waits for a disk."""
 
 
 def lane_of(group: int) -> int:
@@ -116,6 +116,9 @@ class FastPathReplication:
         self._changed = threading.Condition(self._lock)
         self._wanted: frozenset[tuple[int, int]] = frozenset()
         """Peers and lanes."""
+        self._led: frozenset[tuple[int, int]] = frozenset()
+        self._asked: frozenset[tuple[int, int]] = frozenset()
+        """Those of them that this node needs as a leader, and as a follower."""
         self._dismissed: set[tuple[int, int]] = set()
         """Those that this node gave up since it last opened them: their end was no failure, so no pause follows."""
         self._threads: dict[tuple[int, int], threading.Thread] = {}
@@ -141,12 +144,29 @@ class FastPathReplication:
 
     def lead(self, led: Iterable[tuple[int, Collection[int]]]) -> None:
         """This node leads these groups, each with other nodes, which it sends entries to. Returns at once."""
+        self._led = frozenset(
+            (peer, lane) for group, peers in led for peer in peers for lane in (lane_of(group), QUESTIONS)
+        )
+        self._open_wanted()
+
+    def ask_at(self, leader: int) -> None:
+        """Reads of this node are to be confirmed by that one, from now on and while it is a peer. Returns at once."""
+        if (leader, QUESTIONS) not in self._asked:
+            with self._lock:
+                self._asked |= {(leader, QUESTIONS)}
+            self._open_wanted()
+
+    def keep_asking(self, peers: Collection[int]) -> None:
+        """These are all peers that there are now."""
+        with self._lock:
+            self._asked = frozenset(place for place in self._asked if place[0] in peers)
+        self._open_wanted()
+
+    def _open_wanted(self) -> None:
         with self._lock:
             if self._stopped or self._transport is None:
                 return
-            wanted = frozenset(
-                (peer, lane) for group, peers in led for peer in peers for lane in (lane_of(group), QUESTIONS)
-            )
+            wanted = self._led | self._asked
             self._dismissed |= self._wanted - wanted
             self._wanted = wanted
             for peer, lane in self._wanted - self._threads.keys():

@@ -97,14 +97,14 @@ class Replicator final : public GroupEnd {
     other_ = held_ = last;
     awaited_.clear();
     certain_.clear();
-    leader_.emplace(group_, term, last, commit, voters, message_bytes_max);
+    leader_.emplace(group_, term, last, commit, voters, message_bytes_max, last_question_);
     if (!followers_.empty()) leader_->recent.Begin(commit);
     followers_.Call(RecentEntries::kAnyTable);
   }
   void Follow(uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit) {
     ++lend_;
     leader_.reset();
-    follower_.emplace(group_, leader, term, last, last_term, commit);
+    follower_.emplace(group_, leader, term, last, last_term, commit, last_question_);
     heard_ = false;
     follows_ = term;
     followers_.Call(RecentEntries::kAnyTable);
@@ -118,6 +118,7 @@ class Replicator final : public GroupEnd {
     if (leader_) {
       for (LocalWrite* write : local_) Leave(write);
     }
+    if (const Questions* questions = Asking()) last_question_ = questions->last();
     leader_.reset();
     follower_.reset();
     TellReaders();
@@ -279,8 +280,12 @@ class Replicator final : public GroupEnd {
       const std::lock_guard lock(mutex_);
       if (leader_ && streams_->To(node, kQuestionLane) == nullptr) {
         const bool decided = leader_->LoseWord(node), alone = !CanAsk();
-        if (alone) leader_->GiveUpReads();
+        if (alone) leader_->questions.GiveUp();
         if (decided || alone) TellReaders();
+      }
+      if (follower_ && follower_->questions.is_open() && !CanAsk()) {
+        follower_->questions.GiveUp();
+        TellReaders();
       }
       const auto uses = [&](const auto& way) { return way.second.stream.get() == &stream; };
       if (!leader_ || std::none_of(ways_.begin(), ways_.end(), uses)) return;
@@ -340,13 +345,8 @@ class Replicator final : public GroupEnd {
 
   // False: others are to answer it. Else `bell` is rung when there is something new, until `EndReads`.
   bool BeginRead(Bell* bell, Read* read) {
-    {
-      const std::lock_guard lock(mutex_);
-      if (!leader_ || !CanAsk()) return false;
-      *read = {lend_, leader_->AddRead(), leader_->commit(), std::chrono::steady_clock::now()};
-      if (std::find(readers_.begin(), readers_.end(), bell) == readers_.end()) readers_.push_back(bell);
-    }
-    return true;
+    const std::lock_guard lock(mutex_);
+    return leader_ && AddRead(bell, read);
   }
   // Sends the questions that may go now.
   void Ask() {
@@ -354,13 +354,18 @@ class Replicator final : public GroupEnd {
     std::vector<uint64_t> nodes;
     {
       const std::lock_guard lock(mutex_);
-      if (!leader_ || streams_ == nullptr) return;
-      for (const auto& peer : leader_->peers()) {
-        auto stream = peer.votes ? streams_->To(peer.node, kQuestionLane) : nullptr;
-        const uint64_t question = stream == nullptr ? 0 : leader_->NextQuestion(peer.node);
-        if (question == 0) continue;
-        nodes.push_back(peer.node);
-        questions.emplace_back(std::move(stream), WireMessage{group_, kConfirm, 0, 0, leader_->term(), 0, 0, 0, 0, question});
+      if (streams_ == nullptr) return;
+      const auto ask = [&](uint64_t node, uint64_t term, auto next) {
+        auto stream = streams_->To(node, kQuestionLane);
+        const uint64_t question = stream == nullptr ? 0 : next();
+        if (question == 0) return;
+        nodes.push_back(node);
+        questions.emplace_back(std::move(stream), WireMessage{group_, kConfirm, 0, 0, term, 0, 0, 0, 0, question});
+      };
+      if (follower_) ask(follower_->leader(), follower_->term(), [&] { return follower_->NextQuestion(); });
+      for (size_t i = 0; leader_ && i < leader_->peers().size(); ++i) {
+        const uint64_t node = leader_->peers()[i].node;
+        ask(node, leader_->term(), [&] { return leader_->NextQuestion(node); });
       }
     }
     for (size_t i = 0; i < questions.size(); ++i) {
@@ -371,14 +376,13 @@ class Replicator final : public GroupEnd {
   }
   ReadState StateOf(const Read& read) {
     const std::lock_guard lock(mutex_);
-    if (!leader_ || lend_ != read.lend || leader_->gave_up(read.question)) return ReadState::kLost;
-    return leader_->confirms(read.question) ? ReadState::kConfirmed : ReadState::kWaits;
+    return StateLocked(read);
   }
   // It has waited for too long: a voter may hang whose word would decide. The next reads ask the others anew.
   void GiveUp(const Read& read) {
     const std::lock_guard lock(mutex_);
-    if (!leader_ || lend_ != read.lend || leader_->confirms(read.question) || leader_->gave_up(read.question)) return;
-    leader_->GiveUpReads();
+    if (StateLocked(read) != ReadState::kWaits) return;
+    Asking()->GiveUp();
     TellReaders();
   }
   void EndReads(const Bell* bell) {
@@ -392,29 +396,39 @@ class Replicator final : public GroupEnd {
     if (counts_.confirmed.size() < kCountsMax) counts_.confirmed.emplace_back(seconds, 0);
     ++counts_.confirmed.back().second;
   }
-  // All of this for a caller of this process, on its own thread: the entry that its read must see applied. 0: others are to ask.
+  // All of this for a caller of this process, on its own thread, at a follower too: the entry that its read must see applied. 0: others are
+  // to ask.
   uint64_t ConfirmHere(uint32_t patience_ms) {
     Bell bell;
     Read read;
-    if (!BeginRead(&bell, &read)) return 0;
+    std::unique_lock lock(mutex_);
+    if (!AddRead(&bell, &read)) return 0;
+    lock.unlock();
     Ask();
     const auto until = read.came + std::chrono::milliseconds(patience_ms);
     while (StateOf(read) == ReadState::kWaits) {
       const auto left = std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now());
       if (left.count() <= 0 || !bell.WaitFor(left)) GiveUp(read);
     }
-    EndReads(&bell);
-    if (StateOf(read) != ReadState::kConfirmed) return 0;
+    lock.lock();
+    std::erase(readers_, &bell);
+    if (StateLocked(read) != ReadState::kConfirmed) return 0;
     CountRead(read);
-    return read.index;
+    return follower_ ? follower_->read_index() : read.index;
   }
   void TakeWord(uint64_t node, const WireMessage& message) override {
     {
       const std::lock_guard lock(mutex_);
-      if (!leader_ || leader_->term() != message.term) return;
-      if (leader_->TakeWord(node, message.context, (message.flags & kReject) == 0)) TellReaders();
+      const bool yes = (message.flags & kReject) == 0;
+      const bool leads = leader_ && leader_->term() == message.term, follows = follower_ && follower_->term() == message.term;
+      if (leads && leader_->TakeWord(node, message.context, yes)) TellReaders();
+      if (follows && follower_->TakeWord(node, message.context, yes ? message.commit : 0)) TellReaders();
     }
     Ask();
+  }
+  uint64_t ReadIndexOf(uint64_t node, uint64_t term) override {
+    const std::lock_guard lock(mutex_);
+    return leader_ && leader_->term() == term ? leader_->ReadIndexOf(node) : 0;
   }
   bool Follows(uint64_t term) const override { return follows_ == term; }
 
@@ -566,8 +580,21 @@ class Replicator final : public GroupEnd {
   void TellReaders() {
     for (Bell* bell : readers_) bell->Ring();
   }
-  // Whether a majority can be asked for reads.
+  Questions* Asking() { return leader_ ? &leader_->questions : follower_ ? &follower_->questions : nullptr; }
+  bool AddRead(Bell* bell, Read* read) {
+    if (Asking() == nullptr || !CanAsk()) return false;
+    const uint64_t question = leader_ ? leader_->AddRead() : follower_->questions.AddRead();
+    *read = {lend_, question, leader_ ? leader_->commit() : 0, std::chrono::steady_clock::now()};
+    if (std::find(readers_.begin(), readers_.end(), bell) == readers_.end()) readers_.push_back(bell);
+    return true;
+  }
+  ReadState StateLocked(const Read& read) {
+    if (lend_ != read.lend || Asking()->gave_up(read.question)) return ReadState::kLost;
+    return Asking()->confirms(read.question) ? ReadState::kConfirmed : ReadState::kWaits;
+  }
+  // Whether a majority can be asked for reads; at a follower, its leader.
   bool CanAsk() const {
+    if (follower_) return streams_ != nullptr && streams_->To(follower_->leader(), kQuestionLane) != nullptr;
     int reached = 1;
     for (const auto& peer : leader_->peers()) {
       reached += peer.votes && streams_ != nullptr && streams_->To(peer.node, kQuestionLane) != nullptr;
@@ -879,7 +906,8 @@ class Replicator final : public GroupEnd {
 
   // The leader has committed up to `index`.
   void Commit(std::unique_lock<std::mutex>* lock, uint64_t index) {
-    const bool news = follower_->Commit(index) && (watching_ > 0 || follower_->commit() >= follower_->log.told() + kUntoldMax);
+    const bool awaited = watching_ > 0 || follower_->commit() < follower_->read_index();
+    const bool news = follower_->Commit(index) && (awaited || follower_->commit() >= follower_->log.told() + kUntoldMax);
     const bool wakes = asleep_ && follower_->log.told() < follower_->log.last();
     lock->unlock();
     if (news || wakes) News();
@@ -917,6 +945,7 @@ class Replicator final : public GroupEnd {
   bool accepts_ = false, asleep_ = false;
   int64_t ahead_us_ = 0;  // of the log's time before `SteadyUs`
   uint64_t lend_ = 0;
+  uint64_t last_question_ = 0;  // of the lends before
   bool writing_ = false, told_ = false, heard_ = false;
   std::atomic<bool> heard_lately_ = false;
   bool unwritten_ = false;  // the engine is to have written what waits

@@ -53,12 +53,15 @@ from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
 from marble.transport.wire.codec import Envelope
-from marble.types import Change, Members, Role, Transition
+from marble.types import NO_NODE, Change, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
 
 FAST_PATH_END_S: Final = 2.0
 """How long the end of a node waits for each of its streams of entries."""
+
+PAIR_DECIDES_MAX: Final = 3
+"""Of so many voters a follower and its leader are a majority."""
 
 REFUSAL_CHARS_MAX: Final = 400
 """Of the reason that another node gives."""
@@ -394,9 +397,15 @@ class Node:
         return future
 
     def confirm_quickly(self, group: int = GROUP) -> bool:
-        """As waiting for `read_index`, without the core and without waking the group. False: that is needed, as at a follower."""
-        replicator = self.replicator(group) if self.requests(group).role is Role.LEADER else None
-        index = 0 if replicator is None else replicator.confirm(self.options.confirm_timeout_s / 4)
+        """As waiting for `read_index`, by the fast path, which leaves the core alone and the group asleep. False: it cannot."""
+        requests, replicator = self.requests(group), self.replicator(group)
+        if self.fast_path is None or replicator is None:
+            return False
+        if (leader := requests.leader) not in (NO_NODE, self.options.node_id):
+            if len(requests.members.voters) > PAIR_DECIDES_MAX:
+                return False
+            self.fast_path.ask_at(leader)
+        index = replicator.confirm(self.options.confirm_timeout_s / 4)
         if index:
             self.catch_up(group, index)
         return index > 0
@@ -694,6 +703,8 @@ class Node:
         if peers == self._peers or self._transport is None:
             return
         self._peers = peers
+        if self.fast_path is not None:
+            self.fast_path.keep_asking(peers)
         try:
             self._transport.set_peers(peers)
         except UsageError:

@@ -57,10 +57,10 @@ class MessageKind(enum.IntEnum):
     PROPOSAL = 18
     """What the sender wants to have in the log of the group, as the row that it would be. Who does not lead passes it over."""
     CONFIRM = 19
-    """Whether the receiver still follows the sender in ``term``, and has voted for nobody later; ``context`` numbers the question. This and
-    the answer are for who borrows a log (`marble.fast_path`)."""
+    """Whether the receiver still follows the sender in ``term``, and has voted for nobody later; or, asked by a follower, still leads then.
+    ``context`` numbers the question. This and the answer are for who borrows a log (`marble.fast_path`)."""
     CONFIRM_RESPONSE = 20
-    """``reject``: it does not."""
+    """``reject``: it does not. ``commit``: a leader's, up to which the follower's reads must see."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,9 +52,15 @@ def refuse_word(envelope: Envelope, post: Callable[[Envelope], None]) -> bool:
     return asked.kind in CONFIRMING
 
 
-def _word_on(asked: Message, follows: bool) -> Message:
+def _word_on(asked: Message, follows: bool, read_index: int = 0) -> Message:
     return Message(
-        MessageKind.CONFIRM_RESPONSE, asked.to, asked.sender, asked.term, reject=not follows, context=asked.context
+        MessageKind.CONFIRM_RESPONSE,
+        asked.to,
+        asked.sender,
+        asked.term,
+        commit=read_index,
+        reject=not (follows or read_index),
+        context=asked.context,
     )
 
 
@@ -83,6 +89,10 @@ class SimulatedReplicator:
     breaks
         Whether a stream to a peer has broken since it was last asked. Nothing else tells that something was lost: a peer may have taken an
         append to its core, whose answer goes another way.
+    last_question
+        Numbers its questions. Real streams end with a node's life; here what an earlier one has asked may be answered yet.
+    follower_reads
+        See `marble.testing.plan.Plan`.
     """
 
     def __init__(
@@ -97,6 +107,8 @@ class SimulatedReplicator:
         look: Callable[[], None],
         chance: Callable[[float], bool],
         breaks: Callable[[], bool],
+        last_question: int = 0,
+        follower_reads: bool = False,
     ) -> None:
         self._group = group
         self._node = node
@@ -108,6 +120,8 @@ class SimulatedReplicator:
         self._look = look
         self._chance = chance
         self._breaks = breaks
+        self._last_question = last_question
+        self._follower_reads = follower_reads
         self._kernel: FastPathLeader | FastPathFollower | None = None
         self._held = self._heard = self._heard_lately = self._asleep = False
         self._peers: set[int] = set()
@@ -134,16 +148,18 @@ class SimulatedReplicator:
         self._held = False
 
     def lead(self, term: int, last: int, commit: int, voters: int, message_bytes_max: int) -> None:
-        self._kernel = FastPathLeader(self._group, term, last, commit, voters, message_bytes_max)
+        self._kernel = FastPathLeader(self._group, term, last, commit, voters, message_bytes_max, self._last_question)
         self._peers.clear()
         self._asked.clear()
         self._other = last
 
     def follow(self, leader: int, term: int, last: int, last_term: int, commit: int) -> None:
-        self._kernel = FastPathFollower(self._group, leader, term, last, last_term, commit)
+        self._kernel = FastPathFollower(self._group, leader, term, last, last_term, commit, self._last_question)
 
     def stop(self) -> int:
         kernel, self._kernel = self._kernel, None
+        if kernel is not None:
+            self._last_question = kernel.last_question
         self._left.update(self._writes | self._unapplied)
         self._writes.clear()
         self._unapplied.clear()
@@ -253,6 +269,10 @@ class SimulatedReplicator:
         """Have a read confirmed; `future` gets the entry that it must see applied. False: others are to do it."""
         check(not self._held, "a borrower acts while somebody holds it")
         kernel = self._kernel
+        if isinstance(kernel, FastPathFollower) and self._follower_reads:
+            self._reads.append((kernel.add_read(), 0, future))
+            self._ask_leader(kernel)
+            return True
         if not isinstance(kernel, FastPathLeader):
             return False
         question = kernel.add_read()
@@ -277,11 +297,25 @@ class SimulatedReplicator:
                 self._tell_readers(kernel)
             self._ask(kernel)
 
-    def _tell_readers(self, kernel: FastPathLeader) -> None:
+    def _ask_leader(self, kernel: FastPathFollower) -> None:
+        """Send the question that may go now, and give it up when it has had its time."""
+        question = kernel.next_question()
+
+        def miss() -> None:
+            if kernel is self._kernel and not (kernel.confirms(question) or kernel.gave_up(question)):
+                kernel.give_up()
+                self._tell_readers(kernel)
+
+        if question:
+            message = Message(MessageKind.CONFIRM, self._node, kernel.leader, kernel.term, context=question)
+            self._post(Envelope(self._group, message))
+            self._missing(miss)
+
+    def _tell_readers(self, kernel: FastPathLeader | FastPathFollower) -> None:
         reads, self._reads = self._reads, []
         for question, index, future in reads:
             if kernel.confirms(question):
-                future.set_result(index)
+                future.set_result(kernel.read_index if isinstance(kernel, FastPathFollower) else index)
             elif kernel.gave_up(question):
                 future.set_exception(UnavailableError("the others follow no more"))
             else:
@@ -292,7 +326,14 @@ class SimulatedReplicator:
         kernel = self._kernel
         if message.kind is MessageKind.CONFIRM:
             follows = isinstance(kernel, FastPathFollower) and kernel.term == message.term
-            self._post(Envelope(self._group, _word_on(message, follows)))
+            read_index = 0
+            if isinstance(kernel, FastPathLeader) and kernel.term == message.term:
+                read_index = kernel.read_index_of(message.sender)
+            self._post(Envelope(self._group, _word_on(message, follows, read_index)))
+        elif isinstance(kernel, FastPathFollower) and kernel.term == message.term:
+            if kernel.take_word(message.sender, message.context, message.commit):
+                self._tell_readers(kernel)
+            self._ask_leader(kernel)
         elif isinstance(kernel, FastPathLeader) and kernel.term == message.term:
             if self._asked.get(message.sender) == message.context:
                 del self._asked[message.sender]

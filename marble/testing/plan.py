@@ -182,6 +182,9 @@ class Plan:
     """Chance that a first node begins with an older marble, which some later life of it leaves behind."""
     lending: float = 0.7
     """Chance that a group of a node lends its log to the native kernel while its leader is steady."""
+    follower_reads: bool = False
+    """Followers, too, have reads confirmed by who borrows their logs. That changes all that follows in a history, so only one plan has
+    it: planted bugs and former faults need the others' histories as they are."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     heal_us: int = 60_000 * MILLISECOND
@@ -280,6 +283,22 @@ PLANS: Final[dict[str, Plan]] = {
             process=ProcessFaults(0.05, 0.2, 500_000, elections=0.3),
             load=Load(clients=8, think_us=30_000, timeout_us=1_000_000, keys=2, reads=0.8, deletes=0.0, stray=0.8),
             check_quorum=False,
+        ),
+        # Followers ask their leaders how far to read. Leaders stay for long, also when they are cut off.
+        replace(
+            _CALM,
+            name="follower-reads",
+            network=NetworkFaults(
+                5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05
+            ),
+            process=ProcessFaults(0.02, 0.03, 500_000, elections=0.03),
+            operations=Operations(changes=0.05, transfers=0.05),
+            load=Load(clients=10, think_us=60_000, timeout_us=500_000, keys=1, reads=0.7, deletes=0.0, stray=0.8),
+            check_quorum=False,
+            quiesce_ticks=15,
+            lending=0.9,
+            at_leaders=0.1,
+            follower_reads=True,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.
         replace(
@@ -380,7 +399,7 @@ SCENARIOS: Final[dict[str, Plan]] = {
 
 SWARM: Final = "swarm"
 SWARM_FILES: Final = "swarm-files"
-_IN_MEMORY: Final = [name for name, plan in PLANS.items() if plan.tables is None]
+_IN_MEMORY: Final = [name for name, plan in PLANS.items() if plan.tables is None and not plan.follower_reads]
 
 
 def plan_for(name: str, seed: int, nodes: int = 0) -> Plan:

@@ -138,6 +138,8 @@ class SimulatedProcess:
                 lambda: self._look(group),
                 self._loop.chance,
                 lambda: self._loop.chance(self._context.plan.network.breaks),
+                self._life << 32,
+                plan.follower_reads,
             )
         driver = Driver(
             group,

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from marble._core.fast_path import FastPathLeader
+from marble._core.fast_path import FastPathFollower, FastPathLeader
 
 
-def leader_of(voters: int) -> FastPathLeader:
-    leader = FastPathLeader(0, 1, 0, 0, voters, 1 << 20)
+def leader_of(voters: int, commit: int = 0, last_question: int = 0) -> FastPathLeader:
+    leader = FastPathLeader(0, 1, commit, commit, voters, 1 << 20, last_question)
     for peer in range(2, voters + 1):
         leader.add_peer(peer, True, 0)
     return leader
@@ -35,6 +35,56 @@ def test_one_that_does_not_follow_keeps_nobody_from_confirming() -> None:
     assert not leader.take_word(2, question, False)
     assert leader.take_word(3, question, True)
     assert leader.confirms(question)
+
+
+def test_a_late_word_confirms_nothing_in_the_next_lend() -> None:
+    former = leader_of(3)
+    asked = former.add_read()
+    assert former.next_question(2) == asked
+    leader = leader_of(3, last_question=former.last_question)
+    question = leader.add_read()
+    assert leader.next_question(2) == question
+    assert not leader.take_word(2, asked, True)
+    assert not leader.confirms(question)
+
+
+@pytest.mark.parametrize(("voters", "of_voter", "of_learner"), [(1, 7, 7), (2, 7, 0), (3, 7, 0), (4, 0, 0), (5, 0, 0)])
+def test_a_leader_says_how_far_to_read_if_it_is_a_majority_with_who_asks(
+    voters: int, of_voter: int, of_learner: int
+) -> None:
+    leader = leader_of(voters, commit=7)
+    leader.add_peer(9, False, 0)
+    assert [leader.read_index_of(node) for node in (2, 9, 10)] == [of_voter, of_learner, of_learner]
+
+
+def follower_of(last_term: int) -> FastPathFollower:
+    """Of node 1 in term 2, with a log of 10 entries of which 3 are committed."""
+    return FastPathFollower(0, 1, 2, 10, last_term, 3)
+
+
+def test_a_follower_s_read_is_confirmed_by_its_leader_s_word_on_a_later_question() -> None:
+    follower = follower_of(2)
+    first = follower.add_read()
+    assert follower.next_question() == first
+    second = follower.add_read()
+    assert follower.next_question() == 0
+    assert not follower.take_word(3, first, 5)
+    assert not follower.take_word(1, second, 5)
+    assert follower.take_word(1, first, 5)
+    assert (follower.confirms(first), follower.confirms(second), follower.read_index) == (True, False, 5)
+    assert follower.next_question() == second
+    assert follower.take_word(1, second, 0)
+    assert follower.gave_up(second)
+
+
+@pytest.mark.parametrize(("last_term", "read_index", "committed"), [(2, 8, 8), (2, 12, 10), (1, 8, 3)])
+def test_that_word_commits_only_what_is_known_to_be_the_leader_s(
+    last_term: int, read_index: int, committed: int
+) -> None:
+    follower = follower_of(last_term)
+    follower.add_read()
+    assert follower.take_word(1, follower.next_question(), read_index)
+    assert follower.commit_index == committed
 
 
 @pytest.mark.parametrize("voters", [2, 3, 4, 5])

@@ -1,0 +1,103 @@
+"""Linearizable reads of a node's own process, and scans from afar: confirmed by the fast path, at followers too."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+
+import marble
+from marble.errors import UnavailableError
+from marble.node.node import Node
+
+
+def node_of(cluster: Cluster, number: int) -> Node:
+    return cluster.servers[number]._started("a test").node
+
+
+def connect(cluster: Cluster) -> marble.Database:
+    return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
+
+
+def test_each_node_has_all_that_a_client_was_told(shared: Cluster, table: str) -> None:
+    """Such a write is answered before any node has applied it, and before followers know that it is committed."""
+    told, done = 0, threading.Event()
+
+    def read(number: int) -> int:
+        node, here, quick = node_of(shared, number), shared.servers[number].database.table(table), 0
+        while not done.is_set() or not quick:
+            key = told
+            if node.confirm_quickly():
+                quick += 1
+                assert here.get(key, consistency="local") is not None, key
+        return quick
+
+    with connect(shared) as db, ThreadPoolExecutor(3) as threads:
+        written = db.table(table)
+        written.write(rows(0, 1))
+        readers = [threads.submit(read, number) for number in shared.servers]
+        try:
+            for key in range(1, 200):
+                written.write(rows(key, key + 1))
+                told = key
+        finally:
+            done.set()
+        assert all(reader.result(WAIT_S) for reader in readers)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., Cluster], leads: bool) -> None:
+    cluster = make_cluster()
+    number = cluster.leader() if leads else cluster.follower()
+    node, table = node_of(cluster, number), cluster.servers[number].database.create_table("t", SCHEMA, ["id"])
+    eventually(node.confirm_quickly, "a quick read")
+    for other in [*cluster.servers.keys() - {number}]:
+        cluster.stop_node(other)
+    assert not node.confirm_quickly()
+    with pytest.raises(UnavailableError):
+        table.get(1)
+
+
+def test_followers_of_five_ask_by_the_core(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(5)
+    number = cluster.follower()
+    table = cluster.servers[number].database.create_table("t", SCHEMA, ["id"])
+    table.write(rows(0, 1))
+    assert table.get(0) is not None
+    assert not node_of(cluster, number).confirm_quickly()
+
+
+@pytest.mark.long
+def test_reads_leave_partitions_asleep(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster()
+    nodes = [node_of(cluster, number) for number in cluster.servers]
+    with connect(cluster) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=3)
+        table.write(rows(0, 30))
+        tables = [table, *(server.database.table("t") for server in cluster.servers.values())]
+        groups = [table.info.group(number) for number in range(3)]
+
+        def sleep() -> bool:
+            return all(node.call(lambda raft: raft.quiesced, group).result() for node in nodes for group in groups)
+
+        def read_in_their_sleep() -> bool:
+            eventually(sleep, "sleep")
+            assert [(each.count_rows(), each.scan().to_table().num_rows) for each in tables] == 4 * [(30, 30)]
+            return sleep()
+
+        # A follower's first read has no stream to ask on yet.
+        eventually(read_in_their_sleep, "reads that wake nobody")
+
+
+def test_look_ups_from_afar_are_counted(shared: Cluster, table: str) -> None:
+    def counted() -> int:
+        return sum(node_of(shared, number).metrics.snapshot()["reads_confirmed"] for number in shared.servers)
+
+    with connect(shared) as db:
+        found, before = db.table(table), counted()
+        for key in range(50):
+            found.get(key)
+    assert counted() - before >= 50
