@@ -485,7 +485,7 @@ class LocalBackend:
         if self.node.decides_alone(group):
             self.node.catch_up(group)
             return
-        if not self.lease_reads and self.node.confirm_quickly(group):
+        if self.node.confirm_quickly(group, self.lease_reads):
             return
         try:
             self.node.read_index(group, lease=self.lease_reads).result(

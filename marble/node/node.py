@@ -396,12 +396,15 @@ class Node:
         self._post(group, lambda: pending.add_read(future, self._clock.monotonic(), lease), future)
         return future
 
-    def confirm_quickly(self, group: int = GROUP) -> bool:
+    def confirm_quickly(self, group: int = GROUP, lease: bool = False) -> bool:
         """As waiting for `read_index`, by the fast path, which leaves the core alone and the group asleep. False: it cannot."""
         requests, replicator = self.requests(group), self.replicator(group)
-        if self.fast_path is None or replicator is None:
+        leader = requests.leader
+        leads = leader == self.options.node_id
+        # A lease is the core's, and spares the question.
+        if self.fast_path is None or replicator is None or leader == NO_NODE or (leads and lease):
             return False
-        if (leader := requests.leader) not in (NO_NODE, self.options.node_id):
+        if not leads:
             if len(requests.members.voters) > PAIR_DECIDES_MAX:
                 return False
             self.fast_path.ask_at(leader)

@@ -415,7 +415,7 @@ class TablesService:
     def _confirm(self) -> None:
         """Wait until what this node has applied is at least what was committed anywhere when the call came."""
         group, lease = self._backend.group, self._backend.lease_reads
-        if lease or not self._node.confirm_quickly(group):
+        if not self._node.confirm_quickly(group, lease):
             self._result(self._node.read_index(group, lease), self._node.options.read_timeout_s, UnavailableError)
 
     # -- actions -----------------------------------------------------------------------------------------------------

@@ -288,9 +288,7 @@ PLANS: Final[dict[str, Plan]] = {
         replace(
             _CALM,
             name="follower-reads",
-            network=NetworkFaults(
-                5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05
-            ),
+            network=NetworkFaults(5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05),
             process=ProcessFaults(0.02, 0.03, 500_000, elections=0.03),
             operations=Operations(changes=0.05, transfers=0.05),
             load=Load(clients=10, think_us=60_000, timeout_us=500_000, keys=1, reads=0.7, deletes=0.0, stray=0.8),
