@@ -22,6 +22,7 @@ from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.machine import TableMachine
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
+from marble.runtime.settling import is_completing
 
 
 class _Known(NamedTuple):
@@ -79,6 +80,8 @@ class LocalWriter:
         replicator = self._node.replicator(self._group)
         if self._gathered is None or replicator is None or self._inbox.has_offers or self._node.lacks_space:
             return 0
+        if is_completing() and self._is_held():
+            return 0
         written = None if plain is None else replicator.write(plain, self._entry_bytes_max, known_at, batch)
         if written is None:
             self._look()
@@ -87,6 +90,11 @@ class LocalWriter:
         if not committed:
             return self._await(index, term, timeout_s)
         return index
+
+    def _is_held(self) -> bool:
+        """Whether the engine holds the fast path, as it may while it calls back who is refused. On its thread."""
+        lending = self._node.requests(self._group).driver.lending
+        return lending is not None and lending.held
 
     def _look(self) -> None:
         """See what the table takes now, for the writes that come: rows of it may be held by now, or keys have moved."""

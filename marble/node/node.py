@@ -52,6 +52,7 @@ from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
+from marble.runtime.settling import is_completing
 from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Change, Members, Role, Transition
 
@@ -403,6 +404,8 @@ class Node:
         leads = leader == self.options.node_id
         # A lease is the core's, and spares the question.
         if self.fast_path is None or replicator is None or leader == NO_NODE or (leads and lease):
+            return False
+        if is_completing():
             return False
         if not leads:
             if len(requests.members.voters) > PAIR_DECIDES_MAX:

@@ -113,6 +113,11 @@ class Lending:
         return self._lent is not None
 
     @property
+    def held(self) -> bool:
+        """Whether the borrower waits, from `enter` to `settle`."""
+        return self._held
+
+    @property
     def leads(self) -> bool:
         """Whether the borrower takes in proposals."""
         return self._lent is not None and self._lent[0] is Role.LEADER

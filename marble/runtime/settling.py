@@ -43,6 +43,11 @@ def completes_calls() -> None:
     _here.completes = True
 
 
+def is_completing() -> bool:
+    """Whether the calling thread is one. It may hold the state of a fast path, and would wait for itself if it used that."""
+    return _here.completes
+
+
 class EngineFuture(Future[Any]):
     """One that an engine's thread ends, and therefore cannot wait for."""
 

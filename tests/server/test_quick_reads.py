@@ -61,6 +61,15 @@ def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., 
         table.get(1)
 
 
+def test_the_engine_does_not_wait_for_itself(make_cluster: Callable[..., Cluster]) -> None:
+    """A callback of a write may run there, while the fast path is held."""
+    cluster = make_cluster()
+    for number in cluster.servers:
+        node = node_of(cluster, number)
+        eventually(node.confirm_quickly, "a quick read")
+        assert node.call(lambda _, node=node: node.confirm_quickly()).result(WAIT_S) is False
+
+
 def test_followers_of_five_ask_by_the_core(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(5)
     number = cluster.follower()
