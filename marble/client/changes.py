@@ -70,6 +70,8 @@ class RemoteChanges:
         Told the endpoint of a node whose stream broke off: it may be cut off from the others, and still be taken for the leader.
     applied
         Up to which entry the node at an endpoint has applied, at least.
+    is_silent
+        Whether it has not answered lately, about whatever.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class RemoteChanges:
         wait: Wait = lambda _: None,
         refused: Callable[[str], None] = lambda _: None,
         applied: Callable[[str], int] = lambda _: 0,
+        is_silent: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -96,6 +99,7 @@ class RemoteChanges:
         self._wait = wait
         self._refused = refused
         self._applied = applied
+        self._is_silent = is_silent
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
@@ -121,13 +125,18 @@ class RemoteChanges:
 
     @property
     def is_behind(self) -> bool:
+        # To give a node up takes seconds, which all of its streams are to spend at the same time.
+        return self._has_more and not (self._reader is not None and self._is_silent(self._reader[0]))
+
+    @property
+    def _has_more(self) -> bool:
         waits_for_news = self.index is not None and self._there <= self.index < self._until and self._left_s
         return self._closed.is_set() or not waits_for_news
 
     def rest(self, wake: Callable[[], None]) -> bool:
         if self._first is not None:
             wake()
-        elif self._waiting is None or self.is_behind:
+        elif self._waiting is None or self._has_more:
             return False
         else:
             self._waiting.rest(wake)
@@ -184,7 +193,7 @@ class RemoteChanges:
             self._waiting = None
         if self._waiting is not None:
             return True
-        if self.index is None or self.is_behind or time.monotonic() < self._again or self._left_s < WORTH_S:
+        if self.index is None or self._has_more or time.monotonic() < self._again or self._left_s < WORTH_S:
             return False
         waiting = self._wait(self.index)
         if waiting is None or (self._reader is not None and not waiting.begins(BEGIN_S)):

@@ -759,9 +759,16 @@ class RemoteBackend:
             stream = self._call_streams.at(leader)
             return stream and stream.follow(self._group, [info.id for info in request.tables], wanted, since)
 
-        timeout_s, refused = self._options.timeout_s, self._tracker.refused
         return RemoteChanges(
-            request, self._follow, self._watched, timeout_s, self._closed, wait, refused, self._applied
+            request,
+            self._follow,
+            self._watched,
+            self._options.timeout_s,
+            self._closed,
+            wait,
+            self._tracker.refused,
+            self._applied,
+            self._tracker.is_silent,
         )
 
     def _applied(self, endpoint: str) -> int:

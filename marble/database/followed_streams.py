@@ -140,7 +140,10 @@ class FollowedStreams:
                     self._sharing -= 1
                     return
                 number = self._behind.popleft()
-            self._fetch(number)
+            if self._streams[number].is_behind:
+                self._fetch(number)
+            else:
+                _start(partial(self._fetch, number))  # Its node has fallen silent meanwhile.
 
     def _begin(self, number: int, begin: Callable[[], ChangeStream]) -> None:
         try:

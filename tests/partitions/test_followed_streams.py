@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +15,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.database.followed_streams import SHARED_THREADS, FollowedStreams
 from marble.model.changes import OPERATION, WRITE
 
 PARTITIONS = 24
@@ -80,6 +83,40 @@ def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table, thr
             assert taken.result(WAIT_S)[0] == [*range(ROWS)]
         finally:
             changes.close()
+
+
+class Hanging:
+    """A stream that is behind until its node is known to be `silent`, and gives its end when all have been asked for theirs."""
+
+    deadline = math.inf
+
+    def __init__(self, silent: threading.Event, asked: threading.Barrier | None) -> None:
+        self._silent, self._asked = silent, asked
+
+    @property
+    def is_behind(self) -> bool:
+        return not self._silent.is_set()
+
+    def rest(self, wake: object) -> bool:
+        return False
+
+    def __next__(self) -> None:
+        self._silent.wait(WAIT_S)
+        if self._asked is not None:
+            self._asked.wait(WAIT_S)
+        raise StopIteration
+
+    def close(self) -> None:
+        pass
+
+
+def test_those_of_a_silent_node_wait_for_it_at_the_same_time() -> None:
+    silent, asked = threading.Event(), threading.Barrier(PARTITIONS - SHARED_THREADS)
+    with contextlib.closing(FollowedStreams(None)) as streams:
+        for number in range(PARTITIONS):
+            streams.follow(number, Hanging(silent, None if number < SHARED_THREADS else asked))
+        silent.set()
+        assert [streams.next().step for _ in range(PARTITIONS)] == PARTITIONS * [None]
 
 
 def test_those_that_rest_end_at_the_deadline(table: marble.Table) -> None:
