@@ -66,7 +66,7 @@ def test_who_has_the_partitions_follows_them_without_threads(
                 coming = reader.submit(next, changes)
                 table.write(rows(number, number + 1))
                 assert coming.result(WAIT_S)["id"].to_pylist() == [number]
-            assert not changes._streams._taken
+            assert len(changes._streams._resting) == table.partitions
             rest = reader.submit(list, changes)
             changes.close()
             assert rest.result(WAIT_S) == []
@@ -90,7 +90,7 @@ def test_who_follows_without_threads_misses_nothing_when_leaders_change(make_clu
 
             def rests() -> bool:
                 follows(40)
-                return not changes._streams._taken
+                return len(changes._streams._resting) == table.partitions
 
             eventually(rests, "partitions without threads")
             cluster.stop_node(next(place.leader for place in db.partitions("t") if place.leader))
