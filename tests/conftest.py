@@ -33,7 +33,7 @@ def pytest_configure() -> None:
 
 
 def pytest_sessionstart() -> None:
-    """A shell starts what it runs in the background with SIGINT ignored, and so would the processes of tests be."""
+    """A shell starts what it runs in the background with SIGINT ignored, which the processes of tests would inherit."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 

@@ -130,6 +130,7 @@ class RemoteChanges:
 
     @property
     def _has_more(self) -> bool:
+        """Whether the next step, or the end, needs no news."""
         waits_for_news = self.index is not None and self._there <= self.index < self._until and self._left_s
         return self._closed.is_set() or not waits_for_news
 

@@ -35,11 +35,7 @@ def write_orders(tmp_path: Path) -> Path:
     return path
 
 
-ON_A_TERMINAL = (
-    "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler);"
-    "from marble.commands.cli import main; sys.exit(main())"
-)
-"""A shell starts what it runs in the background with SIGINT ignored; a test must not depend on where it runs."""
+MAIN = "import sys; from marble.commands.cli import main; sys.exit(main())"
 
 
 EVERY_WAIT_IS_LONG = "from marble.client import leader_client; leader_client.TOLD_AFTER_S = 0;"
@@ -47,7 +43,7 @@ EVERY_WAIT_IS_LONG = "from marble.client import leader_client; leader_client.TOL
 
 
 def demo(*arguments: str) -> list[str]:
-    return [sys.executable, "-P", "-c", EVERY_WAIT_IS_LONG + ON_A_TERMINAL, "demo", *arguments]
+    return [sys.executable, "-P", "-c", EVERY_WAIT_IS_LONG + MAIN, "demo", *arguments]
 
 
 def is_alive(pid: int) -> bool:
