@@ -128,6 +128,7 @@ def test_who_stands_still_for_a_while_keeps_its_sockets(sockets: str) -> None:
         assert echo(endpoint, b"1") == b"1"
         quick = way_to("127.0.0.1", port)
         process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)  # Its threads may answer until they have all stopped.
         with pytest.raises(STREAM_ERRORS) as failed:
             echo(endpoint, b"2")
         process.send_signal(signal.SIGCONT)

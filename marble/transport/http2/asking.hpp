@@ -45,10 +45,9 @@ inline arrow::Result<SocketOffer> AskPlainly(const CallPlace& place, const CallH
   ARROW_ASSIGN_OR_RAISE(std::string message, action.SerializeToString());
   call->Send({{message.data(), message.size()}});
   call->FinishSending();
-  const auto until = std::chrono::steady_clock::now() + time;
   const auto answer = call->Receive();
   *says = answer != nullptr || !call->trailers().empty();
-  if (!*says && std::chrono::steady_clock::now() >= until) return arrow::Status::IOError("Deadline Exceeded");
+  if (!*says && call->late()) return arrow::Status::IOError("Deadline Exceeded");
   if (answer == nullptr || answer->size() > static_cast<int64_t>(kOfferMax)) return NoOffer(*says);
   const auto result = fl::Result::Deserialize(std::string_view(*answer));
   return result.ok() && result->body != nullptr ? SocketOffer::Decode(std::string_view(*result->body)) : NoOffer(*says);

@@ -139,6 +139,8 @@ class GrpcCall {
   const Headers& trailers() const { return headers_; }
   // And what is wrong with what it said, or with the connection.
   const std::string& trouble() const { return trouble_; }
+  // Whether nothing came for as long as `LimitWaits` says. The kernel counts that in ticks, and may be sooner than a clock.
+  bool late() const { return late_; }
 
   // Which end of the connection this is, as gRPC's server names it.
   std::string own_name() const { return NameOfOwn(socket_); }
@@ -418,6 +420,7 @@ class GrpcCall {
       if ((replied_ || consumed_ >= kFrameMax) && !HasMore()) SpeakUp();
       const ssize_t read = recv(socket_, in_.data() + end_, in_.size() - end_, 0);
       if (read < 0 && errno == EINTR) continue;
+      late_ = read < 0 && errno == EAGAIN;
       if (read <= 0) return Fail(read == 0 ? "Connection reset by the other end" : std::strerror(errno));
       end_ += static_cast<size_t>(read);
     }
@@ -455,7 +458,7 @@ class GrpcCall {
   Headers headers_;
   uint32_t consumed_ = 0;
   bool replied_ = false;  // There is something in `replies_`, unless it has left with a frame.
-  bool begun_ = false, ends_ = false, ended_ = false;
+  bool begun_ = false, ends_ = false, ended_ = false, late_ = false;
 };
 
 }  // namespace marble
