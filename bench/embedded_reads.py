@@ -19,12 +19,11 @@ from partitions import SCHEMA, batch, nodes_of
 import marble
 from marble.commands.demo.processes import Nodes, running_on_free_ports
 from marble.config import load_config
-from marble.server.server import RaftServer, server_from_config
+from marble.server.server import server_from_config
 from marble.types import Role
 
 ROWS = 10_000
 HERE = 3
-PATIENCE_S = 30.0
 
 
 def rate(table: marble.Table, seconds: float) -> float:
@@ -36,13 +35,9 @@ def rate(table: marble.Table, seconds: float) -> float:
     return calls / took
 
 
-def lead(server: RaftServer, db: marble.Database, node: int) -> None:
-    """Let `node` lead."""
+def lead(db: marble.Database, node: int) -> None:
+    """Return when `node` leads."""
     db._backend.order("transfer_leadership", b'{"to": %d}' % node)
-    deadline = time.monotonic() + PATIENCE_S
-    while (server.get_role() is Role.LEADER) != (node == HERE):
-        assert time.monotonic() < deadline, f"node {node} does not lead"
-        time.sleep(0.01)
 
 
 def measure(seconds: float, rounds: int) -> dict[str, list[float]]:
@@ -65,8 +60,10 @@ def measure(seconds: float, rounds: int) -> dict[str, list[float]]:
             here = server.database.table("t")
             for _ in range(rounds):
                 for who, leader, table in (("client", 1, afar), ("follower", 1, here), ("leader", HERE, here)):
-                    lead(server, db, leader)
+                    lead(db, leader)
+                    here.get(0)  # This node has heard of the new leader then.
                     rate(table, seconds / 4)  # Streams are opened.
+                    assert (server.get_role() is Role.LEADER) == (leader == HERE), f"node {leader} does not lead"
                     rates[who].append(rate(table, seconds))
     return rates
 
