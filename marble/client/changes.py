@@ -113,9 +113,8 @@ class RemoteChanges:
         self._first: ChangeStep | None = self._take()
         self._begun = True
         self.span = None if self._first is None else self._first.span
-        self._again = (
-            0.0  # A call that was refused at once came too early: the next one follows when this has caught up.
-        )
+        # A call that was refused at once came too early: the next one follows when this has caught up.
+        self._again = 0.0
 
     def __next__(self) -> ChangeStep:
         step, self._first = self._first or self._take(), None

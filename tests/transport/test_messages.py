@@ -180,6 +180,23 @@ def test_a_peer_that_is_not_there_is_an_error_that_says_so(stack: contextlib.Exi
         one.send_message(2, b"x")
 
 
+def test_a_way_back_that_comes_late_does_not_connect_again(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else each would be the other's visitor, and keep the other's link for good."""
+    wait_until(lambda: pair.two.connected(1))
+    link = pair.one._peers.links[2]
+    pair.stack.callback(link.request_stop)
+    monkeypatch.setattr(link, "request_stop", lambda: None)  # Two has not heard of it yet.
+    pair.one.disconnect_from_peer(2)
+    opened = count(pair.two, "streams_opened")
+    pair.two._peers.links[1]._control.break_off("it is to come anew")
+    wait_until(lambda: count(pair.two, "streams_opened") > opened + 1 or 2 in pair.one._peers.links)
+    with pytest.raises(UsageError, match="not connected to"):
+        pair.one.send_message(2, b"x")
+    # Who wants it is answered.
+    pair.two.connect_to_peer(1, pair.one.endpoint, timeout_s=DEADLINE_S)
+    wait_until(lambda: pair.one.connected(2))
+
+
 def test_members_of_a_cluster_stay_connected(pair: Pair) -> None:
     pair.one.set_peers({1: pair.one.endpoint, 2: pair.two.endpoint, 3: "127.0.0.1:1"})
     with pytest.raises(UsageError, match="is a member of the cluster"):

@@ -49,6 +49,9 @@ BUNDLED: Final = 1 << 13
 CONFIRMS: Final = 1 << 14
 """A feature: a stream of them may bring questions whether the leader is still followed."""
 
+WAY_BACK: Final = 1 << 15
+"""A feature of a stream, said by who opens it: it only answers a visitor, and is no visit itself."""
+
 LEVEL_SHIFT: Final = 16
 """From this bit on the features are a number: the node's `marble.model.features.FeatureLevel`."""
 

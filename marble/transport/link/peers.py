@@ -4,7 +4,8 @@ Rule 1: this decides which links there are. A link that is no longer wanted is t
 stops the transport can: `stop` names it until its threads have ended.
 
 Invariants:
-- There is a link to a node exactly while somebody has named it, or it has a stream open to this one.
+- There is a link to a node exactly while somebody has named it, or it has a stream open to this one. A way back is no such stream:
+  else two nodes could keep each other as visitors for good.
 - Where both the cluster and a user say where a node is, the cluster is right.
 """
 
@@ -124,6 +125,10 @@ class Peers:
         """These are not wanted any more; the caller tells them to stop. Called under the lock."""
         self._leaving = [link for link in self._leaving if not link.join(0.0)] + gone
 
+    def is_named(self, peer: int) -> bool:
+        """Whether the cluster or a user wants a link to `peer`."""
+        return peer in self._members or peer in self._companions
+
     def find(self, peer: int | str) -> Peering | None:
         """The link to a node, by its id or its ``host:port``."""
         if isinstance(peer, int):
@@ -131,10 +136,24 @@ class Peers:
         return next((link for link in self.links.values() if peer in (link.endpoint, *link.endpoint.split(","))), None)
 
     @contextlib.contextmanager
-    def visit(self, sender: int, endpoint: str) -> Iterator[None]:
-        """While a stream of `sender` is open there is a way back, also if it is none of the peers that this node knows."""
+    def visit(self, sender: int, endpoint: str, way_back: bool = False) -> Iterator[bool]:
+        """While a stream of `sender` is open there is a way back, also if it is none of the peers that this node knows.
+
+        Gives whether the stream is wanted: one that is itself a `way_back` only as long as `sender` is named.
+        """
+        if not self._arrive(sender, endpoint, way_back):
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            self._depart(sender)
+
+    def _arrive(self, sender: int, endpoint: str, way_back: bool) -> bool:
         fresh = None
         with self._lock:
+            if way_back and not self.is_named(sender):
+                return False
             if sender not in self.links:
                 if not endpoint or len(self.visitors) >= VISITORS_MAX:
                     raise ProtocolError(f"node {sender} is not a peer of node {self._node_id}")
@@ -153,20 +172,20 @@ class Peers:
         elif not link.connected:
             # Who comes from there can be reached again, most likely.
             link.poke()
-        try:
-            yield
-        finally:
-            gone = None
-            with self._lock:
-                self.visitors[sender] -= 1
-                if not self.visitors[sender]:
-                    del self.visitors[sender]
-                    if sender not in self._members and sender not in self._companions:
-                        gone = self.links.get(sender)
-                        self._leave([] if gone is None else [gone])
-                        self.links = {peer: link for peer, link in self.links.items() if peer != sender}
-            if gone is not None:
-                gone.request_stop()
+        return True
+
+    def _depart(self, sender: int) -> None:
+        gone = None
+        with self._lock:
+            self.visitors[sender] -= 1
+            if not self.visitors[sender]:
+                del self.visitors[sender]
+                if not self.is_named(sender):
+                    gone = self.links.get(sender)
+                    self._leave([] if gone is None else [gone])
+                    self.links = {peer: link for peer, link in self.links.items() if peer != sender}
+        if gone is not None:
+            gone.request_stop()
 
 
 def _carry_out(gone: list[Peering], fresh: list[Peering]) -> None:

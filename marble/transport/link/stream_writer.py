@@ -27,7 +27,7 @@ from marble.runtime.env import Clock, Random
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import Carrier, Stream
-from marble.transport.link.handshake import ECHO, ONLY, SPREAD, Handshake
+from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.options import TransportOptions
@@ -53,6 +53,7 @@ class LinkContext:
     - ``unreachable``: called with the peer's id, on a writer's thread, whenever a stream broke or could not be opened.
     - ``way_lost``: called with the peer's id when one of several ways to it was lost, and whether entries were under way on it.
     - ``failed``: called on a writer's thread with an error that is ours; the thread ends after it.
+    - ``is_named``: whether the cluster or a user wants the link to a peer; else it is the way back to a visitor.
     """
 
     carrier: Carrier
@@ -64,6 +65,7 @@ class LinkContext:
     unreachable: Callable[[int], None]
     way_lost: Callable[[int, bool], None]
     failed: Callable[[BaseException], None]
+    is_named: Callable[[int], bool] = lambda _: True
 
 
 class StreamWriter:
@@ -323,7 +325,8 @@ class StreamWriter:
                 raise fl.FlightCancelledError("the link stops")
             self._heard = None
             self._greeting_at = self._context.clock.monotonic()
-            self.features = self._context.handshake.call(self.peer, self._lane, stream, ONLY if self._only else 0)
+            own = (ONLY if self._only else 0) | (0 if self._context.is_named(self.peer) else WAY_BACK)
+            self.features = self._context.handshake.call(self.peer, self._lane, stream, own)
         except BaseException:
             self._forget(stream)
             raise

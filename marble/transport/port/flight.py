@@ -151,8 +151,9 @@ class FlightTransport(Messaging):
             unreachable=lambda peer: self._unreachable(peer),
             way_lost=lambda peer, carried: self._way_lost(peer, carried),
             failed=lambda error: self._failed(error),
+            is_named=lambda peer: self._peers.is_named(peer),
         )
-        self._peers = Peers(node_id, lambda peer, endpoint: make_link(peer, endpoint, self._codec, self._context))
+        self._peers: Peers = Peers(node_id, lambda peer, endpoint: make_link(peer, endpoint, self._codec, self._context))
         messages = MessageReceiver(
             MessageCodec(self._codec, self.options.message_bytes_max),
             self._deliver,

@@ -14,7 +14,7 @@ import pyarrow.flight as fl
 from marble.errors import ProtocolError
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import Arrival, FlightArrival
-from marble.transport.link.handshake import ECHO, ONLY, SPREAD, Chunk, Handshake
+from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Chunk, Handshake
 from marble.transport.link.latest_streams import LatestStreams
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.options import TransportOptions
@@ -79,8 +79,9 @@ class IncomingStreams:
                 return
             if not self._handshake.confirm(caller, chunks):
                 return
-            with self._peers.visit(hello.sender, hello.endpoint):
-                self._take_lane(hello, chunks, arrival, newest)
+            with self._peers.visit(hello.sender, hello.endpoint, bool(hello.features & WAY_BACK)) as wanted:
+                if wanted:
+                    self._take_lane(hello, chunks, arrival, newest)
 
     def _take_lane(self, hello: Hello, chunks: Iterator[Chunk], arrival: Arrival, newest: Callable[[], bool]) -> None:
         """What a stream brings that began with `hello`."""
