@@ -235,7 +235,13 @@ class Groups:
         """The link to `peer` was lost."""
         for driver in self:
             if peer in driver.raft.progress:
-                self.use(driver.group).raft.report_unreachable(peer)
+                self._lose(driver.group, peer)
+
+    def _lose(self, group: int, peer: int) -> None:
+        raft = self.use(group).raft
+        raft.report_unreachable(peer)
+        if raft.transferee == peer:
+            raft.transfer_leadership(raft.id)  # Called off: until it has timed out nothing would be written.
 
     def report_way_lost(self, peer: int) -> None:
         """One of several ways to `peer` was lost, with entries under way on it."""
@@ -279,7 +285,7 @@ class Groups:
             if not self._send(peer, outgoing[peer]):
                 lost = {envelope.group for envelope in outgoing[peer]}
                 for group in sorted(lost & self._drivers.keys()):
-                    self.use(group).raft.report_unreachable(peer)
+                    self._lose(group, peer)
 
     def begin(self) -> tuple[bool, list[Write]]:
         """Begin one Ready of each group that has one, and send what may go at once.

@@ -9,7 +9,7 @@ from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.replica.groups import Write
 from marble.transport.wire.codec import Envelope
-from marble.types import Role
+from marble.types import NO_NODE, Role
 
 GROUPS = (0, 3, 7)
 QUIESCE_TICKS = 6
@@ -179,3 +179,18 @@ def test_who_could_not_be_sent_to_is_probed() -> None:
     ring[1].groups.report_unreachable(2)
     states = {ring[1].groups.use(group).raft.progress[2].state.value for group in GROUPS}
     assert states == {"probe"}
+
+
+@pytest.mark.parametrize("known", ["before", "after"])
+def test_the_lead_is_not_kept_ready_for_who_is_not_reached(known: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is written meanwhile, which would last for an election timeout."""
+    ring = Ring(groups=GROUPS)
+    groups = ring[1].groups
+    if known == "before":
+        monkeypatch.setattr(groups, "_send", lambda to, _: to != 2)
+    groups.use(3).raft.transfer_leadership(2)
+    groups.use(7).raft.transfer_leadership(3)
+    ring[1].turn()
+    if known == "after":
+        groups.report_unreachable(2)
+    assert [groups.use(group).raft.transferee for group in (3, 7)] == [NO_NODE, 3]
