@@ -1,8 +1,8 @@
-"""Linearizable reads of a process that embeds one of three nodes, beside those of a client, in turns.
+"""Linearizable reads of a process that embeds one of the nodes, beside those of a client, in turns.
 
-``python bench/embedded_reads.py [--seconds 1] [--rounds 5]``
+``python bench/embedded_reads.py [--seconds 1] [--rounds 5] [--nodes 3]``
 
-The other two nodes are processes of their own. The client is in this process, too, and reads while one of them leads.
+The other nodes are processes of their own. The client is in this process, too, and reads while one of them leads.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def lead(db: marble.Database, node: int) -> None:
     db._backend.order("transfer_leadership", b'{"to": %d}' % node)
 
 
-def measure(seconds: float, rounds: int) -> dict[str, list[float]]:
+def measure(seconds: float, rounds: int, nodes: int = 3) -> dict[str, list[float]]:
     """The rates of each round, by who reads."""
     rates: dict[str, list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="marble-embedded-") as name:
@@ -50,7 +50,7 @@ def measure(seconds: float, rounds: int) -> dict[str, list[float]]:
             return Nodes({number: process for number, process in every.items() if number != HERE})
 
         with (
-            running_on_free_ports(3, others) as (_, ports),
+            running_on_free_ports(nodes, others) as (_, ports),
             server_from_config(load_config(Path(name) / f"node-{HERE}.toml")) as server,
             marble.connect("grpc://" + ",".join(f"127.0.0.1:{port}" for port in ports)) as db,
         ):
@@ -72,8 +72,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--nodes", type=int, default=3)
     options = parser.parse_args()
-    rates = measure(options.seconds, options.rounds)
+    rates = measure(options.seconds, options.rounds, options.nodes)
     print("who       look-ups a second  beside the client")
     for who, found in rates.items():
         ratios = [own / client for own, client in zip(found, rates["client"], strict=True)]

@@ -9,8 +9,8 @@
 //  1. persisted <= given_to_disk <= last; of each peer match <= sent <= last; commit <= last. None of them falls.
 //  2. commit is at most what a majority of the voters has on its disks. This leader counts by `Persisted` alone.
 //  3. The disk gets every entry once, in the order of the log; so does the core, by `TakeNew`.
-//  4. A read is confirmed by answers of a majority of the voters to a question that was asked after it came. At a follower that majority is itself
-//     and its leader, who says how far to read.
+//  4. A read is confirmed by answers of a majority of the voters to a question that was asked after it came. A follower asks its leader, who says
+//     how far to read: at once if the two are such a majority, else when it has asked the others.
 #pragma once
 
 #include <algorithm>
@@ -148,6 +148,11 @@ class FastPathLeader {
     uint64_t asked = 0;              // the last question that it was sent,
     uint64_t confirmed = 0;          // and the last one that it has answered with yes
     bool owes_word = false;          // the answer to what it was asked last has not come
+  };
+
+  // To the `question` of `node`: the entry that its reads must see applied. 0: others are to confirm them.
+  struct Reply {
+    uint64_t node, question, read_index;
   };
 
   FastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max, uint64_t last_question)
@@ -301,10 +306,25 @@ class FastPathLeader {
     peer.asked = peer.confirmed;
     return Decide(0);
   }
-  // The entry that the reads of `node` must see applied, which followed this leader when it asked. 0: the two are no majority.
-  uint64_t ReadIndexOf(uint64_t node) const {
+  // `node` follows this leader, and asks for its own reads. Returns whether this decides about others.
+  bool AddAsker(uint64_t node, uint64_t question) {
+    // Who asks anew has waited in vain: a voter may hang whose word would decide.
+    const bool in_vain = std::erase_if(askers_, [node](const Asker& asker) { return asker.reply.node == node; }) > 0;
+    if (in_vain) questions.GiveUp();
     const bool votes = std::any_of(peers_.begin(), peers_.end(), [node](const Peer& peer) { return peer.node == node && peer.votes; });
-    return 2 * (1 + votes) > voters_ ? commit_ : 0;
+    askers_.push_back({{node, question, commit_}, 2 * (1 + votes) > voters_ ? 0 : AddRead()});
+    return in_vain;
+  }
+  // What those who have asked are to be told now.
+  std::vector<Reply> TakeReplies() {
+    std::vector<Reply> replies;
+    std::erase_if(askers_, [&](const Asker& asker) {
+      const bool yes = asker.awaited == 0 || questions.confirms(asker.awaited);
+      if (!yes && !questions.gave_up(asker.awaited)) return false;
+      replies.push_back({asker.reply.node, asker.reply.question, yes ? asker.reply.read_index : 0});
+      return true;
+    });
+    return replies;
   }
 
   // Whether what is appended here can be committed without the core: a majority of the voters is in step.
@@ -323,6 +343,11 @@ class FastPathLeader {
   int voters() const { return voters_; }
 
  private:
+  struct Asker {
+    Reply reply;
+    uint64_t awaited;  // the question of this leader that confirms it; 0: none is needed
+  };
+
   // Whether the question has its outcome now. `next`: so many voters are about to be asked. Others that owe no word cannot be reached, or have
   // said no: to wait for them would hold up all reads until they are back.
   bool Decide(int next) {
@@ -357,6 +382,7 @@ class FastPathLeader {
   std::deque<uint64_t> uncertain_;  // entries that are not committed, and may come to nothing
   std::vector<uint32_t> touched_;
   std::vector<Peer> peers_;
+  std::vector<Asker> askers_;  // one for each node at most
   std::vector<uint64_t> slow_;
 };
 
@@ -393,7 +419,7 @@ class FastPathFollower {
   }
   // What the leader is to be asked now; 0: nothing.
   uint64_t NextQuestion() { return questions.GoOn() ? questions.asked() : 0; }
-  // The answer of `node` to `question`: see `FastPathLeader::ReadIndexOf`. Returns whether this decides about reads.
+  // The answer of `node` to `question`: see `FastPathLeader::Reply`. Returns whether this decides about reads.
   bool TakeWord(uint64_t node, uint64_t question, uint64_t read_index) {
     if (node != leader_ || !questions.is_open() || question != questions.asked()) return false;
     if (read_index == 0) {

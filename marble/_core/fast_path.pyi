@@ -71,8 +71,14 @@ class FastPathLeader:
     def lose_word(self, node: int) -> bool:
         """The way on which `node` was asked has ended: it may be asked again. Returns whether this decides about reads."""
 
-    def read_index_of(self, node: int) -> int:
-        """The entry that the reads of `node` must see applied, which followed this leader when it asked. 0: the two are no majority."""
+    def add_asker(self, node: int, question: int) -> bool:
+        """`node` follows this leader, and asks for its own reads. Returns whether this decides about others."""
+
+    def give_up(self) -> None:
+        """Nobody is to confirm the reads that wait."""
+
+    def take_replies(self) -> list[tuple[int, int, int]]:
+        """Of those who are to be told now: node, question, and the entry that its reads must see applied; 0: others are to confirm them."""
 
     def confirms(self, question: int) -> bool:
         """Whether the reads of `question` are confirmed."""
@@ -127,7 +133,7 @@ class FastPathFollower:
         """What the leader is to be asked now; 0: nothing."""
 
     def take_word(self, node: int, question: int, read_index: int) -> bool:
-        """The answer of `node`: see `FastPathLeader.read_index_of`. Returns whether this decides about reads."""
+        """The answer of `node`: see `FastPathLeader.take_replies`. Returns whether this decides about reads."""
 
     def give_up(self) -> None:
         """Nobody is to confirm the reads that wait."""

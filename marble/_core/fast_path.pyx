@@ -52,6 +52,9 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         uint64_t node, match
         cbool in_step
 
+    cdef cppclass CReply "marble::FastPathLeader::Reply":
+        uint64_t node, question, read_index
+
     cdef cppclass CFastPathLeader "marble::FastPathLeader":
         CFastPathLeader(uint32_t group, uint64_t term, uint64_t last, uint64_t commit, int voters, int64_t message_bytes_max,
                         uint64_t last_question)
@@ -73,7 +76,8 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         uint64_t NextQuestion(uint64_t node)
         cbool TakeWord(uint64_t node, uint64_t question, cbool follows)
         cbool LoseWord(uint64_t node)
-        uint64_t ReadIndexOf(uint64_t node)
+        cbool AddAsker(uint64_t node, uint64_t question)
+        vector[CReply] TakeReplies()
         const vector[CPeer]& peers()
         uint64_t term()
         uint64_t last()
@@ -125,6 +129,9 @@ cdef class _Log:
         cdef CResult[vector[CEntryRun]] runs = self.log.TakeNew()
         raise_status(runs.status())
         return [wrap_batch(run.rows) for run in runs.ValueOrDie()]
+
+    def give_up(self):
+        self.questions.GiveUp()
 
     def confirms(self, uint64_t question):
         return self.questions.confirms(question)
@@ -217,8 +224,12 @@ cdef class FastPathLeader(_Log):
     def lose_word(self, uint64_t node):
         return self.core.get().LoseWord(node)
 
-    def read_index_of(self, uint64_t node):
-        return self.core.get().ReadIndexOf(node)
+    def add_asker(self, uint64_t node, uint64_t question):
+        return self.core.get().AddAsker(node, question)
+
+    def take_replies(self):
+        cdef vector[CReply] replies = self.core.get().TakeReplies()
+        return [(reply.node, reply.question, reply.read_index) for reply in replies]
 
     @property
     def matches(self):
@@ -269,9 +280,6 @@ cdef class FastPathFollower(_Log):
 
     def take_word(self, uint64_t node, uint64_t question, uint64_t read_index):
         return self.core.get().TakeWord(node, question, read_index)
-
-    def give_up(self):
-        self.questions.GiveUp()
 
     @property
     def read_index(self):

@@ -44,6 +44,11 @@ struct Packet {
 // The lane of questions: on the others a follower answers when its disk has done its part.
 constexpr uint32_t kQuestionLane = 255;
 
+// The answer to a question about reads.
+inline WireMessage WordOn(uint32_t group, uint64_t term, uint64_t question, bool yes, uint64_t read_index = 0) {
+  return {group, kConfirmResponse, static_cast<uint8_t>(yes ? 0 : kReject), 0, term, 0, 0, read_index, 0, question};
+}
+
 // On which this node sends entries to a peer.
 class PeerStream {
  public:
@@ -122,6 +127,27 @@ class PeerStream {
   std::atomic<bool> broken_ = false;
 };
 
+// On which this node answers a peer: the thread that reads it does, and whoever learns later what the peer has asked.
+class AnswerStream {
+ public:
+  explicit AnswerStream(StreamWriter* writer) : writer_(writer) {}
+
+  // False: it has ended.
+  bool Write(const std::shared_ptr<Buffer>& metadata) {
+    const std::lock_guard lock(writing_);
+    return writer_ != nullptr && writer_->WriteMetadata(metadata).ok();
+  }
+  // Returns when nobody writes any more.
+  void End() {
+    const std::lock_guard lock(writing_);
+    writer_ = nullptr;
+  }
+
+ private:
+  std::mutex writing_;
+  StreamWriter* writer_;
+};
+
 // What a group makes of what peers send. False: that is for the engine.
 class GroupEnd {
  public:
@@ -136,9 +162,9 @@ class GroupEnd {
   virtual void Lost(uint64_t node, const PeerStream& stream) = 0;
   // Whether this node follows the leader of `term`, and has voted for nobody since. Waits for nobody.
   virtual bool Follows(uint64_t term) const = 0;
-  // What the reads of `node` must see applied, which follows in `term`; 0: this node does not lead then, or the two are no majority.
-  virtual uint64_t ReadIndexOf(uint64_t node, uint64_t term) = 0;
-  // What `node` says to one of these questions.
+  // `node` asks for its own reads, and is told on `back` how far to read. False: this node does not lead in that term.
+  virtual bool TakeQuestion(uint64_t node, const WireMessage& message, const std::shared_ptr<AnswerStream>& back) = 0;
+  // What `node` says to a question of this one.
   virtual void TakeWord(uint64_t node, const WireMessage& message) = 0;
 
  protected:
@@ -206,7 +232,9 @@ class PeerStreams {
   // What a leader sends on a stream of its own; returns when that has ended.
   void Serve(uint64_t sender, StreamReader* reader, StreamWriter* writer) {
     ++open_;
-    TakeAppends(sender, reader, writer);
+    const auto back = std::make_shared<AnswerStream>(writer);
+    TakeAppends(sender, reader, back);
+    back->End();
     --open_;
   }
 
@@ -247,7 +275,7 @@ class PeerStreams {
     return ForEngine(node, others);
   }
 
-  void TakeAppends(uint64_t sender, StreamReader* reader, StreamWriter* writer) {
+  void TakeAppends(uint64_t sender, StreamReader* reader, const std::shared_ptr<AnswerStream>& writer) {
     for (bool open = true; open;) {
       std::vector<Chunk> messages, packets;
       open = ReadArrived(reader, &messages);
@@ -259,7 +287,7 @@ class PeerStreams {
   }
 
   // What has come together. False: the stream is to end.
-  bool TakeAppend(uint32_t sender, std::vector<Chunk> packets, StreamWriter* writer) {
+  bool TakeAppend(uint32_t sender, std::vector<Chunk> packets, const std::shared_ptr<AnswerStream>& writer) {
     const Route route{cluster_, sender, node_}, back{cluster_, node_, sender};
     struct Begun {
       GroupEnd* end;
@@ -275,7 +303,12 @@ class PeerStreams {
     for (Chunk& chunk : packets) {
       OnePacket packet;
       if (ReadPacket(*chunk.app_metadata, route, kConfirm, &packet)) {
-        const auto word = IsSound(packet, nullptr) ? EncodePacket(back, WordOn(sender, packet.message), nullptr) : Status::Invalid("a checksum");
+        if (!IsSound(packet, nullptr)) return false;
+        const WireMessage& question = packet.message;
+        GroupEnd* end = Find(question.group);
+        const bool follows = end != nullptr && end->Follows(question.term);
+        if (end != nullptr && !follows && end->TakeQuestion(sender, question, writer)) continue;
+        const auto word = EncodePacket(back, WordOn(question.group, question.term, question.context, follows), nullptr);
         if (!word.ok()) return false;
         answers.push_back(*word);
         continue;
@@ -316,17 +349,9 @@ class PeerStreams {
     if (!answers.empty()) {
       // Who sends several packets in a message takes them so, too.
       const auto answer = answers.size() == 1 ? Result<std::shared_ptr<Buffer>>(answers.front()) : JoinPackets(answers);
-      if (!answer.ok() || !writer->WriteMetadata(*answer).ok()) return false;
+      if (!answer.ok() || !writer->Write(*answer)) return false;
     }
     return ForEngine(sender, others);
-  }
-
-  WireMessage WordOn(uint64_t sender, const WireMessage& question) {
-    GroupEnd* end = Find(question.group);
-    const bool follows = end != nullptr && end->Follows(question.term);
-    const uint64_t read_index = end == nullptr || follows ? 0 : end->ReadIndexOf(sender, question.term);
-    const uint8_t flags = follows || read_index > 0 ? 0 : kReject;
-    return {question.group, kConfirmResponse, flags, 0, question.term, 0, 0, read_index, 0, question.context};
   }
 
   // Whether the engine took them all.

@@ -117,6 +117,8 @@ class Replicator final : public GroupEnd {
     const uint64_t given = log == nullptr ? 0 : log->given();
     if (leader_) {
       for (LocalWrite* write : local_) Leave(write);
+      leader_->questions.GiveUp();
+      TellReaders();  // Followers among them hear of it with the next word of a voter.
     }
     if (const Questions* questions = Asking()) last_question_ = questions->last();
     leader_.reset();
@@ -276,21 +278,21 @@ class Replicator final : public GroupEnd {
     return true;
   }
   void Lost(uint64_t node, const PeerStream& stream) override {
-    {
-      const std::lock_guard lock(mutex_);
-      if (leader_ && streams_->To(node, kQuestionLane) == nullptr) {
-        const bool decided = leader_->LoseWord(node), alone = !CanAsk();
-        if (alone) leader_->questions.GiveUp();
-        if (decided || alone) TellReaders();
-      }
-      if (follower_ && follower_->questions.is_open() && !CanAsk()) {
-        follower_->questions.GiveUp();
-        TellReaders();
-      }
-      const auto uses = [&](const auto& way) { return way.second.stream.get() == &stream; };
-      if (!leader_ || std::none_of(ways_.begin(), ways_.end(), uses)) return;
+    std::unique_lock lock(mutex_);
+    if (leader_ && streams_->To(node, kQuestionLane) == nullptr) {
+      const bool decided = leader_->LoseWord(node), alone = !CanAsk();
+      if (alone) leader_->questions.GiveUp();
+      if (decided || alone) TellReaders();
     }
-    News();
+    if (follower_ && follower_->questions.is_open() && !CanAsk()) {
+      follower_->questions.GiveUp();
+      TellReaders();
+    }
+    const auto uses = [&](const auto& way) { return way.second.stream.get() == &stream; };
+    const bool used = leader_ && std::any_of(ways_.begin(), ways_.end(), uses);
+    lock.unlock();
+    Ask();
+    if (used) News();
   }
 
   // -- who follows tables -------------------------------------------------------------------------------------------------
@@ -348,13 +350,15 @@ class Replicator final : public GroupEnd {
     const std::lock_guard lock(mutex_);
     return leader_ && AddRead(bell, read);
   }
-  // Sends the questions that may go now.
+  // Sends the questions that may go now, and the replies to those of followers.
   void Ask() {
     std::vector<std::pair<std::shared_ptr<PeerStream>, WireMessage>> questions;
     std::vector<uint64_t> nodes;
+    std::vector<Reply> replies;
     {
       const std::lock_guard lock(mutex_);
       if (streams_ == nullptr) return;
+      replies.swap(replies_);
       const auto ask = [&](uint64_t node, uint64_t term, auto next) {
         auto stream = streams_->To(node, kQuestionLane);
         const uint64_t question = stream == nullptr ? 0 : next();
@@ -368,6 +372,10 @@ class Replicator final : public GroupEnd {
         ask(node, leader_->term(), [&] { return leader_->NextQuestion(node); });
       }
     }
+    for (const auto& [node, back, word] : replies) {
+      const auto packet = EncodePacket({streams_->cluster(), node_, static_cast<uint32_t>(node)}, word, nullptr);
+      if (packet.ok()) back->Write(*packet);
+    }
     for (size_t i = 0; i < questions.size(); ++i) {
       const Route route{streams_->cluster(), node_, static_cast<uint32_t>(nodes[i])};
       auto packet = EncodePacket(route, questions[i].second, nullptr);
@@ -380,10 +388,13 @@ class Replicator final : public GroupEnd {
   }
   // It has waited for too long: a voter may hang whose word would decide. The next reads ask the others anew.
   void GiveUp(const Read& read) {
-    const std::lock_guard lock(mutex_);
-    if (StateLocked(read) != ReadState::kWaits) return;
-    Asking()->GiveUp();
-    TellReaders();
+    {
+      const std::lock_guard lock(mutex_);
+      if (StateLocked(read) != ReadState::kWaits) return;
+      Asking()->GiveUp();
+      TellReaders();
+    }
+    Ask();
   }
   void EndReads(const Bell* bell) {
     const std::lock_guard lock(mutex_);
@@ -426,9 +437,21 @@ class Replicator final : public GroupEnd {
     }
     Ask();
   }
-  uint64_t ReadIndexOf(uint64_t node, uint64_t term) override {
-    const std::lock_guard lock(mutex_);
-    return leader_ && leader_->term() == term ? leader_->ReadIndexOf(node) : 0;
+  bool TakeQuestion(uint64_t node, const WireMessage& message, const std::shared_ptr<AnswerStream>& back) override {
+    {
+      const std::lock_guard lock(mutex_);
+      if (!leader_ || leader_->term() != message.term) return false;
+      asked_on_[node] = back;
+      const bool decided = leader_->AddAsker(node, message.context), alone = !CanAsk();
+      if (alone) leader_->questions.GiveUp();
+      if (decided || alone) {
+        TellReaders();
+      } else {
+        TakeReplies();
+      }
+    }
+    Ask();
+    return true;
   }
   bool Follows(uint64_t term) const override { return follows_ == term; }
 
@@ -577,8 +600,21 @@ class Replicator final : public GroupEnd {
     messages.second += received;
   }
 
+  struct Reply {
+    uint64_t node;
+    std::shared_ptr<AnswerStream> back;
+    WireMessage word;
+  };
+
   void TellReaders() {
     for (Bell* bell : readers_) bell->Ring();
+    if (leader_) TakeReplies();
+  }
+  // `Ask` sends them.
+  void TakeReplies() {
+    for (const auto& [node, question, read_index] : leader_->TakeReplies()) {
+      replies_.push_back({node, asked_on_[node], WordOn(group_, leader_->term(), question, read_index > 0, read_index)});
+    }
   }
   Questions* Asking() { return leader_ ? &leader_->questions : follower_ ? &follower_->questions : nullptr; }
   bool AddRead(Bell* bell, Read* read) {
@@ -927,6 +963,8 @@ class Replicator final : public GroupEnd {
   std::atomic<int64_t> watched_us_ = 0;  // when `watching_` last changed
   std::vector<ClientStream*> clients_;
   std::vector<Bell*> readers_;
+  std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last
+  std::vector<Reply> replies_;                                  // that are still to be sent
   TableFollowers followers_;
   int64_t followed_us_ = 0;  // when somebody last began, or ended
   std::atomic<uint64_t> follows_ = 0;  // in which term; 0: this node follows nobody, as far as is known here

@@ -61,9 +61,6 @@ logger = logging.getLogger("marble.raft")
 FAST_PATH_END_S: Final = 2.0
 """How long the end of a node waits for each of its streams of entries."""
 
-PAIR_DECIDES_MAX: Final = 3
-"""Of so many voters a follower and its leader are a majority."""
-
 REFUSAL_CHARS_MAX: Final = 400
 """Of the reason that another node gives."""
 
@@ -408,8 +405,6 @@ class Node:
         if is_completing():
             return False
         if not leads:
-            if len(requests.members.voters) > PAIR_DECIDES_MAX:
-                return False
             self.fast_path.ask_at(leader)
         index = replicator.confirm(self.options.confirm_timeout_s / 4)
         if index:

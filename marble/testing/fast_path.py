@@ -52,15 +52,9 @@ def refuse_word(envelope: Envelope, post: Callable[[Envelope], None]) -> bool:
     return asked.kind in CONFIRMING
 
 
-def _word_on(asked: Message, follows: bool, read_index: int = 0) -> Message:
+def _word_on(asked: Message, follows: bool) -> Message:
     return Message(
-        MessageKind.CONFIRM_RESPONSE,
-        asked.to,
-        asked.sender,
-        asked.term,
-        commit=read_index,
-        reject=not (follows or read_index),
-        context=asked.context,
+        MessageKind.CONFIRM_RESPONSE, asked.to, asked.sender, asked.term, reject=not follows, context=asked.context
     )
 
 
@@ -160,6 +154,9 @@ class SimulatedReplicator:
         kernel, self._kernel = self._kernel, None
         if kernel is not None:
             self._last_question = kernel.last_question
+        if isinstance(kernel, FastPathLeader):
+            kernel.give_up()
+            self._reply(kernel)
         self._left.update(self._writes | self._unapplied)
         self._writes.clear()
         self._unapplied.clear()
@@ -320,16 +317,26 @@ class SimulatedReplicator:
                 future.set_exception(UnavailableError("the others follow no more"))
             else:
                 self._reads.append((question, index, future))
+        if isinstance(kernel, FastPathLeader):
+            self._reply(kernel)
+
+    def _reply(self, kernel: FastPathLeader) -> None:
+        """Tell followers how far to read, as far as that is decided."""
+        for peer, question, index in kernel.take_replies():
+            kind = MessageKind.CONFIRM_RESPONSE
+            word = Message(kind, self._node, peer, kernel.term, commit=index, reject=not index, context=question)
+            self._post(Envelope(self._group, word))
 
     def _take_word(self, message: Message) -> bool:
         """Take a question about this node, or the answer to one of its own."""
         kernel = self._kernel
-        if message.kind is MessageKind.CONFIRM:
+        if message.kind is MessageKind.CONFIRM and isinstance(kernel, FastPathLeader) and kernel.term == message.term:
+            kernel.add_asker(message.sender, message.context)
+            self._tell_readers(kernel)
+            self._ask(kernel)
+        elif message.kind is MessageKind.CONFIRM:
             follows = isinstance(kernel, FastPathFollower) and kernel.term == message.term
-            read_index = 0
-            if isinstance(kernel, FastPathLeader) and kernel.term == message.term:
-                read_index = kernel.read_index_of(message.sender)
-            self._post(Envelope(self._group, _word_on(message, follows, read_index)))
+            self._post(Envelope(self._group, _word_on(message, follows)))
         elif isinstance(kernel, FastPathFollower) and kernel.term == message.term:
             if kernel.take_word(message.sender, message.context, message.commit):
                 self._tell_readers(kernel)

@@ -69,6 +69,8 @@ class Network:
         inside = (
             list(around) or [node for node in nodes if loop.chance(0.4)] or [nodes[loop.between(0, len(nodes) - 1)]]
         )
+        if around and faults.company and loop.chance(faults.company):
+            inside.append(loop.random.choice(nodes))
         partial = loop.chance(faults.partial)
         ways = loop.between(0, 3)
         if faults.ways != "any":

@@ -31,6 +31,8 @@ class NetworkFaults:
     """Chance that the messages of one packet travel each on its own."""
     cuts: float = 0.15
     cut_us: int = 8_000 * MILLISECOND
+    company: float = 0.0
+    """Chance that a leader is cut off together with another node."""
     lags: float = 0.03
     """What one node is sent, or what it sends, comes up to `lag_us` late for a while; then, perhaps, what it sends is lost."""
     lag_us: int = 2_000 * MILLISECOND
@@ -288,14 +290,16 @@ PLANS: Final[dict[str, Plan]] = {
         replace(
             _CALM,
             name="follower-reads",
-            network=NetworkFaults(5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05),
+            network=NetworkFaults(
+                5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05, company=0.8
+            ),
             process=ProcessFaults(0.02, 0.03, 500_000, elections=0.03),
             operations=Operations(changes=0.05, transfers=0.05),
             load=Load(clients=10, think_us=60_000, timeout_us=500_000, keys=1, reads=0.7, deletes=0.0, stray=0.8),
             check_quorum=False,
             quiesce_ticks=15,
             lending=0.9,
-            at_leaders=0.1,
+            at_leaders=0.6,
             follower_reads=True,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.

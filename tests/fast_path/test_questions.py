@@ -48,13 +48,41 @@ def test_a_late_word_confirms_nothing_in_the_next_lend() -> None:
     assert not leader.confirms(question)
 
 
-@pytest.mark.parametrize(("voters", "of_voter", "of_learner"), [(1, 7, 7), (2, 7, 0), (3, 7, 0), (4, 0, 0), (5, 0, 0)])
-def test_a_leader_says_how_far_to_read_if_it_is_a_majority_with_who_asks(
-    voters: int, of_voter: int, of_learner: int
+@pytest.mark.parametrize(("voters", "at_once"), [(1, [2, 9, 10]), (2, [2]), (3, [2]), (4, []), (5, [])])
+def test_a_leader_says_at_once_how_far_to_read_if_it_is_a_majority_with_who_asks(
+    voters: int, at_once: list[int]
 ) -> None:
     leader = leader_of(voters, commit=7)
     leader.add_peer(9, False, 0)
-    assert [leader.read_index_of(node) for node in (2, 9, 10)] == [of_voter, of_learner, of_learner]
+    for node in (2, 9, 10):
+        assert not leader.add_asker(node, 100 + node)
+    assert leader.take_replies() == [(node, 100 + node, 7) for node in at_once]
+    assert leader.take_replies() == []
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_others_are_told_when_a_majority_has_answered_a_later_question(follows: bool) -> None:
+    leader = leader_of(5, commit=7)
+    earlier = leader.add_read()
+    assert {leader.next_question(peer) for peer in (2, 3)} == {earlier}
+    leader.add_asker(9, 100)
+    for peer in (2, 3):
+        leader.take_word(peer, earlier, True)
+    assert leader.confirms(earlier)
+    [question] = {leader.next_question(peer) for peer in (2, 3)}
+    leader.take_word(2, question, True)
+    assert leader.take_replies() == []
+    leader.take_word(3, question, follows)
+    assert leader.take_replies() == [(9, 100, 7 if follows else 0)]
+
+
+def test_who_asks_anew_is_not_held_up_by_a_voter_that_hangs() -> None:
+    leader = leader_of(3, commit=7)
+    leader.add_asker(9, 100)
+    assert leader.next_question(2)
+    assert leader.add_asker(9, 101)
+    assert leader.take_word(3, leader.next_question(3), True)
+    assert leader.take_replies() == [(9, 101, 7)]
 
 
 def follower_of(last_term: int) -> FastPathFollower:

@@ -22,12 +22,16 @@ def connect(cluster: Cluster) -> marble.Database:
     return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
 
 
-def test_each_node_has_all_that_a_client_was_told(shared: Cluster, table: str) -> None:
+@pytest.mark.parametrize(("nodes", "learners"), [(3, 0), (5, 0), (4, 1)])
+def test_each_node_has_all_that_a_client_was_told(
+    make_cluster: Callable[..., Cluster], nodes: int, learners: int
+) -> None:
     """Such a write is answered before any node has applied it, and before followers know that it is committed."""
+    cluster = make_cluster(nodes)
     told, done = 0, threading.Event()
 
     def read(number: int) -> int:
-        node, here, quick = node_of(shared, number), shared.servers[number].database.table(table), 0
+        node, here, quick = node_of(cluster, number), cluster.servers[number].database.table("t"), 0
         while not done.is_set() or not quick:
             key = told
             if node.confirm_quickly():
@@ -35,10 +39,13 @@ def test_each_node_has_all_that_a_client_was_told(shared: Cluster, table: str) -
                 assert here.get(key, consistency="local") is not None, key
         return quick
 
-    with connect(shared) as db, ThreadPoolExecutor(3) as threads:
-        written = db.table(table)
+    with connect(cluster) as db, ThreadPoolExecutor(nodes) as threads:
+        written = db.create_table("t", SCHEMA, ["id"])
+        if learners:
+            demoted = cluster.follower()
+            cluster.servers[cluster.leader()].add_node(demoted, cluster.config.endpoints[demoted], learner=True)
         written.write(rows(0, 1))
-        readers = [threads.submit(read, number) for number in shared.servers]
+        readers = [threads.submit(read, number) for number in cluster.servers]
         try:
             for key in range(1, 200):
                 written.write(rows(key, key + 1))
@@ -70,13 +77,16 @@ def test_the_engine_does_not_wait_for_itself(make_cluster: Callable[..., Cluster
         assert node.call(lambda _, node=node: node.confirm_quickly()).result(WAIT_S) is False
 
 
-def test_followers_of_five_ask_by_the_core(make_cluster: Callable[..., Cluster]) -> None:
+def test_a_follower_of_five_needs_a_third_node(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(5)
-    number = cluster.follower()
-    table = cluster.servers[number].database.create_table("t", SCHEMA, ["id"])
-    table.write(rows(0, 1))
-    assert table.get(0) is not None
-    assert not node_of(cluster, number).confirm_quickly()
+    leader, number = cluster.leader(), cluster.follower()
+    node = node_of(cluster, number)
+    *others, third = cluster.servers.keys() - {leader, number}
+    for other in others:
+        cluster.stop_node(other)
+    eventually(node.confirm_quickly, "a quick read")
+    cluster.stop_node(third)
+    assert not node.confirm_quickly()
 
 
 @pytest.mark.long

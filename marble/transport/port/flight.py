@@ -153,7 +153,9 @@ class FlightTransport(Messaging):
             failed=lambda error: self._failed(error),
             is_named=lambda peer: self._peers.is_named(peer),
         )
-        self._peers: Peers = Peers(node_id, lambda peer, endpoint: make_link(peer, endpoint, self._codec, self._context))
+        self._peers: Peers = Peers(
+            node_id, lambda peer, endpoint: make_link(peer, endpoint, self._codec, self._context)
+        )
         messages = MessageReceiver(
             MessageCodec(self._codec, self.options.message_bytes_max),
             self._deliver,
