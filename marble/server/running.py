@@ -213,9 +213,9 @@ class RunningServer:
         """The rights that this process has at other nodes."""
         return [] if self.token is None else [(TOKEN_HEADER.encode(), (BEARER + self.token()).encode())]
 
-    def ask_leader(self, name: str, body: bytes, timeout_s: float | None) -> bytes:
+    def ask_leader(self, name: str, body: bytes) -> bytes:
         """Have the leader do an action that may be repeated."""
-        return self.service.ask_leader(name, body, timeout_s, self._authority)
+        return self.service.ask_leader(name, body, self._authority)
 
     def check_change(self, changes: Sequence[Change], endpoints: Mapping[int, str], *, force: bool) -> None:
         """See `marble.server.admission.check_change`."""

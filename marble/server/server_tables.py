@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Concatenate, ParamSpec, TypeVar
@@ -18,7 +17,6 @@ from marble.client.client import known_to_leader
 from marble.database import Backend
 from marble.database.backend import TableWriter
 from marble.errors import MarbleError, NotLeaderError
-from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
@@ -47,8 +45,7 @@ class LeaderTables(LocalBackend):
         try:
             return super().lease(request, timeout_s)
         except NotLeaderError:
-            answer = json.loads(self._ask_leader("lease", payload.encode_lease(request).to_pybytes(), timeout_s))
-            return int(answer["value"])
+            return self._partitions.get(GROUP).lease(request, timeout_s)
 
     def _wish(self, table: TableInfo, node: int, numbers: Sequence[int]) -> None:
         try:
@@ -56,7 +53,7 @@ class LeaderTables(LocalBackend):
         except NotLeaderError:
             body = {"name": table.name, "node": node, "partitions": numbers}
             with known_to_leader("prefer_partitions"):
-                self._ask_leader("prefer_partitions", encode_json(body), None)
+                self._ask_leader("prefer_partitions", encode_json(body))
 
     def partition(self, table: TableInfo, number: int) -> Backend:
         """Its leader may be any node."""

@@ -215,9 +215,9 @@ class TablesService:
             replicator.end_clients()
         self._client_streams.end()
 
-    def ask_leader(self, name: str, body: bytes, timeout_s: float | None = None, authority: Authority = ()) -> bytes:
+    def ask_leader(self, name: str, body: bytes, authority: Authority = ()) -> bytes:
         """Have the leader do an action that may be repeated, for this process."""
-        return self._relays.action(name, body, repeatable=True, timeout_s=timeout_s, authority=authority)
+        return self._relays.action(name, body, repeatable=True, authority=authority)
 
     def check_change(
         self, changes: Sequence[Change], endpoints: Mapping[int, str], authority: Authority, *, force: bool

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
+from marble.client.client import ClientOptions
 from marble.database import Database, Lease
 from marble.errors import ConditionError, UnavailableError, UsageError
 from marble.model.leases import LeaseAction, LeaseRequest
@@ -179,10 +181,10 @@ def test_waiting_for_what_nobody_has_ends_at_once_and_leaves_nothing(shared: Clu
     assert not any("nobody" in machine._watchers._waiting for machine in machines)
 
 
-def test_who_renews_over_the_leader_hears_of_a_loss_in_time(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    server = shared.servers[shared.follower()]
-    service = server._running.service  # type: ignore[union-attr]
-    monkeypatch.setattr(service._relays, "_find_leader", lambda _: None)
-    monkeypatch.setattr(service._relays, "timeout_s", 3600.0)
-    with pytest.raises(UnavailableError, match="no leader was known in time"):
-        server.database._backend.lease(LeaseRequest(LeaseAction.RENEW, "kept", 1), 0.1)
+def test_who_renews_over_the_leader_hears_of_a_loss_in_time(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster()
+    number = cluster.follower()
+    with cluster.servers[number].database.lease("kept", ttl_s=2) as lease:
+        for other in [*cluster.servers.keys() - {number}]:
+            cluster.stop_node(other)
+        assert lease.lost.wait(ClientOptions().timeout_s / 2)

@@ -157,7 +157,6 @@ class Relays:
         repeatable: bool,
         stamp: Stamp | None = None,
         authority: Authority = (),
-        timeout_s: float | None = None,
     ) -> bytes:
         """Do action `name` at the leader.
 
@@ -169,15 +168,13 @@ class Relays:
             Of the client's, if it gave one.
         authority
             Headers of the client (`marble.transport.port.authentication.authority`): the leader grants it what it grants them.
-        timeout_s
-            If it is to take less than any call may.
 
         Raises
         ------
         MarbleError
             What the leader answered; UnavailableError if nothing was sent; OutcomeUnknownError if the answer was lost.
         """
-        deadline = time.monotonic() + (self.timeout_s if timeout_s is None else min(timeout_s, self.timeout_s))
+        deadline = time.monotonic() + self.timeout_s
         while True:
             endpoint = self._leader(deadline)
             left_s = max(RETRY_WAIT_S, deadline - time.monotonic())
