@@ -18,6 +18,7 @@ from typing import Final
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
+from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
@@ -66,12 +67,10 @@ class RemoteChanges:
         How long it is tried to go on when no node gives anything.
     closed
         Set when the client is closed.
-    refused
-        Told the endpoint of a node whose stream broke off: it may be cut off from the others, and still be taken for the leader.
+    tracker
+        Hears of a node whose stream broke off, which may be cut off from the others and still be taken for the leader; knows who is silent.
     applied
         Up to which entry the node at an endpoint has applied, at least.
-    is_silent
-        Whether it has not answered lately, about whatever.
     """
 
     def __init__(
@@ -81,10 +80,9 @@ class RemoteChanges:
         watched: Watch,
         timeout_s: float,
         closed: threading.Event,
+        tracker: EndpointTracker | None = None,
         wait: Wait = lambda _: None,
-        refused: Callable[[str], None] = lambda _: None,
         applied: Callable[[str], int] = lambda _: 0,
-        is_silent: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -97,9 +95,8 @@ class RemoteChanges:
         self._backoff: Backoff | None = None
         self._reader: tuple[str, fl.FlightStreamReader] | None = None
         self._wait = wait
-        self._refused = refused
+        self._tracker = tracker or EndpointTracker(())
         self._applied = applied
-        self._is_silent = is_silent
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
@@ -125,7 +122,7 @@ class RemoteChanges:
     @property
     def is_behind(self) -> bool:
         # To give a node up takes seconds, which all of its streams are to spend at the same time.
-        return self._has_more and not (self._reader is not None and self._is_silent(self._reader[0]))
+        return self._has_more and not (self._reader is not None and self._tracker.is_silent(self._reader[0]))
 
     @property
     def _has_more(self) -> bool:
@@ -249,7 +246,7 @@ class RemoteChanges:
             isinstance(error, UnavailableError | OutcomeUnknownError | NotLeaderError) or is_too_old(error)
         ):
             raise error
-        self._refused(had[0])
+        self._tracker.refused(had[0])
         if self._backoff is None:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return

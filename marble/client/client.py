@@ -765,10 +765,9 @@ class RemoteBackend:
             self._watched,
             self._options.timeout_s,
             self._closed,
+            self._tracker,
             wait,
-            self._tracker.refused,
             self._applied,
-            self._tracker.is_silent,
         )
 
     def _applied(self, endpoint: str) -> int:

@@ -21,7 +21,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.call_streams import CallStreams
-from marble.client.client import RemoteBackend
+from marble.client.client import RemoteBackend, _CallPlace
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
 from marble.runtime.deadlines import within
@@ -353,13 +353,16 @@ print(sockets())
 """
 
 
+def after_a_look_up(db: marble.Database, table: str) -> tuple[RemoteBackend, _CallPlace]:
+    found, backend = db.table(table), db._backend
+    assert found.get(1) is None
+    assert isinstance(backend, RemoteBackend)
+    return backend, backend._call_place(found.info)
+
+
 def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table: str) -> None:
     with connect(shared) as db:
-        found = db.table(table)
-        assert found.get(1) is None
-        backend = db._backend
-        assert isinstance(backend, RemoteBackend)
-        place = backend._call_place(found.info)
+        backend, place = after_a_look_up(db, table)
         for _ in range(20):
             stream = eventually(lambda: backend._calls(place), "a stream")
             asked = [stream.get_async(place.table, (1,))]
@@ -374,11 +377,7 @@ def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table
 def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table: str, collection: int) -> None:
     """Python 3.11 collects where an object is made, in Cython too, and other threads may run then."""
     with connect(shared) as db:
-        found = db.table(table)
-        assert found.get(1) is None
-        backend = db._backend
-        assert isinstance(backend, RemoteBackend)
-        place = backend._call_place(found.info)
+        backend, place = after_a_look_up(db, table)
         stream = eventually(lambda: backend._calls(place), "a stream")
         asker, key, left = threading.get_ident(), (1,), collection
 
