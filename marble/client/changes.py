@@ -34,7 +34,7 @@ SILENCE_S: Final = 10.0
 BEGIN_S: Final = 1.0
 """How long the leader may take to say that it lets a call wait. Meanwhile nothing else is read."""
 
-WORTH_S: Final = 2.0
+WORTH_S: Final = 0.05
 """Who ends sooner keeps his stream: another one tells the end."""
 
 AGAIN_MIN_S: Final = 0.05
@@ -193,7 +193,7 @@ class RemoteChanges:
         if self.index is None or self._has_more or time.monotonic() < self._again or self._left_s < WORTH_S:
             return False
         waiting = self._wait(self.index)
-        if waiting is None or (self._reader is not None and not waiting.begins(BEGIN_S)):
+        if waiting is None or (self._reader is not None and not waiting.begins(min(BEGIN_S, self._left_s))):
             self._wait_later()
             if self._reader is not None:
                 self._there = self._applied(self._reader[0])

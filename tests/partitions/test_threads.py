@@ -113,3 +113,16 @@ def test_those_of_a_database_that_nobody_closes_end_with_its_server(make_cluster
     assert "marble-gathered-t" in left()
     cluster.stop()
     assert not left()
+
+
+def test_who_follows_for_a_second_waits_by_calls_too(make_cluster: Callable[..., Cluster]) -> None:
+    with marble.connect(url_of(make_cluster(1, **PATIENT))) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=4)
+
+        def rests() -> bool:
+            with table.changes(timeout_s=1) as changes, ThreadPoolExecutor(1) as reader:
+                ended = reader.submit(list, changes)
+                eventually(lambda: ended.done() or len(changes._streams._resting) == table.partitions, "rest")
+                return not ended.done()
+
+        eventually(rests, "partitions without threads")
