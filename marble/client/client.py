@@ -609,6 +609,17 @@ class RemoteBackend:
 
         return self._call(ask)
 
+    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+        """See `marble.database.backend.AnnouncedBackend`."""
+        body = encode_json({"name": table.name, "moment": time_us})
+        try:
+            self._call(lambda endpoint, left: self._action(endpoint, "announce_moment", body, left))
+        except UsageError as error:
+            if _is_unknown_action(error):
+                return False
+            raise
+        return True
+
     def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
         place = self._call_place(table)
@@ -989,13 +1000,17 @@ class RemotePartition(RemoteBackend):
         return self._find(name, "local")
 
 
+def _is_unknown_action(error: UsageError) -> bool:
+    return str(error).startswith("there is no action")
+
+
 @contextlib.contextmanager
 def known_to_leader(action: str) -> Iterator[None]:
     """Say so if the leader is too old for `action`."""
     try:
         yield
     except UsageError as error:
-        if str(error).startswith("there is no action"):
+        if _is_unknown_action(error):
             raise UsageError(f"the leader runs an older marble, which does not know {action!r}: {ADVICE}") from None
         raise
 

@@ -182,6 +182,15 @@ class CountingBackend(Protocol):
 
 
 @runtime_checkable
+class AnnouncedBackend(Protocol):
+    """A `Backend` that keeps the state of a moment for a scan that comes after it."""
+
+    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+        """False: its leader runs an older marble, which must have the scan itself before then."""
+        ...
+
+
+@runtime_checkable
 class JoiningBackend(Protocol):
     """Sends what is written into several partitions in few messages."""
 

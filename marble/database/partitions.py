@@ -25,6 +25,7 @@ import pyarrow.compute as pc
 
 from marble._core.key_codec import KeyCodec, prefix_end
 from marble.database.backend import (
+    AnnouncedBackend,
     Backend,
     Consistency,
     CountingBackend,
@@ -77,6 +78,9 @@ CHOOSE: Final = 0
 MOMENT_AHEAD_US: Final = 20_000
 MOMENT_AHEAD_MAX_US: Final = 2_000_000
 """How far ahead it is at first, and at most, if clocks differ or calls take long."""
+
+ANNOUNCE_US: Final = 1_200
+"""About how long it takes to tell one more partition of it."""
 
 CALLS_MAX: Final = 16
 """How many partitions one call asks at a time."""
@@ -674,10 +678,7 @@ class Partitions:
         columns = request.columns if request.ordered else None
         keys = () if columns is None else tuple(name for name in table.key if name not in columns)
         asked = replace(request, columns=(*columns, *keys)) if columns is not None and keys else request
-        at_once = request.moment is not None
-        sources = self._alike(
-            table, lambda: self._each(lambda number: ask(self.part(table, number), asked), numbers, at_once)
-        )
+        sources = self._begin_scans(table, [(number, asked) for number in numbers], ask)
         schema = sources[0].schema
         rows: Iterator[pa.RecordBatch]
         if request.ordered:
@@ -695,7 +696,7 @@ class Partitions:
         self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]
     ) -> Batches:
         """As `_scan`, of all partitions at one moment. It is a little ahead, so that each has heard of it when it comes."""
-        ahead_us = MOMENT_AHEAD_US
+        ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * _division(table).count)
         while True:
             status: Mapping[str, Any] = self._catalog.status()
             try:
@@ -717,16 +718,28 @@ class Partitions:
         ] or [(ranges.owners[0], replace(request, lower=FIRST, upper=FIRST))]
         if request.reverse:
             asked.reverse()
-
-        def begin(at: int) -> Batches:
-            number, part = asked[at]
-            return ask(self.part(table, number), part)
-
-        sources = self._alike(table, lambda: self._each(begin, range(len(asked)), request.moment is not None))
+        sources = self._begin_scans(table, asked, ask)
         rows: Iterator[pa.RecordBatch] = (batch for source in sources for batch in source)
         if request.limit is not None:
             rows = first_rows(rows, request.limit, lambda: None)
         return Batches(sources[0].schema, rows)
+
+    def _begin_scans(
+        self, table: TableInfo, scans: Sequence[tuple[int, ScanRequest]], ask: Callable[[Part, ScanRequest], Batches]
+    ) -> list[Batches]:
+        """All partitions must hear of a moment before it has come: few do by their scans, many by a call that does not wait."""
+        moment = scans[0][1].moment
+
+        def announce(scan: tuple[int, ScanRequest]) -> bool:
+            part = self.part(table, scan[0])
+            assert moment is not None
+            return isinstance(part.backend, AnnouncedBackend) and part.backend.announce_moment(part.info, moment)
+
+        def begin() -> list[Batches]:
+            at_once = moment is not None and (len(scans) <= CALLS_MAX or not all(self._each(announce, scans)))
+            return self._each(lambda scan: ask(self.part(table, scan[0]), scan[1]), scans, at_once)
+
+        return self._alike(table, begin)
 
     def _alike(self, table: TableInfo, ask: Callable[[], list[A]]) -> list[A]:
         """What `ask` hears of several partitions, all in the same columns: soon after `table` was altered some have the former ones."""

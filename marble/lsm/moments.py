@@ -1,7 +1,7 @@
 """States of tables at one moment of the log's time, which several groups have alike: for who reads all of them at once.
 
 Whoever wants the state of a moment says so before it has come. When the first entry of a later time is about to be applied, all entries up
-to that moment have been, and none behind it.
+to that moment have been, and none behind it. Who cannot wait at all groups at once announces the moment, and comes for its state later.
 """
 
 from __future__ import annotations
@@ -9,10 +9,14 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from typing import Final
 
 from marble.errors import UnavailableError, UsageError
 from marble.lsm.history import PublishedState
 from marble.model.requests import MOMENT_OVER
+
+KEPT_US: Final = 30_000_000
+"""For how long the state of an announced moment is kept, with its memory and files, if nobody comes for it."""
 
 
 @dataclass(slots=True)
@@ -29,12 +33,22 @@ class Moments:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._awaited: list[Moment] = []
+        self._announced: dict[int, Moment] = {}
         self._reached_us = 0
+
+    def announce(self, time_us: int) -> None:
+        """Keep the state at `time_us` for one `wait_for`, which may come after it. Raises as that."""
+        moment = self.wait_for(time_us)
+        with self._lock:
+            self._expire(time_us)
+            self._announced[time_us] = moment
 
     def wait_for(self, time_us: int) -> Moment:
         """The state at `time_us`, to come. Raises UsageError if that moment is over: see `marble.model.requests.MOMENT_OVER`."""
         moment = Moment(time_us)
         with self._lock:
+            if time_us in self._announced:
+                return self._announced.pop(time_us)
             if time_us <= self._reached_us:
                 raise UsageError(f"{MOMENT_OVER}: the log's time is {self._reached_us}, and {time_us} was asked for")
             self._awaited.append(moment)
@@ -44,11 +58,17 @@ class Moments:
         """Entries are about to be applied, the latest of them of `time_us`: the moments that end before one of them, in their order."""
         with self._lock:
             self._reached_us = max(self._reached_us, time_us)
+            if self._announced:
+                self._expire(time_us)
             if not self._awaited:
                 return []
             ended = sorted((each for each in self._awaited if each.time_us < time_us), key=lambda each: each.time_us)
             self._awaited = [each for each in self._awaited if each.time_us >= time_us]
         return ended
+
+    def _expire(self, time_us: int) -> None:
+        for old in [self._announced.pop(each) for each in [*self._announced] if each + KEPT_US < time_us]:
+            self._awaited = [each for each in self._awaited if each is not old]
 
     def forget(self, moments: list[Moment] | None = None) -> None:
         """Nobody will know the states of `moments`, or of any that is awaited."""

@@ -359,10 +359,7 @@ class LocalBackend:
         UnavailableError
             It does not come in time.
         """
-        self._check_open()
-        if self.replica.role is not Role.LEADER:
-            raise NotLeaderError("the log's time goes on where the leader is", self.replica.leader_endpoint)
-        self.confirm()
+        self._confirm_lead()
         moment = self.machine.moments.wait_for(time_us)
         deadline = time.monotonic() + MOMENT_TIMEOUT_S
         wait_s = max(0.0, time_us / 1e6 - time.time())
@@ -373,7 +370,28 @@ class LocalBackend:
             # Nobody writes: an entry that does nothing brings its time.
             self._committed(self.propose(EntryKind.COMMAND, 0, payload.encode_command(b"")))
             wait_s = MOMENT_WAIT_S
-        raise UnavailableError(f"node {self.node.options.node_id} has a clock that is behind: see `marble doctor`")
+        raise self._clock_is_behind()
+
+    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+        """See `marble.database.backend.AnnouncedBackend`."""
+        self.keep_moment(time_us)
+        return True
+
+    def keep_moment(self, time_us: int) -> None:
+        """Let `view_moment` find that state also when it is over. At the leader; raises as that."""
+        self._confirm_lead()
+        if time_us / 1e6 > time.time() + MOMENT_TIMEOUT_S:
+            raise self._clock_is_behind()
+        self.machine.moments.announce(time_us)
+
+    def _confirm_lead(self) -> None:
+        self._check_open()
+        if self.replica.role is not Role.LEADER:
+            raise NotLeaderError("the log's time goes on where the leader is", self.replica.leader_endpoint)
+        self.confirm()
+
+    def _clock_is_behind(self) -> UnavailableError:
+        return UnavailableError(f"node {self.node.options.node_id} has a clock that is behind: see `marble doctor`")
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if request.moment is not None:

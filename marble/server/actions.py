@@ -58,6 +58,8 @@ ACTIONS: Final = {
     "table.",
     "alter_jointly": 'A step of an alteration to which all partitions must agree: as "alter_table", with the "number" that the table is '
     'to get; answers {"value"}.',
+    "announce_moment": 'Let the leader keep the state of a moment for one scan, which may come up to 30 s after it. Body {"name", '
+    '"moment"}; answers {}.',
     "await_lease": 'Wait until a lease may be free. Body {"name", "free_s", "wait_s"}; answers {"free"}.',
     "begin_backup": 'Make a copy of this node\'s files, by links; answers {"token", "files": {path: bytes}}. Fetch it soon. If tables have '
     'partitions, the body is {"groups": [..], "confirmed": false if no majority is to be asked}, and the answer has "applied": '
@@ -111,6 +113,7 @@ RIGHTS: Final[dict[str, tuple[Access, str | None]]] = {
         ("lease", "await_lease", "open_session", "close_session", "take_step", "transact_if", "transaction", "adjust"),
         (Access.WRITE, ANYWHERE),
     ),
+    "announce_moment": (Access.READ, ANYWHERE),
     "prefer_partitions": (Access.WRITE, ANYWHERE),
     "propose": (Access.WRITE, None),
     **dict.fromkeys(
@@ -174,6 +177,7 @@ class Actions:
         """The last list of all tables, and its JSON: each statement of SQL asks for it."""
         self._actions: dict[str, Callable[[Any, bytes | pa.Buffer], bytes]] = {
             "alter_table": self._alter_table,
+            "announce_moment": self._announce_moment,
             "await_lease": self._await_lease,
             "campaign": self._campaign,
             "change_membership": self._change_membership,
@@ -309,6 +313,12 @@ class Actions:
             return json_values.encode_json({"index": self._commit(EntryKind.DROP_TABLE, encoded, stamp).index})
 
         return self._at_leader(context, "drop_table", body, drop, repeatable=False)
+
+    def _announce_moment(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        asked = json_values.decode_object(body, "announce_moment", wire.TICKET_BYTES_MAX, ("name", "moment"))
+        demand(context, Access.READ, check_table_name(asked["name"]))
+        self._backend.keep_moment(json_values.check_whole(asked["moment"], "moment"))
+        return b"{}"
 
     def _prefer_partitions(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = json_values.decode_object(

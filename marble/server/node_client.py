@@ -270,6 +270,12 @@ class NodeClient(RemoteBackend):
             consistency, lambda here: here.count_rows(table, consistency), lambda: client(table, consistency), table.id
         )
 
+    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+        client = super().announce_moment
+        return self._read(
+            "linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us)
+        )
+
     def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
         # Where this node leads, the rows are here.
         return None if self._leader() is not None else super().ask_row(table, key)

@@ -9,15 +9,23 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.flight as fl
 import pytest
-from server.cluster import Cluster
+from server.cluster import PATIENT, Cluster
 
 import marble
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
+from marble.client.client import RemoteBackend
+from marble.database.partitions import CALLS_MAX
 from marble.errors import UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
+from marble.lsm.moments import KEPT_US
+from marble.model.batches import Batches
+from marble.model.requests import ScanRequest
+from marble.model.schema import TableInfo
+from marble.server.actions import Actions
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
@@ -62,6 +70,22 @@ def test_a_moment_has_all_entries_up_to_it_and_none_behind() -> None:
         machine.read_moment("t", moments[99])
 
 
+def test_an_announced_moment_is_kept_for_one_scan_and_not_for_ever() -> None:
+    machine = TableMachine()
+    create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", SCHEMA, ["id"]))
+    machine.apply(entry_batch.build(0, 1, 1, [create], 10))
+    for time in (13, 14):
+        machine.moments.announce(time)
+    machine.apply(entries(2, [12, 15]))
+    assert machine.read_moment("t", machine.moments.wait_for(13)).get_many(pa.record_batch({"id": [0]}))[
+        "n"
+    ].to_pylist() == [12]
+    machine.apply(entries(4, [15 + KEPT_US]))
+    for time, ask in ((13, machine.moments.wait_for), (14, machine.moments.wait_for), (16, machine.moments.announce)):
+        with pytest.raises(UsageError, match="that moment is over"):
+            ask(time)
+
+
 @pytest.fixture(params=["client", "embedded node", "file"])
 def db(
     request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster], tmp_path: Path
@@ -80,10 +104,12 @@ def db(
 
 
 @pytest.mark.long(sample=2)
-@pytest.mark.parametrize("by", [{}, {"partition_by": marble.ranges}], ids=["hash", "ranges"])
+@pytest.mark.parametrize(
+    "by", [{}, {"partition_by": marble.ranges}, {"partitions": CALLS_MAX + 4}], ids=["hash", "ranges", "many"]
+)
 def test_who_writes_one_row_after_the_other_is_never_seen_out_of_order(db: marble.Database, by: dict[str, Any]) -> None:
     """Round after round all rows get the number of the round, one by one: at any moment those written already are one ahead."""
-    table = db.create_table("accounts", SCHEMA, ["id"], partitions=4, **by)
+    table = db.create_table("accounts", SCHEMA, ["id"], **({"partitions": 4} | by))
     table.write(some_rows([*range(ACCOUNTS)], 0))
     stop, written = threading.Event(), Future[int]()
 
@@ -114,6 +140,30 @@ def test_who_writes_one_row_after_the_other_is_never_seen_out_of_order(db: marbl
         thread.join(WAIT_S)
     assert written.result(0) > 0
     assert table.scan(at="now").to_table().num_rows == ACCOUNTS, "also when nobody writes"
+
+
+@pytest.mark.parametrize("older", [False, True])
+def test_many_partitions_cost_no_thread_each_unless_nodes_are_older(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, older: bool
+) -> None:
+    do, begin, threads = Actions.do, RemoteBackend.scan, set()
+
+    def do_as_before(self: Actions, context: Any, action: fl.Action) -> bytes:
+        return do(self, context, fl.Action("unknown", b"") if action.type == "announce_moment" else action)
+
+    def scan(self: RemoteBackend, table: TableInfo, request: ScanRequest) -> Batches:
+        threads.add(threading.current_thread().name)
+        return begin(self, table, request)
+
+    if older:
+        monkeypatch.setattr(Actions, "do", do_as_before)
+    monkeypatch.setattr(RemoteBackend, "scan", scan)
+    cluster = make_cluster(1, **PATIENT)
+    with marble.connect("grpc://" + cluster.config.endpoints[1], timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX)
+        table.write(some_rows([*range(100)], 0))
+        assert table.scan(at="now").to_table().num_rows == 100
+    assert {"moment" in name for name in threads} == {older}
 
 
 def test_other_words_are_refused(tmp_path: Path) -> None:

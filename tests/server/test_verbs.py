@@ -283,7 +283,7 @@ def test_actions_say_what_they_are(shared: Cluster, node: int) -> None:
     assert all(listed.values())
     with refused(
         UsageError,
-        "there is no action 'Status': there is 'adjust', 'alter_jointly', 'alter_table', 'await_lease', 'begin_backup'",
+        "there is no action 'Status': there is 'adjust', 'alter_jointly', 'alter_table', 'announce_moment', 'await_lease'",
     ):
         shared.act(node, "Status")
     # As Flight has it; what a plain client reads has nothing of the machine.
