@@ -110,12 +110,17 @@ class LeaderClient:
         """Have the leader do what must not be repeated: sent again only after a refusal. Raises like `change`."""
         deadline = until(self._timeout_s)
         backoff = Backoff(deadline, self._closed)
-        failed = False
+        why: MarbleError | None = None
         while True:
             try:
-                return act(self._locate(deadline, failed), name, body, _left(deadline), changes=True)
+                return act(self._locate(deadline, why is not None), name, body, _left(deadline), changes=True)
             except (NotLeaderError, UnavailableError) as error:
-                failed, why = True, error
+                why = error
+            except OutcomeUnknownError as error:
+                if why is None:
+                    raise
+                # The last attempt may only have lacked the time for the same answer.
+                raise OutcomeUnknownError(f"{error}; the attempt before: {why}") from None
             backoff.wait(why)
 
     def change(self, name: str, body: bytes, timeout_s: float | None = None) -> bytes:

@@ -508,8 +508,8 @@ class Node:
     def transfer_leadership(self, to: int, group: int = GROUP) -> Future[None]:
         """Hand the leadership to node `to`; the future ends when that leads.
 
-        Or with NotLeaderError, UsageError (`to` is no voter), or UnavailableError: it is not reached, or did not take over
-        within an election timeout.
+        Or with NotLeaderError, UsageError (`to` is no voter), or UnavailableError: it did not take over within an election
+        timeout. While it is not reached, writes go on.
         """
         future: Future[None] = promise()
         requests = self.requests(group)

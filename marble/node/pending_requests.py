@@ -13,7 +13,8 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm.held_keys import HELD
@@ -40,12 +41,15 @@ CROWDED: Final = 3 / 4
 """While tables take so much of the memory that they may have, too."""
 
 
-class _Handover(NamedTuple):
+@dataclass(slots=True)
+class _Handover:
     """Somebody waits for `target` to lead."""
 
     target: int
     future: Future[None]
     deadline: float
+    ticks_left: int
+    """For how long it may begin anew when it was called off: a node that has just started is reached in a moment."""
 
 
 class PendingRequests:
@@ -269,7 +273,11 @@ class PendingRequests:
         except (UsageError, NotLeaderError) as error:
             future.set_exception(self._placed(error))
         else:
-            self._handovers.append(_Handover(target, future, now + self._options.propose_timeout_s))
+            for earlier in self._handovers:
+                if earlier.target != target:
+                    earlier.ticks_left = 0
+            deadline = now + self._options.propose_timeout_s
+            self._handovers.append(_Handover(target, future, deadline, self._options.election_ticks - 1))
 
     def snapshot(self, future: Future[int]) -> None:
         """Take a snapshot; `future` gets the index at which it stands."""
@@ -287,10 +295,21 @@ class PendingRequests:
         for handover in late:
             self._handovers.remove(handover)
             handover.future.set_exception(UnavailableError(f"node {handover.target} did not take over in time"))
+        for handover in self._handovers:
+            if handover.ticks_left:
+                handover.ticks_left -= 1
+                self._hand_over_again(handover.target)
         if not self.pending.any:
-            return False
+            return bool(self._handovers)
         self.pending.expire(now)
         return True
+
+    def _hand_over_again(self, target: int) -> None:
+        self.driver.enter()
+        raft = self.driver.raft
+        is_back = raft.role is Role.LEADER and target in raft.voters and raft.progress[target].recent_active
+        if is_back and raft.transferee == NO_NODE:
+            raft.transfer_leadership(target)
 
     def publish(self) -> Outcome:
         """Tell those who wait what the last turn decided, and return it."""
@@ -332,9 +351,11 @@ class PendingRequests:
         for handover in waiting:
             if raft.leader == handover.target:
                 handover.future.set_result(None)
-            elif raft.role is Role.LEADER and raft.transferee != handover.target:
+            elif raft.role is Role.LEADER and raft.transferee != handover.target and not handover.ticks_left:
                 handover.future.set_exception(
-                    UnavailableError(f"node {handover.target} did not take over: this node still leads; retry")
+                    UnavailableError(
+                        f"node {handover.target} did not take over, so node {raft.id} still leads: is it stopped, or far behind?"
+                    )
                 )
             elif raft.leader not in (NO_NODE, raft.id):
                 handover.future.set_exception(UnavailableError(f"node {raft.leader} leads, not {handover.target}"))

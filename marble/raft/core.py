@@ -276,6 +276,14 @@ class Raft(RaftStatus):
             raise UsageError(f"node {target} cannot lead: the voters are {list(self.voters)}")
         leader.transfer(state, target)
 
+    def call_off_transfer(self, peer: int) -> None:
+        """`peer` is not reached. If it is to lead, that is over: nothing would be proposed until it has timed out."""
+        state = self._state
+        if state.transferee == peer:
+            state.transferee = NO_NODE
+            # Or it would be chosen again at once, and each attempt puts off the check that finds it silent.
+            state.progress[peer].recent_active = False
+
     def forget_leader(self) -> None:
         """Be free to vote for another at once, as a follower that knows better than its timer that the leader is gone.
 

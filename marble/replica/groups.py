@@ -240,8 +240,7 @@ class Groups:
     def _lose(self, group: int, peer: int) -> None:
         raft = self.use(group).raft
         raft.report_unreachable(peer)
-        if raft.transferee == peer:
-            raft.transfer_leadership(raft.id)  # Called off: until it has timed out nothing would be written.
+        raft.call_off_transfer(peer)
 
     def report_way_lost(self, peer: int) -> None:
         """One of several ways to `peer` was lost, with entries under way on it."""

@@ -456,7 +456,7 @@ class RaftServer:
         UsageError
             If `to` is no voter.
         UnavailableError
-            If `to` is not reached, or did not take over within an election timeout; this node leads on.
+            If `to` did not take over within an election timeout; this node leads on.
         """
         wait_for(self._started("transfer_leadership").node.transfer_leadership(to), timeout_s, "the transfer")
 

@@ -306,6 +306,20 @@ def test_a_handover_to_a_node_that_is_down_ends_and_writing_goes_on(cluster: Clu
     cluster.write(1, 0, 3)
 
 
+def test_a_handover_waits_for_a_node_that_is_about_to_come_and_writes_do_not(cluster: Cluster) -> None:
+    cluster.stop(1)
+    cluster.start(1, election_ticks=int(DEADLINE_S * 100), propose_timeout_s=DEADLINE_S)
+    leader = cluster.lead(1)
+    leader.propose(create()).result(DEADLINE_S)
+    cluster.stop(3)
+    handed = leader.transfer_leadership(3)
+    # One that comes in the very turn of the attempt is refused, and its client asks again.
+    eventually(lambda: leader.propose(write(0)).exception(DEADLINE_S) is None, "a write")
+    assert not handed.done()
+    cluster.start(3)
+    assert handed.result(DEADLINE_S) is None
+
+
 def test_a_snapshot_on_request(cluster: Cluster) -> None:
     leader = cluster.lead(1)
     leader.propose(create()).result(DEADLINE_S)

@@ -194,3 +194,4 @@ def test_the_lead_is_not_kept_ready_for_who_is_not_reached(known: str, monkeypat
     if known == "after":
         groups.report_unreachable(2)
     assert [groups.use(group).raft.transferee for group in (3, 7)] == [NO_NODE, 3]
+    assert not groups.use(3).raft.progress[2].recent_active
