@@ -82,6 +82,18 @@ def test_a_repeat_that_is_turned_away_says_nothing_of_the_first_attempt(
         LeaderClient(locate, WAIT_S, threading.Event()).send("transaction", send)
 
 
+def test_a_last_attempt_without_an_answer_does_not_hide_the_refusal_before(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [UnavailableError("node 3 did not take over"), OutcomeUnknownError("no answer in time")]
+
+    def act(*_: object, **__: object) -> bytes:
+        raise answers.pop(0)
+
+    monkeypatch.setattr(leader_client, "act", act)
+    nobody: Any = None
+    with pytest.raises(OutcomeUnknownError, match=r"no answer in time.*node 3 did not take over"):
+        LeaderClient(lambda deadline, failed: nobody, WAIT_S, threading.Event()).once("transfer_leadership", b"")
+
+
 class _Proxy:
     """Lets short actions pass. Of long ones it loses so many answers, in words that it also has for what is too long."""
 

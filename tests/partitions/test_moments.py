@@ -6,19 +6,20 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
+from time import time_ns
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import PATIENT, Cluster
+from server.cluster import PATIENT, Cluster, refused
 
 import marble
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble.client.client import RemoteBackend
 from marble.database.partitions import CALLS_MAX
-from marble.errors import UnavailableError, UsageError
+from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.moments import KEPT_US
@@ -164,6 +165,20 @@ def test_many_partitions_cost_no_thread_each_unless_nodes_are_older(
         table.write(some_rows([*range(100)], 0))
         assert table.scan(at="now").to_table().num_rows == 100
     assert {"moment" in name for name in threads} == {older}
+
+
+def test_only_a_leader_takes_an_announcement_and_only_of_a_near_moment(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3, **PATIENT)
+    leader, soon = cluster.leader(), time_ns() // 1000 + 4_000_000
+    cluster.create_table("t")
+    for node, moment, error, words in (
+        (cluster.follower(), soon, NotLeaderError, "where the leader is"),
+        (leader, "now", UsageError, "moment"),
+        (leader, 1, UsageError, "that moment is over"),
+        (leader, 2**60, UnavailableError, "a clock that is behind"),
+    ):
+        with refused(error, words):
+            cluster.act(node, "announce_moment", {"name": "t", "moment": moment})
 
 
 def test_other_words_are_refused(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.config import TransportConfig
 from marble.errors import UnavailableError
 from marble.node.node import Node
 
@@ -22,12 +23,12 @@ def connect(cluster: Cluster) -> marble.Database:
     return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
 
 
-@pytest.mark.parametrize(("nodes", "learners"), [(3, 0), (5, 0), (4, 1)])
+@pytest.mark.parametrize(("nodes", "learners", "sockets"), [(3, 0, "auto"), (5, 0, "auto"), (4, 1, "off")])
 def test_each_node_has_all_that_a_client_was_told(
-    make_cluster: Callable[..., Cluster], nodes: int, learners: int
+    make_cluster: Callable[..., Cluster], nodes: int, learners: int, sockets: str
 ) -> None:
     """Such a write is answered before any node has applied it, and before followers know that it is committed."""
-    cluster = make_cluster(nodes)
+    cluster = make_cluster(nodes, transport=TransportConfig(sockets=sockets))
     told, done = 0, threading.Event()
 
     def read(number: int) -> int:
