@@ -110,6 +110,7 @@ def test_what_tcp_sent_again_is_not_what_the_way_takes() -> None:
         keepalive.sent(float(at))
         keepalive.answered(at + 0.3)
     assert keepalive.least_s == pytest.approx(0.3)
+    assert keepalive.shortest_s == pytest.approx(0.002)
 
 
 def test_late_with_a_proof_is_what_was_asked_before_it() -> None:

@@ -49,6 +49,8 @@ class Keepalive:
         self._latest: deque[float] = deque(maxlen=LATEST)
         self._variation_s = 0.0
         self._proved_at = -math.inf
+        self.shortest_s = math.inf
+        """Of all round trips: how far away the peer is, however busy either has been since."""
 
     @property
     def proved_at(self) -> float:
@@ -102,6 +104,7 @@ class Keepalive:
             self._proved_at = self._out.popleft()
             taken_s = now - self._proved_at
             self._latest.append(taken_s)
+            self.shortest_s = min(self.shortest_s, taken_s)
             if self._smoothed_s is None:
                 self._smoothed_s, self._variation_s = taken_s, taken_s / 2
             else:

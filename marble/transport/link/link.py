@@ -152,7 +152,7 @@ class Link:
 
     def open_fast_path(self) -> tuple[FlightStream, int] | None:
         """As `marble.transport.port.flight.FlightTransport.open_fast_path`."""
-        near = (self.round_trip_s or math.inf) <= NEAR_S
+        near = self._keepalive.shortest_s <= NEAR_S
         if not (self._control.connected and self._control.features & FAST_PATH and near):
             return None
         options = self._context.options
