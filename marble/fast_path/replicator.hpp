@@ -388,13 +388,10 @@ class Replicator final : public GroupEnd {
   }
   // It has waited for too long: a voter may hang whose word would decide. The next reads ask the others anew.
   void GiveUp(const Read& read) {
-    {
-      const std::lock_guard lock(mutex_);
-      if (StateLocked(read) != ReadState::kWaits) return;
-      Asking()->GiveUp();
-      TellReaders();
-    }
-    Ask();
+    const std::lock_guard lock(mutex_);
+    if (StateLocked(read) != ReadState::kWaits) return;
+    Asking()->GiveUp();
+    TellReaders();
   }
   void EndReads(const Bell* bell) {
     const std::lock_guard lock(mutex_);

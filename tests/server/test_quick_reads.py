@@ -13,6 +13,8 @@ import marble
 from marble.config import TransportConfig
 from marble.errors import UnavailableError
 from marble.node.node import Node
+from marble.transport.link.keepalive import Keepalive
+from marble.transport.link.link import NEAR_S
 
 
 def node_of(cluster: Cluster, number: int) -> Node:
@@ -67,6 +69,15 @@ def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., 
     assert not node.confirm_quickly()
     with pytest.raises(UnavailableError):
         table.get(1)
+
+
+def test_a_process_that_answers_late_is_not_taken_for_a_distant_one(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As one does in which another thread computes. Distant nodes have no fast path."""
+    monkeypatch.setattr(Keepalive, "round_trip_s", 10 * NEAR_S)
+    cluster = make_cluster()
+    eventually(node_of(cluster, cluster.leader()).confirm_quickly, "a quick read")
 
 
 def test_the_engine_does_not_wait_for_itself(make_cluster: Callable[..., Cluster]) -> None:

@@ -123,10 +123,9 @@ class FlightTransport(Messaging):
         self._way_lost: WayLost = self._tell_way_lost
         self._failed: Callable[[BaseException], None] = _ignore
         self._calls = 0
-        count = self.metrics.counter
         self.metrics.expect(*COUNTED_BY_PEER)
-        self._garbage, self._refused = count("transport_protocol_errors"), count("transport_calls_refused")
-        self._faults = count("transport_internal_errors")
+        counted = ("transport_protocol_errors", "transport_calls_refused", "transport_internal_errors")
+        self._garbage, self._refused, self._faults = map(self.metrics.counter, counted)
         self._security = security or WatchedSecurity(SecurityConfig(), node_id, self.metrics)
         current = self._security.current
         self._listener = PortListener(
@@ -141,6 +140,7 @@ class FlightTransport(Messaging):
         )
         place, strangers_max = advertised or self.endpoint, self.options.strangers_max
         self._handshake = Handshake(self._codec, place, strangers_max, self.metrics, lambda: current().secret)
+        self._peers = Peers(node_id, self._make_link)
         self._context = LinkContext(
             carrier or FlightCarrier(self._peer_credentials),
             self._handshake,
@@ -151,10 +151,7 @@ class FlightTransport(Messaging):
             unreachable=lambda peer: self._unreachable(peer),
             way_lost=lambda peer, carried: self._way_lost(peer, carried),
             failed=lambda error: self._failed(error),
-            is_named=lambda peer: self._peers.is_named(peer),
-        )
-        self._peers: Peers = Peers(
-            node_id, lambda peer, endpoint: make_link(peer, endpoint, self._codec, self._context)
+            is_named=self._peers.is_named,
         )
         messages = MessageReceiver(
             MessageCodec(self._codec, self.options.message_bytes_max),
@@ -304,6 +301,9 @@ class FlightTransport(Messaging):
         """What carries the streams to `peer`, and why nothing quicker; see `Credentials.way_to`."""
         places = self.reached_at(peer)
         return self._peer_credentials().way_to(places[0]) if places else ("", "")
+
+    def _make_link(self, peer: int, endpoint: str) -> Peering:
+        return make_link(peer, endpoint, self._codec, self._context)
 
     def _peer_credentials(self) -> Credentials:
         return self._security.current().peer_credentials(self.codec.cluster_id, self.node_id)
