@@ -42,7 +42,7 @@ class Damage:
             if store.files.is_sound(name):
                 self.healed(name)
             else:
-                store.damaged[name] = error
+                store.damaged.add(name)
         return True
 
     def scrub(self, after: str, pace: Pace | None) -> tuple[str, int, CorruptionError | None]:
@@ -53,7 +53,7 @@ class Damage:
             return name, len(names), None
         where = store.files.describe(name)
         damage = CorruptionError("a file of a table is not what it was when it was written", where)
-        store.damaged[name] = damage
+        store.damaged.add(name)
         return name, len(names), damage
 
     def _names(self) -> set[str]:
@@ -77,4 +77,4 @@ class Damage:
                         row = {field: getattr(file, field) for field in FILES_SCHEMA.names if field != "level"}
                         opened = store.files.open(row, tree.info, file.definition)
                         store.edit(tree, partial(ImmutableLayers.reopened, level=level, file=opened))
-        store.damaged.pop(name, None)
+        store.damaged.discard(name)

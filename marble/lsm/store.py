@@ -67,8 +67,8 @@ class Store:
     def __init__(self, files: TableFiles, policy: StorePolicy, edit: Edit) -> None:
         self.files = files
         self.policy = policy
-        self.damaged: dict[str, CorruptionError] = {}
-        """What is wrong with files that could not be read, by name. See `marble.lsm.damage`."""
+        self.damaged: set[str] = set()
+        """Names of files that could not be read: see `marble.lsm.damage`. Not the errors, which would keep all that their readers held."""
         self.edit = edit
         self._lock = threading.Lock()
         self._states: weakref.WeakSet[TableState] = weakref.WeakSet()
@@ -193,8 +193,8 @@ class Store:
                 self.files.sync_directory()
             self.edit(tree, lambda below: below.compacted(plan, written))
             self._note_freed(written)
-        except CorruptionError as error:
-            self._blame(tree.info, plan, error)
+        except CorruptionError:
+            self._blame(tree.info, plan)
             raise
         finally:
             self.files.release(file.name for file in written)
@@ -204,15 +204,15 @@ class Store:
         if self.policy.memory is not None:
             self.policy.memory.freed(sum(file.nbytes for file in written))
 
-    def _blame(self, info: TableInfo, plan: Plan, error: CorruptionError) -> None:
+    def _blame(self, info: TableInfo, plan: Plan) -> None:
         """Find out which file of `plan` is damaged, that the others may be compacted."""
         for file in plan.files:
             try:
                 file.opened.verify()
-            except CorruptionError as damage:
-                self.damaged[file.name] = damage
+            except CorruptionError:
+                self.damaged.add(file.name)
         if not any(file.name in self.damaged for file in plan.files):
-            self.damaged.update(dict.fromkeys(plan.names, error))
+            self.damaged.update(plan.names)
 
 
 def have_expired(expiries: Iterable[tuple[TableInfo, int]], time_us: int) -> bool:
@@ -232,8 +232,8 @@ class IndexTask:
         """Write them. Raises as `CompactionTask.run`."""
         try:
             self._store.files.index(self._file, self._shape, pace)
-        except CorruptionError as error:
-            self._store.damaged[self._file.name] = error
+        except CorruptionError:
+            self._store.damaged.add(self._file.name)
             raise
 
 

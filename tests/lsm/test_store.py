@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import struct
+import weakref
 from typing import Any
 
 import pyarrow as pa
@@ -255,6 +257,10 @@ def test_a_damaged_file_is_left_alone(harness: Harness) -> None:
     assert task is not None
     with pytest.raises(CorruptionError):
         task.run()
+    reader = weakref.ref(task)
+    del task
+    gc.collect()
+    assert reader() is None, "what is noted of the damage keeps nothing of who met it"
     assert [name] == [f"00000007-{name}.arrow" for name in harness.store.damaged]
     assert harness.machine.plan_compaction() is None
     with pytest.raises(CorruptionError):

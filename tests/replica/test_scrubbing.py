@@ -84,7 +84,7 @@ def test_a_file_that_went_meanwhile_is_no_damage() -> None:
     machine._damage._trees = lambda: next(calls)
     assert machine.scrub("")[2] is None
     assert machine.store is not None
-    assert machine.store.damaged == {}
+    assert not machine.store.damaged
 
 
 def test_checking_is_paced_and_gives_up_with_the_node() -> None:
