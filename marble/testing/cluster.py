@@ -104,7 +104,7 @@ class Simulation:
         plan = self.plan
         tables = plan.tables or TableFiles()
         faults: Sequence[tuple[float, Callable[[], None]]] = (
-            (plan.network.cuts, lambda: self.network.cut(list(self.nodes), self._leaders())),
+            (plan.network.cuts, lambda: self.network.cut(list(self.nodes), self._leaders(), plan.company)),
             (plan.network.lags, lambda: self.network.lag(list(self.nodes), self._leaders())),
             (plan.process.blackouts, self._blackout),
             (plan.operations.changes, self.operator.change),

@@ -61,15 +61,18 @@ class Network:
             self._carry(sender, to, envelopes)
         return True
 
-    def cut(self, nodes: Sequence[int], around: Sequence[int] = ()) -> None:
-        """Cut some links of these nodes for a while, `around` some of them if any are given: wholly or partly, both ways or one."""
+    def cut(self, nodes: Sequence[int], around: Sequence[int] = (), company: float = 0.0) -> None:
+        """Cut some links of these nodes for a while, `around` some of them if any are given: wholly or partly, both ways or one.
+
+        `company`: the chance that another node is cut off with those.
+        """
         loop, faults = self._loop, self.faults
         if len(nodes) < 2:
             return
         inside = (
             list(around) or [node for node in nodes if loop.chance(0.4)] or [nodes[loop.between(0, len(nodes) - 1)]]
         )
-        if around and faults.company and loop.chance(faults.company):
+        if around and company and loop.chance(company):
             inside.append(loop.random.choice(nodes))
         partial = loop.chance(faults.partial)
         ways = loop.between(0, 3)

@@ -31,8 +31,6 @@ class NetworkFaults:
     """Chance that the messages of one packet travel each on its own."""
     cuts: float = 0.15
     cut_us: int = 8_000 * MILLISECOND
-    company: float = 0.0
-    """Chance that a leader is cut off together with another node."""
     lags: float = 0.03
     """What one node is sent, or what it sends, comes up to `lag_us` late for a while; then, perhaps, what it sends is lost."""
     lag_us: int = 2_000 * MILLISECOND
@@ -189,6 +187,8 @@ class Plan:
     it: planted bugs and former faults need the others' histories as they are."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
+    company: float = 0.0
+    """Chance that such a one is cut off together with another node."""
     heal_us: int = 60_000 * MILLISECOND
     back_timeouts: int = 0
     """Within so many election timeouts of the end of all faults each group commits something anew, and all its members apply it.
@@ -290,9 +290,7 @@ PLANS: Final[dict[str, Plan]] = {
         replace(
             _CALM,
             name="follower-reads",
-            network=NetworkFaults(
-                5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05, company=0.8
-            ),
+            network=NetworkFaults(5_000, 0.1, 400_000, cuts=0.5, cut_us=6_000_000, ways="both", partial=0.1, flap=0.05),
             process=ProcessFaults(0.02, 0.03, 500_000, elections=0.03),
             operations=Operations(changes=0.05, transfers=0.05),
             load=Load(clients=10, think_us=60_000, timeout_us=500_000, keys=1, reads=0.7, deletes=0.0, stray=0.8),
@@ -300,6 +298,7 @@ PLANS: Final[dict[str, Plan]] = {
             quiesce_ticks=15,
             lending=0.9,
             at_leaders=0.6,
+            company=0.8,
             follower_reads=True,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.
