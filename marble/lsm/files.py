@@ -388,7 +388,8 @@ class TableFiles:
         except CorruptionError as error:
             described = {field: row[field] for field in FILES_SCHEMA.names if field != "level"}
             self.has_salvaged = True
-            return TableFile(**described, definition=definition or info.id, damage=error)
+            damage = CorruptionError(error.problem, error.path, error.offset)  # Without the frames that it passed.
+            return TableFile(**described, definition=definition or info.id, damage=damage)
 
     def name_of(self, path: str) -> str | None:
         """The name of the file at `path`, which is as `Files.describe` gives it; None if that is none of these."""
