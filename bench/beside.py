@@ -65,7 +65,7 @@ def log_beside(root: Path, entry_bytes: int, sync_bytes: int | None, paced: bool
         if sync_bytes is not None:
             writer.start()
         index = 0
-        while time.monotonic() < end if sync_bytes is None else not written.is_set():
+        while not took or (time.monotonic() < end if sync_bytes is None else not written.is_set()):
             index += 1
             log.append(1, HardState(1, 1, index - 1), entry_batch.build(1, index, 1, [proposal]))
             started = time.perf_counter()
