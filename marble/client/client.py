@@ -609,9 +609,9 @@ class RemoteBackend:
 
         return self._call(ask)
 
-    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> bool:
         """See `marble.database.backend.AnnouncedBackend`."""
-        body = encode_json({"name": table.name, "moment": time_us})
+        body = encode_json({"name": table, "moment": time_us})
         try:
             self._call(lambda endpoint, left: self._action(endpoint, "announce_moment", body, left))
         except UsageError as error:

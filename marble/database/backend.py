@@ -185,7 +185,7 @@ class CountingBackend(Protocol):
 class AnnouncedBackend(Protocol):
     """A `Backend` that keeps the state of a moment for a scan that comes after it."""
 
-    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> bool:
         """False: its leader runs an older marble, which must have the scan itself before then."""
         ...
 

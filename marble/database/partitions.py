@@ -667,13 +667,11 @@ class Partitions:
         _refuse_index(table, request.at_index)
         # What comes of several partitions must be of one type.
         request = replace(request, dictionaries=())
-        if request.moment == CHOOSE:
-            return self._scan_moment(table, request, ask)
         if _division(table).ranges is not None:
             return self._routing.retried(table, lambda: self._scan_ranges(table, request, ask))
         numbers = self._within(table, request.lower, request.upper)
         if len(numbers) == 1:
-            return ask(self.part(table, numbers[0]), request)
+            return self._begin_scans(table, [(numbers[0], request)], ask)[0]
         # To be put in order, rows need their keys.
         columns = request.columns if request.ordered else None
         keys = () if columns is None else tuple(name for name in table.key if name not in columns)
@@ -691,20 +689,6 @@ class Partitions:
             wanted = schema.names[: -len(keys)]
             rows, schema = (batch.select(wanted) for batch in rows), pa.schema([schema.field(name) for name in wanted])
         return Batches(schema, rows)
-
-    def _scan_moment(
-        self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]
-    ) -> Batches:
-        """As `_scan`, of all partitions at one moment. It is a little ahead, so that each has heard of it when it comes."""
-        ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * _division(table).count)
-        while True:
-            status: Mapping[str, Any] = self._catalog.status()
-            try:
-                return self._scan(table, replace(request, moment=int(status["wall_us"]) + ahead_us), ask)
-            except UsageError as error:
-                if MOMENT_OVER not in str(error) or ahead_us > MOMENT_AHEAD_MAX_US:
-                    raise
-            ahead_us *= 2
 
     def _scan_ranges(
         self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]
@@ -727,19 +711,37 @@ class Partitions:
     def _begin_scans(
         self, table: TableInfo, scans: Sequence[tuple[int, ScanRequest]], ask: Callable[[Part, ScanRequest], Batches]
     ) -> list[Batches]:
-        """All partitions must hear of a moment before it has come: few do by their scans, many by a call that does not wait."""
+        """Those of these partitions. A moment that is to be chosen is a little ahead, so that each has heard of it when it comes."""
         moment = scans[0][1].moment
+        if moment != CHOOSE:
+            return self._alike(table, lambda: self._begin_at(table, scans, ask, moment))
+        ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * len(scans))
+        while True:
+            moment = int(self._catalog.status()["wall_us"]) + ahead_us
+            try:
+                return self._begin_scans(table, [(number, replace(each, moment=moment)) for number, each in scans], ask)
+            except UsageError as error:
+                if MOMENT_OVER not in str(error) or ahead_us > MOMENT_AHEAD_MAX_US:
+                    raise
+            ahead_us *= 2
 
-        def announce(scan: tuple[int, ScanRequest]) -> bool:
+    def _begin_at(
+        self,
+        table: TableInfo,
+        scans: Sequence[tuple[int, ScanRequest]],
+        ask: Callable[[Part, ScanRequest], Batches],
+        moment: int | None,
+    ) -> list[Batches]:
+        """Few partitions hear of a moment by their scans, many by a call that does not wait for it."""
+
+        def announce(time_us: int, scan: tuple[int, ScanRequest]) -> bool:
             part = self.part(table, scan[0])
-            assert moment is not None
-            return isinstance(part.backend, AnnouncedBackend) and part.backend.announce_moment(part.info, moment)
+            return isinstance(part.backend, AnnouncedBackend) and part.backend.announce_moment(part.info.name, time_us)
 
-        def begin() -> list[Batches]:
-            at_once = moment is not None and (len(scans) <= CALLS_MAX or not all(self._each(announce, scans)))
-            return self._each(lambda scan: ask(self.part(table, scan[0]), scan[1]), scans, at_once)
-
-        return self._alike(table, begin)
+        at_once = moment is not None and (
+            len(scans) <= CALLS_MAX or not all(self._each(partial(announce, moment), scans))
+        )
+        return self._each(lambda scan: ask(self.part(table, scan[0]), scan[1]), scans, at_once)
 
     def _alike(self, table: TableInfo, ask: Callable[[], list[A]]) -> list[A]:
         """What `ask` hears of several partitions, all in the same columns: soon after `table` was altered some have the former ones."""

@@ -18,6 +18,9 @@ from marble.model.requests import MOMENT_OVER
 KEPT_US: Final = 30_000_000
 """For how long the state of an announced moment is kept, with its memory and files, if nobody comes for it."""
 
+ANNOUNCED_MAX: Final = 256
+"""So many are kept at a time: each may have a state of its own."""
+
 
 @dataclass(slots=True)
 class Moment:
@@ -37,10 +40,13 @@ class Moments:
         self._reached_us = 0
 
     def announce(self, time_us: int) -> None:
-        """Keep the state at `time_us` for one `wait_for`, which may come after it. Raises as that."""
-        moment = self.wait_for(time_us)
+        """Keep the state at `time_us` for one `wait_for`, which may come after it. Raises as that, or UnavailableError."""
         with self._lock:
             self._expire(time_us)
+            if len(self._announced) >= ANNOUNCED_MAX:
+                raise UnavailableError(f"{ANNOUNCED_MAX} moments are kept for scans that have not come yet: retry")
+        moment = self.wait_for(time_us)
+        with self._lock:
             self._announced[time_us] = moment
 
     def wait_for(self, time_us: int) -> Moment:

@@ -372,17 +372,13 @@ class LocalBackend:
             wait_s = MOMENT_WAIT_S
         raise self._clock_is_behind()
 
-    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
-        """See `marble.database.backend.AnnouncedBackend`."""
-        self.keep_moment(time_us)
-        return True
-
-    def keep_moment(self, time_us: int) -> None:
-        """Let `view_moment` find that state also when it is over. At the leader; raises as that."""
+    def announce_moment(self, table: str, time_us: int) -> bool:
+        """Let `view_moment` find that state, of all tables here, also when it is over. At the leader; raises as that."""
         self._confirm_lead()
         if time_us / 1e6 > time.time() + MOMENT_TIMEOUT_S:
             raise self._clock_is_behind()
         self.machine.moments.announce(time_us)
+        return True
 
     def _confirm_lead(self) -> None:
         self._check_open()

@@ -316,8 +316,9 @@ class Actions:
 
     def _announce_moment(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = json_values.decode_object(body, "announce_moment", wire.TICKET_BYTES_MAX, ("name", "moment"))
-        demand(context, Access.READ, check_table_name(asked["name"]))
-        self._backend.keep_moment(json_values.check_whole(asked["moment"], "moment"))
+        name = check_table_name(asked["name"])
+        demand(context, Access.READ, name)
+        self._backend.announce_moment(name, json_values.check_whole(asked["moment"], "moment"))
         return b"{}"
 
     def _prefer_partitions(self, context: Any, body: bytes | pa.Buffer) -> bytes:

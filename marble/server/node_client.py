@@ -270,7 +270,7 @@ class NodeClient(RemoteBackend):
             consistency, lambda here: here.count_rows(table, consistency), lambda: client(table, consistency), table.id
         )
 
-    def announce_moment(self, table: TableInfo, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> bool:
         client = super().announce_moment
         return self._read(
             "linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us)

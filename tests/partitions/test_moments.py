@@ -18,14 +18,16 @@ import marble
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble.client.client import RemoteBackend
-from marble.database.partitions import CALLS_MAX
+from marble.database.partitions import CALLS_MAX, MOMENT_AHEAD_US
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.lsm.moments import KEPT_US
+from marble.lsm.moments import ANNOUNCED_MAX, KEPT_US
+from marble.lsm.view import TableView
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.node.local import LocalBackend
 from marble.server.actions import Actions
 from marble.types import EntryKind
 
@@ -78,13 +80,42 @@ def test_an_announced_moment_is_kept_for_one_scan_and_not_for_ever() -> None:
     for time in (13, 14):
         machine.moments.announce(time)
     machine.apply(entries(2, [12, 15]))
-    assert machine.read_moment("t", machine.moments.wait_for(13)).get_many(pa.record_batch({"id": [0]}))[
-        "n"
-    ].to_pylist() == [12]
+    view = machine.read_moment("t", machine.moments.wait_for(13))
+    assert view.get_many(pa.record_batch({"id": [0]}))["n"].to_pylist() == [12]
     machine.apply(entries(4, [15 + KEPT_US]))
     for time, ask in ((13, machine.moments.wait_for), (14, machine.moments.wait_for), (16, machine.moments.announce)):
         with pytest.raises(UsageError, match="that moment is over"):
             ask(time)
+
+
+def test_only_so_many_moments_are_kept() -> None:
+    moments = TableMachine().moments
+    for time in range(1, ANNOUNCED_MAX + 1):
+        moments.announce(time)
+    with pytest.raises(UnavailableError, match="have not come yet"):
+        moments.announce(ANNOUNCED_MAX + 1)
+    moments.announce(2 + KEPT_US)
+
+
+def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    status, view, times = LocalBackend.status, LocalBackend.view_moment, []
+
+    def tell(self: LocalBackend) -> dict[str, Any]:
+        said = status(self)
+        times.append(said["wall_us"])
+        return said
+
+    def view_moment(self: LocalBackend, table: TableInfo, time_us: int) -> TableView:
+        times.append(time_us)
+        return view(self, table, time_us)
+
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX, partition_by=marble.ranges)
+        table.write(some_rows([1], 0))
+        monkeypatch.setattr(LocalBackend, "status", tell)
+        monkeypatch.setattr(LocalBackend, "view_moment", view_moment)
+        assert table.scan(at="now").to_table().num_rows == 1
+    assert times[1] - times[0] == MOMENT_AHEAD_US
 
 
 @pytest.fixture(params=["client", "embedded node", "file"])
