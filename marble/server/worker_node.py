@@ -47,6 +47,9 @@ REMOVED_STOP_S: Final = 10.0
 MEMBERS_TIMEOUT_S: Final = 1.0
 """How long another node may take to say who takes part."""
 
+ADD_ATTEMPTS: Final = 4
+"""How often a new node asks to be added. The leader refuses one that it does not hear, and either may have stood still for a moment."""
+
 
 class WorkerNode:
     """Thread-safe. One thread ("marble-serve") from `start` to `stop`.
@@ -170,12 +173,16 @@ class WorkerNode:
 
     def _add(self, node: int) -> None:
         change = {"kind": "add-voter", "node": node, "endpoint": self._config.endpoints[node]}
-        try:
-            self._client.order("change_membership", encode_json({"changes": [change], "transition": "auto"}))
-        except UsageError:
-            # An attempt without an answer may have taken effect, so that the next one is refused.
-            if not self._is_member(node):
-                raise
+        for attempt in range(1, ADD_ATTEMPTS + 1):
+            try:
+                self._client.order("change_membership", encode_json({"changes": [change], "transition": "auto"}))
+                return
+            except UsageError:
+                # An attempt without an answer may have taken effect, so that the next one is refused.
+                if self._is_member(node):
+                    return
+                if attempt == ADD_ATTEMPTS:
+                    raise
 
     def _note_removal(self, node: int) -> None:
         _removal(self._directory / f"node-{node}").touch()

@@ -16,7 +16,8 @@ from server.cluster import SCHEMA, eventually, free_endpoints
 import marble
 from marble.client.admin import ClusterAdmin
 from marble.errors import UsageError
-from marble.server.worker_node import WorkerNode
+from marble.node.node import Node
+from marble.server.worker_node import ADD_ATTEMPTS, WorkerNode
 
 TIMES = {"election_timeout_ms": 600, "heartbeat_interval_ms": 100}
 
@@ -165,6 +166,32 @@ def test_a_node_that_was_added_a_moment_ago_is_not_added_again(tmp_path: Path, m
         one.create_table("t", SCHEMA, ["id"])
         with marble.serve(marble.RaftClusterConfig("grows", places, **TIMES), tmp_path) as other:
             assert node_of(other) == 2
+
+
+@pytest.mark.parametrize("unheard", [ADD_ATTEMPTS - 1, ADD_ATTEMPTS], ids=["it stood still", "behind a firewall"])
+def test_a_worker_asks_again_when_the_leader_has_not_heard_its_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unheard: int
+) -> None:
+    places = free_endpoints(2)
+    asked: list[str] = []
+    identify = Node.identify
+
+    def identify_late(node: Node, endpoint: str) -> int:
+        asked.append(endpoint)
+        if len(asked) <= unheard:
+            raise marble.UnavailableError("no answer in time")
+        return identify(node, endpoint)
+
+    monkeypatch.setattr(Node, "identify", identify_late)
+    both = marble.RaftClusterConfig("grows", places, **TIMES)
+    with marble.serve(marble.RaftClusterConfig("grows", places[:1], **TIMES), tmp_path) as one:
+        one.create_table("t", SCHEMA, ["id"])
+        if unheard == ADD_ATTEMPTS:
+            with pytest.raises(UsageError, match="node 2 does not answer.*no answer in time"):
+                marble.serve(both, tmp_path)
+        with marble.serve(both, tmp_path) as other:
+            assert node_of(other) == 2
+    assert len(asked) == unheard + 1
 
 
 def test_workers_with_numbers_run_their_own_nodes(config: marble.RaftClusterConfig, tmp_path: Path) -> None:
