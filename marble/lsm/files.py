@@ -35,6 +35,7 @@ from marble.lsm.indexes import IndexShape, MemoryIndex, shapes_of
 from marble.model.alteration import mapping
 from marble.model.machine import FILES_SCHEMA, FileRef, Pace
 from marble.model.schema import TableInfo
+from marble.runtime import descriptors
 from marble.runtime.env import Files
 from marble.runtime.writing import SYNC_BYTES, write_paced
 
@@ -409,7 +410,9 @@ class TableFiles:
                 offset += len(data)
                 if pace is not None:
                     pace(len(data))
-        except OSError:
+        except OSError as error:
+            if descriptors.are_lacking(error):
+                raise  # That says nothing of the file.
             return False
         return total.name() == name
 

@@ -21,6 +21,7 @@ import pyarrow as pa
 
 from marble.errors import UnavailableError, UsageError
 from marble.runtime import forks
+from marble.runtime.descriptors import patiently
 from marble.runtime.disk_space import DiskSpace
 
 
@@ -283,6 +284,10 @@ class _Holding:
             )
 
 
+def _open(path: str | Path, flags: int) -> int:
+    return patiently(lambda: os.open(path, flags | os.O_CLOEXEC, 0o644))
+
+
 def _holder(inode: int) -> int:
     """Which process holds the lock of a file, as far as the kernel says; 0 if it does not."""
     with contextlib.suppress(OSError, ValueError, IndexError):
@@ -326,7 +331,7 @@ class SystemFiles:
             self._sync_directory(directory.parent)
 
     def list(self, path: str) -> Sequence[str]:
-        return sorted(os.listdir(self._path(path)))
+        return sorted(patiently(lambda: os.listdir(self._path(path))))
 
     def exists(self, path: str) -> bool:
         return self._path(path).exists()
@@ -335,44 +340,44 @@ class SystemFiles:
         return self._path(path).stat().st_size
 
     def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
-        with open(self._path(path), "rb") as file:
+        with open(self._path(path), "rb", opener=_open) as file:
             file.seek(offset)
             return file.read(-1 if size is None else size)
 
     def map(self, path: str) -> pa.Buffer:
         if not self.size(path):
             return pa.py_buffer(b"")  # Nothing cannot be mapped.
-        with pa.memory_map(str(self._path(path)), "r") as mapped:
+        with patiently(lambda: pa.memory_map(str(self._path(path)), "r")) as mapped:
             return mapped.read_buffer()
 
     def create(self, path: str) -> AppendFile:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         while True:
             try:
-                return SystemAppendFile(os.open(self._path(path), flags, 0o644), 0, 0, self._space)
+                return SystemAppendFile(_open(self._path(path), flags), 0, 0, self._space)
             except OSError as error:
                 if self._space is None:
                     raise
                 self._space.wait(error)
 
     def open_append(self, path: str) -> AppendFile:
-        descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = _open(self._path(path), os.O_WRONLY)
         size = os.fstat(descriptor).st_size
         return SystemAppendFile(descriptor, size, size, self._space)
 
     def reuse(self, path: str) -> AppendFile:
-        descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = _open(self._path(path), os.O_WRONLY)
         return SystemAppendFile(descriptor, 0, os.fstat(descriptor).st_size, self._space)
 
     def overwrite(self, path: str, data: bytes) -> None:
-        descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        descriptor = _open(self._path(path), os.O_WRONLY | os.O_CREAT)
         try:
             os.pwrite(descriptor, data, 0)
         finally:
             os.close(descriptor)
 
     def truncate(self, path: str, size: int) -> None:
-        descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = _open(self._path(path), os.O_WRONLY)
         try:
             os.ftruncate(descriptor, size)
             os.fsync(descriptor)
@@ -400,7 +405,7 @@ class SystemFiles:
 
     def remove_tree(self, path: str) -> None:
         if self._path(path).exists():
-            shutil.rmtree(self._path(path))
+            patiently(lambda: shutil.rmtree(self._path(path)))
 
     def sync_directory(self, path: str) -> None:
         self._sync_directory(self._path(path))
@@ -447,7 +452,7 @@ class SystemFiles:
 
     @staticmethod
     def _sync_directory(path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(descriptor)
         finally:

@@ -53,6 +53,8 @@ class Limits:
     """Half of the engine's answers must come sooner; they take milliseconds."""
     clock_skew_s: float = 5.0
     """Sessions live by the leader's clock for an hour; a clock that is off by seconds is a clock that nobody keeps."""
+    descriptors_share: float = 0.7
+    """Of those that the process may have. Below what is left when silent connections have been dropped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +101,8 @@ class Observation:
     """The time, in seconds since 1970."""
     failures: Mapping[str, str] = field(default_factory=dict)
     """What its threads fail at, and why (`marble.runtime.failures`)."""
+    descriptors: tuple[int, int] = (0, 0)
+    """How many the process has open, and may have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +147,12 @@ def examine(seen: Observation, limits: Limits | None = None) -> dict[str, Check]
     if seen.certificates:
         due = ending(seen.certificates, seen.wall_s)
         checks["certificates"] = Check(not due, "; ".join(due) or "none ends soon")
+    used, allowed = seen.descriptors
+    if used > allowed * limits.descriptors_share:
+        detail = (
+            f"{used:,} of {allowed:,} files and connections are open: near the limit silent connections are dropped"
+        )
+        checks["descriptors"] = Check(False, detail)
     if seen.failures:
         failing = "; ".join(f"{task}: {reason}" for task, reason in seen.failures.items())
         checks["upkeep"] = Check(False, failing)

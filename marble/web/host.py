@@ -9,6 +9,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
+from marble.runtime import descriptors
 from marble.web.health import Disk
 
 
@@ -24,7 +25,7 @@ class Process:
 
 def look_at_process() -> Process:
     """This process as it is now."""
-    return Process(_threads(), _open_fds(), _resident_bytes(), sum(os.times()[:2]))
+    return Process(_threads(), descriptors.count(), _resident_bytes(), sum(os.times()[:2]))
 
 
 def look_at_disk(directory: str | os.PathLike[str]) -> Disk | None:
@@ -46,13 +47,6 @@ def _threads() -> int:
         return len(os.listdir("/proc/self/task"))
     except OSError:
         return threading.active_count()
-
-
-def _open_fds() -> int:
-    try:
-        return len(os.listdir("/proc/self/fd")) - 1  # Without that of the listing.
-    except OSError:
-        return 0
 
 
 def _resident_bytes() -> int:

@@ -22,6 +22,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final, Protocol
 
 from marble.errors import MarbleError
+from marble.runtime import descriptors
 from marble.runtime.env import Clock, SystemClock
 from marble.runtime.metrics import Metrics
 from marble.transport.security.validity import Validity
@@ -254,6 +255,7 @@ class Observer:
             commit_usual_s=_usual(moment.commit_p50 for moment in lately),
             turn_usual_s=_usual(turns),
             disk=look_at_disk(self._directory),
+            descriptors=(descriptors.count(), descriptors.limit()),
             clock_skew_s=self.clock_skew_s(status),
             alone=self._links_now is None,
             failures=self.metrics.failures.now(),

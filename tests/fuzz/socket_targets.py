@@ -18,7 +18,8 @@ from fuzz.target import Finding, Target
 
 from marble.errors import MarbleError, ProtocolError
 from marble.transport.http2._client import SCHEME
-from marble.transport.port.limits import ServerLimits, _sockets
+from marble.transport.port.connections import sockets
+from marble.transport.port.limits import ServerLimits
 
 
 def frame(kind: int, body: bytes) -> bytes:
@@ -105,7 +106,7 @@ def _offered() -> tuple[int, bytes, bytes, object]:
     client = fl.FlightClient(f"grpc://127.0.0.1:{server.port}")
     ask = partial(client.do_action, options=fl.FlightCallOptions(timeout=30))
     list(ask(fl.Action("marble.sockets", b"")))
-    ends = [f"ipv4:127.0.0.1:{own}" for own, peer in (_ends(each) for _, each in _sockets()) if peer == server.port]
+    ends = [f"ipv4:127.0.0.1:{own}" for own, peer in (_ends(each) for _, each in sockets()) if peer == server.port]
     (answer,) = ask(fl.Action("marble.sockets", " ".join(ends).encode()))
     said, found = answer.body.to_pybytes(), []
     while said:
@@ -118,11 +119,10 @@ def _offered() -> tuple[int, bytes, bytes, object]:
 
 def _ends(connection: socket.socket) -> tuple[int, int]:
     """Its own port and the other one."""
-    with connection:
-        try:
-            return int(connection.getsockname()[1]), int(connection.getpeername()[1])
-        except OSError:
-            return 0, 0
+    try:
+        return int(connection.getsockname()[1]), int(connection.getpeername()[1])
+    except OSError:
+        return 0, 0
 
 
 def _calls() -> list[bytes]:

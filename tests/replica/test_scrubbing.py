@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 from node.ring import Ring, expected
 from replica.test_healing import stored_ring, table_paths
@@ -46,6 +48,19 @@ def test_each_file_is_checked_once_a_round() -> None:
     assert all(job.damage is None and job.error is None for job in jobs)
     # And from the beginning again.
     assert scrub(compactor, 20)[0].name == min(names)
+
+
+def test_a_file_that_finds_no_descriptor_is_not_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = stored_ring(110)
+    compactor = compacter(ring, 2, 16 * 20)
+
+    def read(*_: object) -> bytes:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(type(ring[2].files), "read", read)
+    (job,) = scrub(compactor, 20)
+    assert isinstance(job.error, OSError)
+    assert not ring[2].machines[0].damaged()
 
 
 def test_a_round_takes_its_time_however_many_files_there_are() -> None:

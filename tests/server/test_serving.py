@@ -187,7 +187,7 @@ def test_a_worker_asks_again_when_the_leader_has_not_heard_its_node(
     with marble.serve(marble.RaftClusterConfig("grows", places[:1], **TIMES), tmp_path) as one:
         one.create_table("t", SCHEMA, ["id"])
         if unheard == ADD_ATTEMPTS:
-            with pytest.raises(UsageError, match="node 2 does not answer.*no answer in time"):
+            with pytest.raises(UsageError, match=r"node 2 does not answer.*no answer in time"):
                 marble.serve(both, tmp_path)
         with marble.serve(both, tmp_path) as other:
             assert node_of(other) == 2

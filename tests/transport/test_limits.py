@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import queue
 import resource
-import socket
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -20,7 +19,7 @@ from marble.config import SecurityConfig
 from marble.errors import UnavailableError, UsageError
 from marble.transport.port import limits
 from marble.transport.port.flight import FlightTransport
-from marble.transport.port.limits import SCHEMA_BYTES_MAX, ServerLimits, address_of, drop_connections
+from marble.transport.port.limits import SCHEMA_BYTES_MAX, ServerLimits
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.errors import from_flight_error
 
@@ -180,29 +179,3 @@ def test_a_gate_that_was_not_tried_is_not_used(monkeypatch: pytest.MonkeyPatch) 
     with running(made := Takes()):
         made.start()
         assert ask(made.endpoint, PLAIN) == b"0"
-
-
-@pytest.mark.parametrize(
-    ("peer", "address"),
-    [
-        ("ipv4:127.0.0.1:50000", ("127.0.0.1", 50000)),
-        ("ipv6:%5B::1%5D:50000", ("::1", 50000)),
-        ("ipv6:[fe80::1%25eth0]:7", ("fe80::1", 7)),
-        ("unix:/run/x", None),
-        ("ipv4:127.0.0.1:x", None),
-        ("", None),
-    ],
-)
-def test_peers_are_found_by_their_address(peer: str, address: tuple[str, int] | None) -> None:
-    assert address_of(peer) == address
-
-
-def test_only_accepted_connections_of_a_port_are_dropped() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
-        with socket.create_connection(("127.0.0.1", port)) as caller, server.accept()[0] as accepted:
-            caller.settimeout(DEADLINE_S)
-            assert drop_connections(port, {("127.0.0.1", 1)}) == 0
-            assert drop_connections(port, {caller.getsockname()}) == 1
-            assert caller.recv(1) == b""
-            assert accepted.fileno() != -1

@@ -16,7 +16,7 @@ from marble.client.client import ClientOptions, RemoteBackend
 from marble.config import TransportConfig
 from marble.database import Database
 from marble.transport.http2._client import way_to
-from marble.transport.port.limits import _sockets
+from marble.transport.port.connections import sockets
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.errors import STREAM_ERRORS
 
@@ -27,15 +27,14 @@ ROUNDS, WRITES = 4, 60
 def break_ucx(known: set[int]) -> int:
     """Cut the TCP connections of this process that neither gRPC nor a plain socket uses: those of UCX."""
     cut = 0
-    for _, found in _sockets():
-        with found:
-            try:
-                ends = {found.getsockname()[1], found.getpeername()[1]}
-                if not ends & known:
-                    found.shutdown(socket.SHUT_RDWR)
-                    cut += 1
-            except OSError:
-                continue
+    for _, found in sockets():
+        try:
+            ends = {found.getsockname()[1], found.getpeername()[1]}
+            if not ends & known:
+                found.shutdown(socket.SHUT_RDWR)
+                cut += 1
+        except OSError:
+            continue
     return cut
 
 

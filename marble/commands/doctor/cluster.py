@@ -31,12 +31,13 @@ _ADVICE: Final = {
     "replication": "it catches up by itself if the numbers fall; else the peer's disk or network is slower than what is written",
     "clock": "run an NTP client (chrony, systemd-timesyncd) on all nodes",
     "certificates": RENEW,
+    "descriptors": "raise its limit on open files: ulimit -n, LimitNOFILE of systemd, --ulimit nofile of Docker",
     "pace": "look at its disk (iostat) and at what else runs on that machine. Until it is quick again, let others do its work: "
     "marble transfer URL --to ID, marble members URL --drain ID",
 }
 """What to do about a component that a node itself finds wanting (`marble.web.health`)."""
 
-_WARNINGS: Final = ("certificates", "pace")
+_WARNINGS: Final = ("certificates", "descriptors", "pace")
 """Components that are not well, and work."""
 
 _COMPARED: Final = ("leader", "membership", "partitions")

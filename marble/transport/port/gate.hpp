@@ -1,6 +1,7 @@
 // What Arrow's Flight server does not let Python set, put between the server and gRPC. See _gate.pyx for the rules.
 #pragma once
 
+#include <cerrno>
 #include <chrono>
 #include <cstdint>
 #include <memory>
@@ -100,15 +101,13 @@ class Gate final : public fl::FlightServerBase {
   }
   Status DoPut(const fl::ServerCallContext& context, std::unique_ptr<fl::FlightMessageReader> reader,
                std::unique_ptr<fl::FlightMetadataWriter> writer) override {
-    const auto filter = Watch(reader.get());
-    if (filter != nullptr && !filter->violation().empty()) return Told(Status::OK(), filter.get());
+    ARROW_ASSIGN_OR_RAISE(const auto filter, Watch(reader.get()));
     // Its acks are not timed: most clients write on without reading them.
     return Told(base_->DoPut(context, std::move(reader), std::move(writer)), filter.get());
   }
   Status DoExchange(const fl::ServerCallContext& context, std::unique_ptr<fl::FlightMessageReader> reader,
                     std::unique_ptr<fl::FlightMessageWriter> writer) override {
-    const auto filter = Watch(reader.get());
-    if (filter != nullptr && !filter->violation().empty()) return Told(Status::OK(), filter.get());
+    ARROW_ASSIGN_OR_RAISE(const auto filter, Watch(reader.get()));
     auto timed = std::make_unique<TimedMessageWriter>(std::move(writer), state_, context.peer());
     return Told(base_->DoExchange(context, std::move(reader), std::move(timed)), filter.get());
   }
@@ -130,13 +129,19 @@ class Gate final : public fl::FlightServerBase {
     return Status::OK();
   }
   // The reader is freed inside the call that it is given to, so the filter, which the caller holds, outlives it.
-  std::unique_ptr<Filter> Watch(fl::FlightMessageReader* reader) {
+  Result<std::unique_ptr<Filter>> Watch(fl::FlightMessageReader* reader) {
+    errno = 0;
     fl::internal::TransportDataStream** stream = FindStream(reader);
     const int64_t first = stream == nullptr ? -1 : FirstHeaderBytes(stream);
+    if (first < 0 && (errno == EMFILE || errno == ENFILE)) {
+      // It takes two to look at the reader, and no call gets past unseen.
+      return fl::MakeFlightError(fl::FlightStatusCode::Unavailable, "the node has no file descriptors left: raise its `ulimit -n`");
+    }
     state_->reader.store(first < 0 ? -1 : 1);
-    if (stream == nullptr) return nullptr;
+    if (stream == nullptr) return std::unique_ptr<Filter>();
     auto filter = std::make_unique<Filter>(*stream, state_.get());
     filter->TakesSchema(first);
+    if (!filter->violation().empty()) return Misuse(filter->violation());
     *stream = filter.get();
     return filter;
   }

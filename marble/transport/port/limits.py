@@ -10,20 +10,12 @@ Rule 2: who does not read what it asked for is dropped with its connection: gRPC
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import itertools
 import logging
-import os
-import socket
-import struct
-import urllib.parse
-from collections.abc import Iterator
 from typing import Final
 
 import pyarrow as pa
 
-from marble.runtime import forks
 from marble.transport.http2 import _client
 from marble.transport.port import _gate
 
@@ -40,10 +32,6 @@ which is dropped. Arrow's objects for a schema of as many fields as fit take som
 MESSAGE_BYTES_MAX: Final = 2**31 - 1
 """gRPC counts in a C int."""
 
-_SO_ATTACH_REUSEPORT_CBPF: Final = 51
-_BPF_RETURN: Final = 0x06
-"""Linux's names for them; Python has none."""
-
 _log = logging.getLogger("marble.transport")
 _numbers = itertools.count(1)
 _registered: list[bool] = []
@@ -57,7 +45,7 @@ class ServerLimits:
     unpacked_bytes_max
         Bytes of a record batch when it is unpacked; a message that is not compressed has `MESSAGE_MARGIN_BYTES` more.
     shares_port
-        Whether it takes over a port from another server of this process; see `share_port`.
+        Whether it takes over a port from another server of this process; see `marble.transport.port.connections.share_port`.
     sockets
         Which plain sockets its clients may use, see `TransportOptions`.
     ucx
@@ -154,103 +142,3 @@ class ServerLimits:
         """Forget the limits. Idempotent."""
         if self._used:
             _gate.drop(self._number)
-
-
-def share_port(port: int) -> None:
-    """Let the server of this process that listens at `port` be joined by another one.
-
-    It began without SO_REUSEPORT, so that no other process could listen there too by accident. Linux lets it be set later.
-    """
-    for listener in _listeners(port):
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-
-
-def prefer_newest(port: int) -> None:
-    """Of two servers that listen at `port`, let the newer one get all connections from now on.
-
-    The kernel would spread them, and those that it gave to the older one would be cut when that one stops to listen. A filter for the
-    group of sockets says which is chosen: always the second. Where there is none of that number any more, the kernel takes another.
-    """
-    choose_second = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 1))
-    program = struct.pack("HP", 1, ctypes.addressof(choose_second))
-    for listener in _listeners(port):
-        with contextlib.suppress(OSError):
-            listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, program)
-
-
-def count_listeners(port: int) -> int:
-    """How many sockets of this process listen at `port`, at most at one address."""
-    addresses = [listener.getsockname()[0] for listener in _listeners(port)]
-    return max(map(addresses.count, addresses), default=0)
-
-
-def _listeners(port: int) -> Iterator[socket.socket]:
-    for _, found in _sockets():
-        with found:
-            if found.getsockname()[1] == port and found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                yield found
-
-
-def address_of(peer: str) -> tuple[str, int] | None:
-    """Host and port of a `peer` as gRPC names one: ``ipv4:127.0.0.1:50000``, ``ipv6:%5B::1%5D:50000``. None for others."""
-    family, _, rest = peer.partition(":")
-    host, _, port = urllib.parse.unquote(rest).rpartition(":")
-    if family not in ("ipv4", "ipv6") or not port.isascii() or not port.isdigit():
-        return None
-    return host.strip("[]").partition("%")[0], int(port)
-
-
-def drop_connections(port: int, peers: set[tuple[str, int]] | None = None) -> int:
-    """Break the TCP connections that this process has accepted at `port`: those with `peers`, or all; how many these were.
-
-    Whoever reads or writes there, gRPC in this case, sees them end.
-    """
-    dropped = 0
-    for _, connection in _sockets():
-        with connection:
-            try:
-                name, other = connection.getsockname(), connection.getpeername()
-            except OSError:
-                # It listens, or is gone by now.
-                continue
-            if len(name) < 2 or name[1] != port or len(other) < 2:
-                continue
-            if peers is None or (other[0].removeprefix("::ffff:"), other[1]) in peers:
-                with contextlib.suppress(OSError):
-                    connection.shutdown(socket.SHUT_RDWR)
-                    dropped += 1
-    return dropped
-
-
-def leave_connections(port: int, sockets: tuple[int, bytes] = (0, b"")) -> None:
-    """In a forked child: give up its copies of what listens at `port` and at `sockets`, and of what was accepted there.
-
-    The parent's stay as they are.
-    """
-    ports = {port, sockets[0]} - {0}
-    for descriptor, found in _sockets(socket.AF_INET, socket.AF_INET6, socket.AF_UNIX):
-        with found, contextlib.suppress(OSError):
-            own = found.getsockname()
-            if own == b"\0" + sockets[1] if found.family == socket.AF_UNIX else own[1] in ports:
-                # No other thread is here yet that could give the number another meaning.
-                forks.leave(descriptor)
-
-
-def _sockets(*families: int) -> Iterator[tuple[int, socket.socket]]:
-    """This process's stream sockets of `families`, else those of TCP: each by a descriptor of its own, too, which nobody else can close."""
-    families = families or (socket.AF_INET, socket.AF_INET6)
-    for name in os.listdir("/proc/self/fd"):
-        try:
-            # Checked on the copy: the number may mean something else by now.
-            copy = os.dup(int(name))
-        except OSError:
-            continue
-        try:
-            found = socket.socket(fileno=copy)
-        except OSError:
-            os.close(copy)
-            continue
-        if found.family in families and found.type == socket.SOCK_STREAM:
-            yield int(name), found
-        else:
-            found.close()

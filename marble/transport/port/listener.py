@@ -2,14 +2,14 @@
 
 Rule 1: calls and streams that are open stay where they are until they end. A server that was replaced listens no more; it goes when
 the last of its calls has ended, or after `DRAIN_S`, or with `PortListener.stop`.
-Rule 2: the new server listens before the old one stops to: both have SO_REUSEPORT then (`marble.transport.port.limits`), and the
+Rule 2: the new server listens before the old one stops to: both have SO_REUSEPORT then (`share_port`), and the
 kernel hands all connections to the newer one. At other times no second server can listen there. Where Arrow's server cannot be
 told so, the old one gives the port up first, and connections of these milliseconds are refused: clients and peers try again.
 Rule 3: what cannot be opened changes nothing: the old server goes on.
 Rule 4: `PortListener.stop` returns within its deadline, whoever keeps a stream open.
 
 Threads: "marble-drain-…", one for each server that was replaced, until it has gone; "marble-port-…" from `watch` to `stop`, drops those
-who do not read.
+who do not read, and silent ones when descriptors are short.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble.errors import UnavailableError
+from marble.runtime import descriptors
 from marble.runtime.env import Clock
 from marble.runtime.failures import attempt
 from marble.runtime.metrics import Metrics
@@ -31,15 +32,15 @@ from marble.transport.link.options import TransportOptions
 from marble.transport.link.peers import host_of
 from marble.transport.port import _shutdown
 from marble.transport.port.authentication import Authenticator, CallIdentityFactory, Greeting
-from marble.transport.port.limits import (
-    ServerLimits,
+from marble.transport.port.connections import (
+    Connections,
     address_of,
     count_listeners,
-    drop_connections,
     leave_connections,
     prefer_newest,
     share_port,
 )
+from marble.transport.port.limits import ServerLimits
 from marble.transport.port.port import Port, PortOwner
 from marble.transport.security.files import Security
 
@@ -161,12 +162,14 @@ class PortListener:
         self._slow = metrics.counter("transport_slow_readers_dropped")
         self._seen = self._gone = 0
         self._thread: threading.Thread | None = None
+        descriptors.raise_limit()
         try:
             self._server = self._open(endpoint)
         except _ERRORS as error:
             why = why_not_bound(self.host, int(endpoint.rpartition(":")[2]))
             raise UnavailableError(f"cannot listen on {endpoint}: {why or error}") from None
         self.port = int(self._server.port.port)
+        self._connections = Connections(self.port)
         self._server.server_limits.report(node_id)
 
     def _open(self, endpoint: str, *, shares_port: bool = False) -> _Server:
@@ -253,7 +256,7 @@ class PortListener:
         stopper.start()
         if older:
             # Their calls cannot be cancelled any more: they are in a shutdown that waits. Their connections can be broken.
-            drop_connections(self.port)
+            self._connections.drop()
             for server in older:
                 server.server_limits.break_sockets()
         ended = True
@@ -266,10 +269,12 @@ class PortListener:
                 ended = False
         if self._thread is not None:
             self._thread.join(max(0.0, end - self._clock.monotonic()))
+        self._connections.close()
         return ended
 
     def abandon(self) -> None:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""
+        self._connections.abandon()
         for server in (self._server, *self._older):
             server.leave()
             leave_connections(self.port, server.server_limits.sockets)
@@ -279,7 +284,8 @@ class PortListener:
             attempt("the watch over the port", self.check, self._failures)
 
     def check(self) -> None:
-        """Count what was refused, and drop who does not read."""
+        """Count what was refused, and drop who does not read, or is one too many."""
+        self._connections.relieve()
         with self._lock:
             servers = [self._server, *self._older]
         refused = sum(server.server_limits.refused for server in servers)
@@ -296,7 +302,7 @@ class PortListener:
         slow = [peer for server in servers for peer in server.server_limits.slow(self._options.slow_reader_s)]
         addresses = {address for peer in slow if (address := address_of(peer)) is not None}
         if addresses:
-            self._note_slow(drop_connections(self.port, addresses))
+            self._note_slow(self._connections.drop(addresses))
 
     def _note_slow(self, dropped: int) -> None:
         self._slow.add(dropped)

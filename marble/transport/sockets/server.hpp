@@ -12,6 +12,7 @@
 #include <netdb.h>
 #include <poll.h>
 #include <pthread.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -275,12 +276,17 @@ class SocketServer {
     }
     for (const pollfd& end : ends) close(end.fd);
   }
+  // Half of the descriptors that the process may have: the rest is for files, and for Flight, over which further clients go on.
+  static size_t SocketsMax() {
+    rlimit limit{};
+    return getrlimit(RLIMIT_NOFILE, &limit) == 0 ? limit.rlim_cur / 2 : SIZE_MAX;
+  }
   static void Take(const std::shared_ptr<State>& state, int made) {
     auto socket = std::make_shared<MessageSocket>(made, state->limits.message_bytes_max);
     const std::string peer = NameOfPeer(made);
     {
       const std::lock_guard lock(state->mutex);
-      if (state->stopping || state->strangers >= kStrangersMax) return;
+      if (state->stopping || state->strangers >= kStrangersMax || state->sockets.size() >= SocketsMax()) return;
       ++state->strangers;
       state->sockets.insert(socket.get());
     }
