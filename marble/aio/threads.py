@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from marble.errors import UsageError
+from marble.runtime.threads import Thread
 
 T = TypeVar("T")
 
@@ -31,7 +32,7 @@ class Lane:
                 future.set_exception(UsageError("it is closed"))
                 return future
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                self._thread = Thread(self._name, self._run)
                 self._thread.start()
             self._jobs.put((future, job))
         return future

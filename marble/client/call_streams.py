@@ -20,6 +20,7 @@ import pyarrow.flight as fl
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
+from marble.runtime.threads import Thread, alarm
 from marble.transport.stream._calls import CallStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -100,24 +101,17 @@ class CallStreams:
         except (MarbleError, *STREAM_ERRORS) as error:
             _log.debug("%s cannot be reached for a stream: %s", endpoint, from_flight_error(error))
             return None, AGAIN_S
-        alarm = threading.Timer(left_s(OPEN_TIMEOUT_S), reader.cancel)
-        alarm.name = f"marble-calls-alarm-{endpoint}"
-        alarm.daemon = True
-        alarm.start()
         try:
-            writer.begin(CALLS_SCHEMA)
-            reader.read_chunk()
+            with alarm(f"marble-calls-alarm-{endpoint}", left_s(OPEN_TIMEOUT_S), reader.cancel):
+                writer.begin(CALLS_SCHEMA)
+                reader.read_chunk()
         except (StopIteration, *STREAM_ERRORS) as error:
             _log.debug("%s takes no stream that many share: %s", endpoint, error)
             _end(writer, reader)
             told = from_flight_error(error)
             return None, AGAIN_S if isinstance(told, UnavailableError | OutcomeUnknownError) else WITHOUT_S
-        finally:
-            alarm.cancel()
         stream = CallStream(writer, reader)
-        thread = threading.Thread(
-            target=_hear, args=(stream, writer, reader), name=f"marble-calls-{endpoint}", daemon=True
-        )
+        thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
         thread.start()
         with self._lock:
             self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]

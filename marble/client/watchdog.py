@@ -27,6 +27,7 @@ from marble.client.leader_client import RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
+from marble.runtime.threads import Thread
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S
@@ -230,7 +231,7 @@ class _Rounds:
         with self._lock:
             if self._running is None:
                 ended = threading.Event()
-                thread = threading.Thread(target=self._run, args=[ended], name="marble-client-watch", daemon=True)
+                thread = Thread("marble-client-watch", lambda: self._run(ended))
                 try:
                     thread.start()
                 except BaseException:

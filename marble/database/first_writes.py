@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from marble.runtime.deadlines import until, within
+from marble.runtime.threads import Thread
 
 UNDER_WAY_MAX: Final = 64
 """Into so many partitions the first write may be under way at a time."""
@@ -74,11 +75,19 @@ class FirstWrites:
                 return write.answer
             if self._pool is None:
                 self._pool = ThreadPoolExecutor(THREADS_MAX, "marble-partition-first")
+            once = threading.Lock()
+
+            def go() -> None:
+                if once.acquire(blocking=False):  # A pool that finds no thread keeps the job all the same.
+                    self._go(place, find)
+
             try:
-                self._pool.submit(self._go, place, find)
+                self._pool.submit(go)
             except RuntimeError:
-                # The program's main thread has ended, and pools with it. Others may go on.
-                threading.Thread(target=self._go, args=(place, find), name="marble-partition-first").start()
+                # There is none, or the program's main thread has ended, and pools with it. Others may go on.
+                thread = Thread("marble-partition-first", go)
+                thread.daemon = threading.current_thread().daemon
+                thread.start()
             self._waiting[place] = deque([write])
             # It may have begun since the caller looked: the next write must not pass this one.
             self._begun.discard(place)

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from marble.model.changes import ChangeStep, ChangeStream
 from marble.model.key_ranges import KeyRanges
+from marble.runtime.threads import Thread
 
 SHARED_THREADS: Final = 4
 
@@ -165,4 +166,4 @@ class FollowedStreams:
 
 
 def _start(work: Callable[[], None]) -> None:
-    threading.Thread(target=work, name="marble-partition-changes", daemon=True).start()
+    Thread("marble-partition-changes", work).start()

@@ -27,6 +27,7 @@ from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseRequest, check_request
 from marble.model.requests import TableCondition
 from marble.runtime.later import later
+from marble.runtime.threads import Thread
 
 RENEWALS: Final = 3
 """So often a lease is renewed within its time: two attempts may fail."""
@@ -112,7 +113,7 @@ class Lease:
         if self.token:
             raise UsageError(f"lease {self.name!r} is used once: ask for another one")
         self._take()
-        self._thread = threading.Thread(target=self._renew, name=f"marble-lease-{self.name}", daemon=True)
+        self._thread = Thread(f"marble-lease-{self.name}", self._renew)
         later.add(self._thread, self._ttl_s / RENEWALS)
         return self
 

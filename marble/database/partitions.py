@@ -779,18 +779,26 @@ class Partitions:
     def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:
         """The changes of some partitions of `table`, and of those that lie together with it, as `requests` say."""
         begun: dict[int, ChangeStream] = {}
+        failed = threading.Event()
 
         def begin(number: int) -> None:
             backend, request = self.part(table, number).backend, requests[number]
             assert isinstance(backend, FollowedBackend)
             there = tuple(self.part(each, number).info for each in request.tables)
             begun[number] = backend.changes(replace(request, tables=there))
+            if failed.is_set():
+                end(number)
+
+        def end(number: int) -> None:
+            if (stream := begun.pop(number, None)) is not None:
+                stream.close()
 
         try:
             self._each(begin, [*requests])
         except BaseException:
-            for stream in begun.values():
-                stream.close()
+            failed.set()  # Others may still be beginning.
+            for number in requests:
+                end(number)
             raise
         return begun
 

@@ -31,6 +31,7 @@ from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites
+from marble.runtime.threads import Thread
 
 SMALL_BYTES_MAX: Final = 64 * 1024
 """What is larger, for one partition, is worth a message of its own."""
@@ -168,7 +169,7 @@ class WriteGathering:
 
     def _start(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name=f"marble-gathered-{self._name}", daemon=True)
+            self._thread = Thread(f"marble-gathered-{self._name}", self._run)
             self._thread.start()
 
     def _run(self) -> None:

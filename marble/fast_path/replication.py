@@ -13,6 +13,7 @@ leads it opens the stream and then hears the answers in C++.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections import Counter
@@ -172,8 +173,9 @@ class FastPathReplication:
             for peer, lane in self._wanted - self._threads.keys():
                 name = f"marble-fast-path-{self._node}-{peer}-{lane}"
                 thread = threading.Thread(target=self._run, args=(peer, lane), name=name, daemon=True)
-                self._threads[peer, lane] = thread
-                thread.start()
+                with contextlib.suppress(RuntimeError):  # There is none just now. The engine must not wait for one.
+                    thread.start()
+                    self._threads[peer, lane] = thread
             unwanted = [stream for place, stream in self._streams.items() if place not in self._wanted]
             self._changed.notify_all()
         for stream in unwanted:
@@ -186,6 +188,8 @@ class FastPathReplication:
 
     def count(self, metrics: Metrics) -> None:
         """Add what was done without Python since the last call to what is counted elsewhere."""
+        if not self._wanted <= self._threads.keys():
+            self._open_wanted()  # This is called each second.
         answered: list[tuple[float, int, int]] = []
         confirmed: list[tuple[float, int]] = []
         sent: Counter[int] = Counter()

@@ -12,6 +12,8 @@ import threading
 import time
 from typing import Final
 
+from marble.runtime.threads import Thread
+
 AGAIN_S: Final = 0.2
 
 
@@ -32,7 +34,7 @@ class LaterThreads:
             self._due[thread] = at
             if self._starter is None:
                 self._next = at
-                self._starter = threading.Thread(target=self._run, name="marble-later", daemon=True)
+                self._starter = Thread("marble-later", self._run)
                 self._starter.start()
             elif at < self._next:
                 self._next = at

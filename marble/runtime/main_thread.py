@@ -7,6 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from marble.runtime.threads import Thread
+
 T = TypeVar("T")
 
 
@@ -42,4 +44,4 @@ def beside(work: Callable[[], T], name: str, done: Future[T]) -> None:
         else:
             done.set_result(found)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    Thread(name, run).start()

@@ -23,6 +23,7 @@ import pyarrow as pa
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.threads import Thread
 from marble.transport.stream import limits
 
 Send = Callable[[pa.RecordBatch], Future[int]]
@@ -162,7 +163,7 @@ class OrderedWrites:
 
     def _mend(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="marble-partition-writes", daemon=True)
+            self._thread = Thread("marble-partition-writes", self._run)
             self._thread.start()
 
     # -- sending -------------------------------------------------------------------------------------------------------

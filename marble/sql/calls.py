@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.main_thread import interruptible, is_main
+from marble.runtime.threads import Thread
 
 if TYPE_CHECKING:
     import duckdb
@@ -69,7 +70,7 @@ class Stop:
                 return self._stopped
             self._stopped = True
         if not self._over.is_set():
-            threading.Thread(target=self._interrupt, name="marble-sql-stop", daemon=True).start()
+            Thread("marble-sql-stop", self._interrupt).start()
         return True
 
     def check(self) -> None:

@@ -9,6 +9,7 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pyarrow as pa
@@ -20,6 +21,7 @@ import marble
 import marble.aio
 from marble.commands.cli import main
 from marble.errors import UsageError
+from marble.node.local import LocalBackend
 
 PARTITIONS = 4
 
@@ -42,6 +44,27 @@ def followers() -> list[threading.Thread]:
 
 def beginning(table: marble.Table) -> dict[int, int]:
     return dict.fromkeys(range(table.partitions), 0)
+
+
+def test_partitions_that_begin_after_another_has_failed_are_ended(
+    table: marble.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_begin, failed = threading.Barrier(PARTITIONS), threading.Event()
+    first = table._backend.part(table.info, 0).backend
+    closed: list[int] = []
+
+    def changes(backend: LocalBackend, _: object) -> object:
+        all_begin.wait(30)
+        if backend is first:
+            raise marble.UnavailableError("not now")
+        assert failed.wait(30)
+        return SimpleNamespace(close=lambda: closed.append(1))
+
+    monkeypatch.setattr(LocalBackend, "changes", changes)
+    with pytest.raises(marble.UnavailableError, match="not now"):
+        table.changes(beginning(table))
+    failed.set()
+    eventually(lambda: len(closed) == PARTITIONS - 1, "the end of the others")
 
 
 def test_each_change_comes_once_in_the_order_of_its_partition(table: marble.Table) -> None:

@@ -172,3 +172,10 @@ def test_a_damaged_log_names_the_file_and_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(CorruptionError) as caught:
         marble.open(tmp_path)
     assert segment.name in str(caught.value)
+
+
+def test_a_node_without_threads_has_done_nothing_and_is_asked_again() -> None:
+    said = pa.ArrowInvalid("gRPC returned resource exhausted error, with message: Server Threadpool Exhausted")
+    error = from_flight_error(said, changes=True, peer="a:1")
+    assert type(error) is UnavailableError
+    assert str(error).startswith("a:1: the node can start no more threads: raise the limit")

@@ -9,6 +9,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <system_error>
 #include <utility>
 #include <variant>
 #include <vector>
@@ -112,9 +113,15 @@ class PromptClient final : public fl::internal::ClientTransport {
     arrow::util::Uri parsed;
     ARROW_RETURN_NOT_OK(parsed.Parse(theirs));
     ARROW_ASSIGN_OR_RAISE(const auto place, fl::Location::Parse(theirs));
-    return others_->Init(options, place, parsed);
+    try {
+      return others_->Init(options, place, parsed);
+    } catch (const std::system_error&) {
+      // Arrow starts a thread for each client, and pyarrow lets this end the process. So would closing what is left of that client.
+      (void)others_.release();
+      return Unavailable(arrow::Status::IOError("can't start new thread"));
+    }
   }
-  arrow::Status Close() override { return others_->Close(); }
+  arrow::Status Close() override { return others_ == nullptr ? arrow::Status::OK() : others_->Close(); }
 
   arrow::Status DoExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
     const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoExchange);
@@ -203,7 +210,7 @@ class PromptClient final : public fl::internal::ClientTransport {
   }
 
   const std::string scheme_;
-  const std::unique_ptr<fl::internal::ClientTransport> others_;
+  std::unique_ptr<fl::internal::ClientTransport> others_;
   CallPlace place_;
   bool tls_ = false;
   std::vector<std::shared_ptr<fl::ClientMiddlewareFactory>> middleware_;

@@ -23,7 +23,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-import threading
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -33,6 +32,7 @@ from marble._core.entry_batch import ENTRY_SCHEMA
 from marble._core.packing import MESSAGE_SCHEMA
 from marble.raft.messages import MessageKind
 from marble.runtime.logs import fields
+from marble.runtime.threads import alarm
 from marble.transport.link.carrier import FlightStream
 from marble.transport.link.handshake import FAST_PATH, SPREAD
 from marble.transport.link.interfaces import SendQueue, StreamHooks
@@ -165,17 +165,12 @@ class Link:
         if not isinstance(stream, FlightStream):
             stream.close()
             return None
-        alarm = threading.Timer(options.connect_timeout_s, stream.cancel)
-        alarm.name = f"marble-fast-path-alarm-{self.peer}"
-        alarm.daemon = True
-        alarm.start()
         try:
-            features = self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)
+            with alarm(f"marble-fast-path-alarm-{self.peer}", options.connect_timeout_s, stream.cancel):
+                features = self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)
         except BaseException:
             stream.close()
             raise
-        finally:
-            alarm.cancel()
         return stream, features
 
     def start_parts(self) -> None:

@@ -26,6 +26,7 @@ from marble.errors import InvariantError, ProtocolError, UnauthenticatedError, U
 from marble.runtime.env import Clock, Random
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
+from marble.runtime.threads import Thread
 from marble.transport.link.carrier import Carrier, Stream
 from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
@@ -157,7 +158,7 @@ class StreamWriter:
         self._round_trips = context.metrics.histogram("transport_round_trip_seconds", peer=peer)
         suffix = "" if lane is Lane.CONTROL else f"-{lane.name.lower()}"
         suffix += f"-{number}" if number else ""
-        self._thread = threading.Thread(target=self._run, name=f"marble-link-{node}-{peer}{suffix}", daemon=True)
+        self._thread = Thread(f"marble-link-{node}-{peer}{suffix}", self._run)
         self._started = False
 
     @property
@@ -377,7 +378,7 @@ class StreamWriter:
 
     def _start_listener(self, stream: Stream, heard: Callable[[bytes], None]) -> None:
         name = self._thread.name.replace("marble-link", "marble-echo")
-        self._listener = threading.Thread(target=self._listen, args=(stream, heard), name=name, daemon=True)
+        self._listener = Thread(name, partial(self._listen, stream, heard))
         self._listener.start()
 
     def _echoed(self, keepalive: Keepalive, _: bytes) -> None:

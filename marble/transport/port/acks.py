@@ -14,6 +14,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Final
 
+from marble.runtime.threads import Thread
+
 UNREAD_MAX: Final = 65_536
 """Acks that wait here, of some 100 bytes each; gRPC holds a few megabytes more. Who reads them at all reads them long before."""
 
@@ -36,7 +38,7 @@ class Acks:
         self._full = False
         self._ended = False
         self._error: Exception | None = None
-        self._thread = threading.Thread(target=self._run, name=f"marble-unread-{name}", daemon=True)
+        self._thread = Thread(f"marble-unread-{name}", self._run)
 
     def __enter__(self) -> Acks:
         self._thread.start()

@@ -28,6 +28,7 @@ from marble.errors import InvariantError, ProtocolError, UnavailableError, Usage
 from marble.model.features import LATEST_LEVEL
 from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
+from marble.runtime.threads import alarm
 from marble.transport.link.carrier import Arrival, Carrier, FlightCarrier, FlightStream
 from marble.transport.link.handshake import BUNDLED, CONFIRMS, FAST_PATH, PACKED, Handshake, PeerIncarnations
 from marble.transport.link.message_codec import MessageCodec
@@ -329,15 +330,8 @@ class FlightTransport(Messaging):
             stream = context.carrier.open(
                 endpoint, ENTRY_SCHEMA, connect_timeout_s=timeout_s, silent_peer_s=self.options.silent_peer_s
             )
-            alarm = threading.Timer(timeout_s, stream.cancel)
-            alarm.name = f"marble-ask-{self.node_id}"
-            alarm.daemon = True
-            alarm.start()
-            try:
+            with contextlib.closing(stream), alarm(f"marble-ask-{self.node_id}", timeout_s, stream.cancel):
                 return self._handshake.ask(stream, endpoint)
-            finally:
-                alarm.cancel()
-                stream.close()
         except STREAM_ERRORS as error:
             raise UnavailableError(f"nobody at {endpoint} says who it is: {cause_of(error)}") from None
 
@@ -428,7 +422,8 @@ class FlightTransport(Messaging):
         try:
             if refused or service is None:
                 self._refused.add()
-                raise UnavailableError(f"node {self.node_id} does not take calls now")
+                why = "" if closed else f": it serves {self.options.calls_max:,} already (calls_max)"
+                raise UnavailableError(f"node {self.node_id} does not take calls now{why}")
             try:
                 yield service
             finally:

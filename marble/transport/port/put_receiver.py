@@ -34,6 +34,7 @@ from marble.errors import (
     SessionExpiredError,
     UnavailableError,
 )
+from marble.runtime.threads import Thread
 from marble.transport.wire.acks import Ack, Stamp, encode_acks
 
 logger = logging.getLogger("marble.server")
@@ -156,7 +157,7 @@ class PutReceiver:
         self._finishing = False
         self._stopping = False
         self._broken = False
-        self._thread = threading.Thread(target=self._run, name=f"marble-ack-{name}", daemon=True)
+        self._thread = Thread(f"marble-ack-{name}", self._run)
 
     def __enter__(self) -> PutReceiver:
         self._thread.start()

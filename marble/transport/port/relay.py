@@ -24,6 +24,7 @@ import pyarrow.flight as flight
 from marble.errors import NotLeaderError, OutcomeUnknownError, ProtocolError, UnavailableError
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.main_thread import beside
+from marble.runtime.threads import Thread
 from marble.transport.link.pool import ClientPool
 from marble.transport.port.relayed_writes import RelayedWrites
 from marble.transport.security.files import PLAIN, Credentials
@@ -113,7 +114,7 @@ class Relays:
             self._check_running()
             self._streams.add(stream)
             if self._watch is None:
-                self._watch = threading.Thread(target=self._hold_to_deadlines, name="marble-relay-watch", daemon=True)
+                self._watch = Thread("marble-relay-watch", self._hold_to_deadlines)
                 self._watch.start()
         return stream
 

@@ -35,6 +35,7 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
+from marble.runtime.threads import Thread
 from marble.transport.stream import limits as patience
 from marble.transport.wire.acks import Ack, Stamp, decode_acks, encode_stamp
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -198,7 +199,7 @@ class RelayedWrites:
         self._bytes += size
         if self._thread is None:
             name = "marble-put-" + "/".join(self._path)
-            self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+            self._thread = Thread(name, self._run)
             self._thread.start()
 
     def _send_waiting(self) -> None:

@@ -21,7 +21,7 @@ import pyarrow.flight as fl
 
 from marble.config import SecurityConfig, TlsConfig, parse_endpoint
 from marble.errors import UsageError
-from marble.runtime import forks
+from marble.runtime import forks, threads
 from marble.transport.http2._client import SCHEME, way_to
 from marble.transport.security.proof import PEER_HEADER, SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret
 from marble.transport.security.tokens import FILE_BYTES_MAX, TokenFile, check_token, parse_tokens
@@ -88,7 +88,8 @@ class Credentials:
             given |= {"tls_root_certs": self.ca, "cert_chain": self.certificate, "private_key": self.key}
         if self.token is not None or self.peer is not None or self.headers:
             given["middleware"] = [_SendsHeaders(self)]
-        return fl.FlightClient(f"{SCHEME}{'+tls' if self.tls else ''}://{endpoint}", **given)
+        location = f"{SCHEME}{'+tls' if self.tls else ''}://{endpoint}"
+        return threads.patiently(lambda: fl.FlightClient(location, **given))
 
 
 PLAIN: Final = Credentials()

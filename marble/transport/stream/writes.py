@@ -49,6 +49,7 @@ from marble.errors import (
 )
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
+from marble.runtime.threads import Thread, alarm
 from marble.transport.stream import limits as patience
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream._pipeline import Message, Pipeline
@@ -166,7 +167,7 @@ class WriteStream:
         with self._lock:
             if self._thread is None:
                 name = "marble-put-" + "/".join(self._path)
-                thread = threading.Thread(target=self._run, name=name, daemon=True)
+                thread = Thread(name, self._run)
                 thread.start()
                 self._thread, self._used = thread, True
 
@@ -213,17 +214,11 @@ class WriteStream:
             self._pipeline.close()
             return
         # A server that does not read holds whoever sends; this ends that in time.
-        alarm = threading.Timer(timeout_s, self.abort)
-        alarm.name = "marble-put-alarm"
-        alarm.daemon = True
-        alarm.start()
-        try:
+        with alarm("marble-put-alarm", timeout_s, self.abort):
             self._pipeline.close()
             self._begin()  # What comes now is its own thread's again.
             assert self._thread is not None
             self._thread.join()
-        finally:
-            alarm.cancel()
 
     # -- the stream's own thread -------------------------------------------------------------------------------------
 

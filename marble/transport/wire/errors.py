@@ -30,6 +30,7 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
+from marble.runtime import threads
 from marble.transport.security.tls_errors import explain
 
 
@@ -45,6 +46,10 @@ MESSAGE_BYTES_MAX: Final = 2400
 """Errors travel in HTTP/2 trailers, of which gRPC accepts 8 KiB in all. A message is in there three times, each time written otherwise."""
 
 TOO_LONG_ON_THE_WAY: Final = "a proxy on the way takes no request as long as this (nginx: client_max_body_size 0)"
+
+_NO_THREAD: Final = f"the node can start no more threads: {threads.ADVICE}"
+_EXHAUSTED: Final = "Server Threadpool Exhausted"
+"""What gRPC answers then, in place of the handler."""
 
 _PREFIX: Final = re.compile(r"^Flight \w+ \w+ error, with message: ")
 _CONTEXT: Final = re.compile(r" (?:gRPC client debug|Client) context: ")
@@ -63,6 +68,7 @@ _CAUSES: Final = tuple(
             "Data frame with END_STREAM flag received",
             "a proxy on the way answers in place of the node (it does not reach it, or takes no request as long as this)",
         ),
+        (_EXHAUSTED, _NO_THREAD),
         ("Connection refused", "the connection is refused: nothing listens there (does the node run?)"),
         (
             "hostname lookup|address lookup failed|resolv",
@@ -173,6 +179,8 @@ def from_flight_error(error: BaseException, *, changes: bool = False, peer: str 
         # It never got as far as to do anything.
         return UnavailableError(explained)
     who = f"{peer}: " if peer else ""
+    if isinstance(error, pa.ArrowInvalid) and _EXHAUSTED in str(error):
+        return UnavailableError(f"{who}{_NO_THREAD}")
     if _REFUSED_ON_THE_WAY.search(str(error)) and not isinstance(error, fl.FlightUnauthenticatedError):
         return ForbiddenError(f"{who}refused: {cause_of(error)}")
     if isinstance(error, fl.FlightUnavailableError | fl.FlightTimedOutError | fl.FlightCancelledError):

@@ -1,0 +1,74 @@
+"""Threads that begin while a node or a client is at work. A process may have only so many, and lacks one mostly for a moment."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+
+WAIT_S: Final = 10.0
+"""How long a start waits for a thread."""
+
+LOOK_AGAIN_S: Final = 0.02
+"""The kernel tells nobody when there is room for one."""
+
+LACKING: Final = "can't start new thread"
+"""Python's words, and those of `marble/transport/http2/flight_client.hpp`."""
+
+ADVICE: Final = "raise the limit on threads (`ulimit -u`, TasksMax of systemd, a container's limit on pids)"
+
+
+def patiently(starting: Callable[[], T]) -> T:
+    """What `starting` gives, which begins a thread, and may be repeated if it finds none. After `WAIT_S` that is a RuntimeError."""
+    deadline = time.monotonic() + WAIT_S
+    while True:
+        try:
+            return starting()
+        except Exception as error:
+            if not is_lacking(error):
+                raise
+        if time.monotonic() >= deadline:
+            raise RuntimeError(f"{LACKING} for {WAIT_S:g} s: {ADVICE}")
+        time.sleep(LOOK_AGAIN_S)
+
+
+def is_lacking(error: Exception) -> bool:
+    """Whether `error` says that this process can have no more threads."""
+    return LACKING in str(error)
+
+
+class Thread(threading.Thread):
+    """A daemon that does `work`, and starts `patiently`."""
+
+    def __init__(self, name: str, work: Callable[[], object]) -> None:
+        super().__init__(name=name, daemon=True)
+        self._work = [work]
+
+    def run(self) -> None:
+        self._work.pop()()  # What it refers to goes with its end.
+
+    def start(self) -> None:
+        patiently(self._start_once)
+
+    def _start_once(self) -> None:
+        try:
+            super().start()
+        except RuntimeError as error:
+            if is_lacking(error):  # From Python 3.13 on it could not be tried again as it is.
+                super().__init__(name=self.name, daemon=self.daemon)
+            raise
+
+
+@contextlib.contextmanager
+def alarm(name: str, after_s: float, act: Callable[[], object]) -> Iterator[None]:
+    """Have a thread call `act` if the block has not ended after so many seconds."""
+    ended = threading.Event()
+    try:
+        Thread(name, lambda: ended.wait(after_s) or act()).start()
+        yield
+    finally:
+        ended.set()
