@@ -347,8 +347,15 @@ class SystemFiles:
     def map(self, path: str) -> pa.Buffer:
         if not self.size(path):
             return pa.py_buffer(b"")  # Nothing cannot be mapped.
-        with patiently(lambda: pa.memory_map(str(self._path(path)), "r")) as mapped:
-            return mapped.read_buffer()
+        try:
+            with patiently(lambda: pa.memory_map(str(self._path(path)), "r")) as mapped:
+                return mapped.read_buffer()
+        except OSError as error:
+            if os.strerror(errno.ENOMEM) not in str(error):  # Arrow gives no number here.
+                raise
+            raise OSError(
+                errno.ENOMEM, "no more files can be mapped: raise `sysctl vm.max_map_count`, or `ulimit -v`"
+            ) from None
 
     def create(self, path: str) -> AppendFile:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
