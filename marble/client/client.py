@@ -32,6 +32,7 @@ from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
 from marble.client.leader_client import (
     ATTEMPT_TIMEOUT_S,
+    BRIEF,
     LONG_BYTES,
     RETRY_WAIT_MAX_S,
     RETRY_WAIT_MIN_S,
@@ -368,7 +369,7 @@ class RemoteBackend:
         """The node's status; None if somebody else waits for it already, in vain so far."""
         timeout_s = max(RETRY_WAIT_MIN_S, min(self._tracker.patience_s(endpoint), deadline - time.monotonic()))
         with self._tracker.presence.asking(endpoint) as asks:
-            return as_object(self._action(endpoint, "status", b"", timeout_s)) if asks else None
+            return as_object(self._action(endpoint, "status", BRIEF, timeout_s)) if asks else None
 
     def _learn(self, status: dict[str, Any]) -> None:
         self._tracker.learn(status)
@@ -428,7 +429,7 @@ class RemoteBackend:
         """Where the nodes are, by their ids, as somebody said a moment ago: who needs one partition soon needs the next."""
         known, until = self._nodes_known
         if time.monotonic() > until:
-            known = self.ask("status", b"")["nodes"]
+            known = self.ask("status", BRIEF)["nodes"]
             self._nodes_known = known, time.monotonic() + NODES_KNOWN_S
         return known
 
@@ -753,7 +754,7 @@ class RemoteBackend:
         def ask(endpoint: str, left: float) -> int:
             # Having answered the first, which is linearizable, the node has applied all that was acknowledged before.
             self._action(endpoint, "tables", b"", left)
-            return int(as_object(self._action(endpoint, "status", b"", left))["applied_index"])
+            return int(as_object(self._action(endpoint, "status", BRIEF, left))["applied_index"])
 
         index = self._call(ask)
         return lambda table, request: self.scan(table, dataclasses.replace(request, at_index=index))
@@ -904,7 +905,7 @@ class RemoteBackend:
     def _refresh(self) -> None:
         """Ask the likely leader which nodes there are; not to know it now costs nothing."""
         with contextlib.suppress(MarbleError):
-            self._learn(as_object(self._action(self._tracker.candidates()[0], "status", b"", REFRESH_TIMEOUT_S)))
+            self._learn(as_object(self._action(self._tracker.candidates()[0], "status", BRIEF, REFRESH_TIMEOUT_S)))
 
     def _look_around(self) -> None:
         """No node that is known could help: others may be known elsewhere."""
@@ -973,7 +974,7 @@ class RemotePartition(RemoteBackend):
 
     def _applied(self, endpoint: str) -> int:
         try:
-            return int(self.ask_one(endpoint, "status", b"", PROBE_TIMEOUT_S)["applied_index"])
+            return int(self.ask_one(endpoint, "status", BRIEF, PROBE_TIMEOUT_S)["applied_index"])
         except MarbleError:
             return 0
 

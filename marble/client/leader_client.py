@@ -40,6 +40,9 @@ _log = logging.getLogger("marble.client")
 RETRY_WAIT_MIN_S: Final = 0.01
 RETRY_WAIT_MAX_S: Final = 0.5
 STATUS_BYTES_MAX: Final = 1024 * 1024
+BRIEF: Final = b'{"brief":true}'
+"""Asks for a status that costs a node the same however many tables it has. Older ones tell all."""
+
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """How long one node may take to answer a call before the next one is asked: above a node's own deadlines, which give the better error."""
 
@@ -251,7 +254,7 @@ def act(
 def _passes(client: fl.FlightClient) -> bool:
     """Whether a short action reaches the node."""
     try:
-        return bool(list(client.do_action(fl.Action("status", b""), call_options(ATTEMPT_TIMEOUT_S))))
+        return bool(list(client.do_action(fl.Action("status", BRIEF), call_options(ATTEMPT_TIMEOUT_S))))
     except STREAM_ERRORS:
         return False
 

@@ -23,7 +23,7 @@ from typing import Final
 import pyarrow.flight as fl
 
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
-from marble.client.leader_client import RETRY_WAIT_MIN_S, act, as_object
+from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
@@ -210,7 +210,7 @@ class StreamWatchdog:
     def _leads(self, client: fl.FlightClient) -> bool:
         """Whether the node answers for writes itself, as far as it says. Else it waits for another one, which may be gone."""
         try:
-            return as_object(act(client, "status", b"", PROBE_TIMEOUT_S)).get("role") == "leader"
+            return as_object(act(client, "status", BRIEF, PROBE_TIMEOUT_S)).get("role") == "leader"
         except MarbleError:
             return True  # It is busy.
 

@@ -126,6 +126,7 @@ class Replicator final : public GroupEnd {
     TellReaders();
     followers_.Call(RecentEntries::kAnyTable);
     while (!unapplied_.empty()) EndChange(unapplied_.begin(), {0, 0, kFailed, 0, 0}, EncodeUnknown(1));
+    owed_.clear();
     for (ClientStream* client : clients_) {
       // Their clients ask again, under the same stamps.
       client->lost |= !client->owed.empty();
@@ -234,15 +235,15 @@ class Replicator final : public GroupEnd {
   // These have been. All at once, so that a client gets them in one message.
   void Applied(const std::vector<Outcome>& outcomes) {
     const std::lock_guard lock(mutex_);
+    std::vector<ClientStream*> told;
     for (const auto& [index, answer, why] : outcomes) {
       const auto found = unapplied_.find(index);
       if (found == unapplied_.end()) continue;
+      if (told.empty() || told.back() != found->second.client) told.push_back(found->second.client);
       Count(found->second.since, 1, found->second.bytes);
       EndChange(found, answer, why);
     }
-    for (ClientStream* client : clients_) {
-      if (!client->outcomes.empty()) client->Tell();
-    }
+    for (ClientStream* client : told) client->Tell();
   }
 
   // Whether the leader was heard since this was last asked. Needs no holding.
@@ -345,7 +346,7 @@ class Replicator final : public GroupEnd {
   };
   enum class ReadState { kWaits, kConfirmed, kLost };
 
-  // False: others are to answer it. Else `bell` is rung when there is something new, until `EndReads`.
+  // False: others are to answer it. Else `bell` is rung when it waits no more, unless it never did, or `EndReads` comes before.
   bool BeginRead(Bell* bell, Read* read) {
     const std::lock_guard lock(mutex_);
     return leader_ && AddRead(bell, read);
@@ -395,7 +396,7 @@ class Replicator final : public GroupEnd {
   }
   void EndReads(const Bell* bell) {
     const std::lock_guard lock(mutex_);
-    std::erase(readers_, bell);
+    std::erase_if(readers_, [bell](const Reader& each) { return each.bell == bell; });
   }
   // `read` is confirmed.
   void CountRead(const Read& read) {
@@ -418,8 +419,8 @@ class Replicator final : public GroupEnd {
       const auto left = std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now());
       if (left.count() <= 0 || !bell.WaitFor(left)) GiveUp(read);
     }
+    EndReads(&bell);
     lock.lock();
-    std::erase(readers_, &bell);
     if (StateLocked(read) != ReadState::kConfirmed) return 0;
     CountRead(read);
     return follower_ ? follower_->read_index() : read.index;
@@ -564,8 +565,9 @@ class Replicator final : public GroupEnd {
       write->state = LocalWrite::State::kCommitted;
       local_changed_.notify_all();
     }
-    for (ClientStream* client : clients_) {
-      if (!client->owed.empty() && client->owed.front().index <= leader_->commit()) client->Tell();
+    for (const ClientStream* told = nullptr; !owed_.empty() && owed_.front().first <= leader_->commit(); owed_.pop_front()) {
+      ClientStream* client = owed_.front().second;
+      if (std::exchange(told, client) != client) client->Tell();
     }
     return HasNews();
   }
@@ -603,8 +605,19 @@ class Replicator final : public GroupEnd {
     WireMessage word;
   };
 
+  // Somebody who waits for a read.
+  struct Reader {
+    Bell* bell;
+    Read read;
+  };
+
+  // Wakes only those whose reads are decided: thousands of clients may be connected.
   void TellReaders() {
-    for (Bell* bell : readers_) bell->Ring();
+    std::erase_if(readers_, [this](const Reader& each) {
+      const bool decided = StateLocked(each.read) != ReadState::kWaits;
+      if (decided) each.bell->Ring();
+      return decided;
+    });
     if (leader_) TakeReplies();
   }
   // `Ask` sends them.
@@ -618,7 +631,8 @@ class Replicator final : public GroupEnd {
     if (Asking() == nullptr || !CanAsk()) return false;
     const uint64_t question = leader_ ? leader_->AddRead() : follower_->questions.AddRead();
     *read = {lend_, question, leader_ ? leader_->commit() : 0, std::chrono::steady_clock::now()};
-    if (std::find(readers_.begin(), readers_.end(), bell) == readers_.end()) readers_.push_back(bell);
+    const bool known = !readers_.empty() && readers_.back().bell == bell && readers_.back().read.question == question;
+    if (!known && StateLocked(*read) == ReadState::kWaits) readers_.push_back({bell, *read});
     return true;
   }
   ReadState StateLocked(const Read& read) {
@@ -707,10 +721,15 @@ class Replicator final : public GroupEnd {
     if (client->lost || client->full(bytes) || !MayTake(table, *client, session, sequence, now_us)) return false;
     client->sequence = sequences_[session] = sequence;
     client->last_us = now_us;
-    client->bytes += bytes;
     client->taken_bytes = bytes;
-    client->owed.push_back({AppendCertain(std::move(entry), now_us), rows->num_rows(), bytes, came});
+    Owe(client, {AppendCertain(std::move(entry), now_us), rows->num_rows(), bytes, came});
     return true;
+  }
+  // `client` is to be told when this is committed.
+  void Owe(ClientStream* client, const ClientStream::Owed& write) {
+    client->bytes += write.bytes;
+    client->owed.push_back(write);
+    owed_.emplace_back(write.index, client);
   }
   // A change that came as a call, and is answered when it has been applied.
   struct Unanswered {
@@ -741,8 +760,7 @@ class Replicator final : public GroupEnd {
     early = early && same && used && sequence + kLateMax > latest;
     const uint64_t index = early ? AppendCertain(std::move(entry), now_us) : leader_->Append(std::move(entry), now_us);
     if (early) {
-      client->bytes += bytes;
-      client->owed.push_back({index, 0, bytes, came, number});
+      Owe(client, {index, 0, bytes, came, number});
     } else {
       ++client->unapplied;
       unapplied_[index] = {client, number, bytes, came};
@@ -770,12 +788,13 @@ class Replicator final : public GroupEnd {
     for (const auto& [outcome, why] : std::exchange(client->outcomes, {})) AppendCall(outcome, why, message);
     return !client->owed.empty() || client->unapplied > 0;
   }
-  // Nothing is taken for this client, or told it, any more.
-  void Leave(ClientStream* client) {
+  // Nothing is taken for this client, or told it, any more. Returns whether it was lost before.
+  bool Leave(ClientStream* client) {
     const std::lock_guard lock(mutex_);
-    client->lost = true;
     std::erase(clients_, client);
+    std::erase_if(owed_, [client](const auto& each) { return each.second == client; });
     std::erase_if(unapplied_, [client](const auto& each) { return each.second.client == client; });
+    return std::exchange(client->lost, true);
   }
   // What this client can be told now, and is owed no longer.
   std::vector<ClientStream::Owed> TakeWritten(ClientStream* client) {
@@ -958,8 +977,9 @@ class Replicator final : public GroupEnd {
   std::map<uint64_t, Way> ways_;
   std::atomic<int> watching_ = 0;
   std::atomic<int64_t> watched_us_ = 0;  // when `watching_` last changed
-  std::vector<ClientStream*> clients_;
-  std::vector<Bell*> readers_;
+  std::vector<ClientStream*> clients_;                   // One for each table of each client, so no call looks at all.
+  std::deque<std::pair<uint64_t, ClientStream*>> owed_;  // entries that are not committed yet, and who waits for that
+  std::vector<Reader> readers_;
   std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last
   std::vector<Reply> replies_;                                  // that are still to be sent
   TableFollowers followers_;

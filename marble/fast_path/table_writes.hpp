@@ -64,9 +64,7 @@ class TableWrites {
       client.changed.notify_all();
     }
     answering.join();
-    const std::lock_guard lock(group->mutex_);
-    group->clients_.erase(std::find(group->clients_.begin(), group->clients_.end(), &client));
-    return client.lost ? Ended::kLost : ended;
+    return group->Leave(&client) ? Ended::kLost : ended;
   }
 
  private:

@@ -16,7 +16,7 @@ import contextlib
 import threading
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -128,6 +128,8 @@ class Outcomes:
         self._dropped: dict[int, tuple[int, TableInfo]] = {}
         self._sums: dict[int, KeptRows] = {}
         """By the first id of their table."""
+        self._sums_last = self._sums_bytes = 0
+        """Of all of them, which may be thousands."""
 
     # -- the machine -------------------------------------------------------------------------------------------------
 
@@ -158,11 +160,15 @@ class Outcomes:
         A repeat does no harm.
         """
         with self._news:
-            if any(each.last >= first for each in self._sums.values()):
+            if self._sums_last >= first:
                 return
             for table, indexes, rows in left:
-                self._sums.setdefault(table, KeptRows()).add_run(indexes, rows)
-            while sum(each.nbytes for each in self._sums.values()) > SUMS_BYTES_MAX:
+                kept = self._sums.setdefault(table, KeptRows())
+                self._sums_bytes -= kept.nbytes
+                kept.add_run(indexes, rows)
+                self._sums_bytes += kept.nbytes
+                self._sums_last = max(self._sums_last, kept.last)
+            while self._sums_bytes > SUMS_BYTES_MAX:
                 self.floor = max(self.floor, max(self._sums.values(), key=lambda each: each.nbytes).early())
                 self._forget_sums(self.floor)
 
@@ -170,7 +176,12 @@ class Outcomes:
         """Those of entries up to `index`."""
         for each in self._sums.values():
             each.forget(index)
-        self._sums = {table: each for table, each in self._sums.items() if each.last}
+        self._set_sums({table: each for table, each in self._sums.items() if each.last})
+
+    def _set_sums(self, sums: dict[int, KeptRows]) -> None:
+        self._sums = sums
+        self._sums_last = max((each.last for each in sums.values()), default=0)
+        self._sums_bytes = sum(each.nbytes for each in sums.values())
 
     def reached(self, last: int, time_us: int) -> None:
         """All about the entries up to `last` is noted."""
@@ -201,7 +212,7 @@ class Outcomes:
         for numbers in (self._refused, self._late, self._times, self._marks, self._mark_times):
             del numbers[:]
         self._dropped.clear()
-        self._sums.clear()
+        self._set_sums({})
 
     def _take(self, found: Mapping[str, Any], index: int) -> None:
         """Take over what is `found` about the entries up to `index`."""
@@ -218,8 +229,8 @@ class Outcomes:
         for id_, drop, definition in zip(found["dropped"], found["drops"], found["definitions"], strict=True):
             if drop <= index:
                 self._dropped[id_] = drop, payload.decode_definition(id_, pa.py_buffer(definition))
-        for table, indexes, data in zip(found["added"], found["added_at"], found["sums"], strict=True):
-            self._sums[table] = KeptRows.decode(indexes, data, index)
+        added = zip(found["added"], found["added_at"], found["sums"], strict=True)
+        self._set_sums({table: KeptRows.decode(indexes, data, index) for table, indexes, data in added})
 
     def encode(self) -> bytes:
         """Everything, to be kept on the disk."""
@@ -266,8 +277,8 @@ class Outcomes:
 
     # -- who follows -------------------------------------------------------------------------------------------------
 
-    def known(self, first: int, end: int) -> KnownOutcomes | None:
-        """About the entries ``[first, end)``; None if some of that is forgotten."""
+    def known(self, first: int, end: int, origins: Collection[int] | None = None) -> KnownOutcomes | None:
+        """About the entries ``[first, end)``, with the sums of the tables with these first ids, or of all; None if some is forgotten."""
         with self._news:
             if first <= self.floor:
                 return None
@@ -275,7 +286,8 @@ class Outcomes:
             late = slice(bisect_left(self._late, first), bisect_left(self._late, end))
             times = dict(zip(self._late[late], self._times[late], strict=True))
             dropped = {id_: index for id_, (index, _) in self._dropped.items() if first <= index < end}
-            sums = {table: each.between(first, end) for table, each in self._sums.items()}
+            tables = self._sums if origins is None else [each for each in origins if each in self._sums]
+            sums = {table: self._sums[table].between(first, end) for table in tables}
         return KnownOutcomes(frozenset(refused), times, dropped, sums)
 
     def opened_with(self, table: int) -> int:

@@ -283,10 +283,10 @@ class LocalChanges:
         span = None
         if entries is not None and self._spans:
             entries, span = _up_to_span(entries)
-        known = None if entries is None else self._outcomes.known(first, first + entries.num_rows)
+        origins = {each.info.origin for each in self._tables.values()}
+        known = None if entries is None else self._outcomes.known(first, first + entries.num_rows, origins)
         replaced = None
         if entries is not None and known is not None and self._before:
-            origins = {each.info.origin for each in self._tables.values()}
             replaced = self._outcomes.replaced.between(first, first + entries.num_rows, origins)
         if entries is None or known is None or (self._before and replaced is None):
             if not self._outcomes.ended:

@@ -37,7 +37,7 @@ from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.peer_places import PeerPlaces
 from marble.node.pending_requests import PendingRequests
-from marble.node.status import memory_of, standing_of, status_of
+from marble.node.status import memory_of, sizes_of, standing_of, status_of
 from marble.raft.core import Raft
 from marble.replica.checkpoint import Checkpoints
 from marble.replica.driver import Driver
@@ -596,13 +596,13 @@ class Node:
             raise self._engine.gone()
         return requests.leader
 
-    def status(self, group: int = GROUP, names: bool = True) -> dict[str, Any]:
+    def status(self, group: int = GROUP, names: bool = True, *, brief: bool = False) -> dict[str, Any]:
         """A picture of this node, taken between turns: JSON-able. Raises UnavailableError if the engine does not answer.
 
-        `names`: whether the caller may know what tables are called.
+        `names`: whether the caller may know what tables are called. `brief`: without metrics, and what is said of each table or partition.
         """
         self.requests(group)
-        return self._engine.ask(lambda: self._status(self._use(group), names))
+        return self._engine.ask(lambda: self._status(self._use(group), names, brief))
 
     def standings(self) -> dict[int, dict[str, Any]]:
         """How this node stands in each group that it shares with others; see `marble.node.status.standing_of`."""
@@ -718,8 +718,11 @@ class Node:
         backlog = max((machine.backlog_bytes for machine in stored), default=0) / self.options.backlog_bytes_max
         return backlog if self._groups.memory is None else max(backlog, self._groups.memory.share)
 
-    def _status(self, driver: Driver, names: bool = True) -> dict[str, Any]:
+    def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
+        if brief:
+            return status
+        status["table_bytes"] = sizes_of(driver.machine)
         if driver.group >= FIRST_GROUP:
             return status  # Clients ask for those of hundreds of partitions at once.
         status["metrics"] = self.metrics.snapshot()

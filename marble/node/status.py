@@ -63,8 +63,6 @@ def status_of(
         "lacks_space": log.lacks_space,
         "memory_bytes": getattr(machine, "memory_bytes", 0),
         "backlog_bytes": getattr(machine, "backlog_bytes", 0),
-        # By id: whoever may read some tables only is not told what others are called.
-        "table_bytes": {str(table): nbytes for table, nbytes in getattr(machine, "table_bytes", {}).items()},
         "damaged_files": len(machine.damaged()) if isinstance(machine, HealingMachine) else 0,
         "scrubbed_files": driver.compactor.scrubbed,
         "stalled": snapshots is not None and snapshots.repair.stalled is not None,
@@ -73,6 +71,11 @@ def status_of(
         "peers": {str(peer): _progress(progress) for peer, progress in sorted(raft.progress.items())},
         "nodes": {str(node): endpoint for node, endpoint in sorted(endpoints.items())},
     }
+
+
+def sizes_of(machine: StateMachine) -> dict[str, int]:
+    """About how much each table takes. By id: whoever may read some tables only is not told what others are called."""
+    return {str(table): nbytes for table, nbytes in getattr(machine, "table_bytes", {}).items()}
 
 
 def memory_of(machines: Collection[StateMachine], log: Log, options: NodeOptions) -> dict[str, int]:

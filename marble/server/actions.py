@@ -8,6 +8,7 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 
 from __future__ import annotations
 
+import contextlib
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -96,7 +97,7 @@ ACTIONS: Final = {
     "restore_rows": "Rows for a table between these two, stored as they are, any number of times. Body: its id in 8 bytes, "
     "little-endian, and the payload of a WRITE (docs/reference/file-formats.md); answers {}.",
     "snapshot": 'Write snapshots of all that this node has now, partitions too, and forget the log behind them; answers {"index"}.',
-    "status": "This node's picture of itself and its cluster.",
+    "status": 'This node\'s picture of itself and its cluster. Body empty, or {"brief": true}: without metrics, sizes and partitions.',
     "tables": 'All tables, or one. Body empty or {"consistency": "linearizable" or "local", "name"}.',
     "transact_if": 'Body: the payload of a CONDITIONAL (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "transaction": 'Body: the payload of a TRANSACTION (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
@@ -200,9 +201,7 @@ class Actions:
             "prefer_partitions": self._prefer_partitions,
             "propose": self._propose,
             "snapshot": self._snapshot,
-            "status": lambda context, body: json_values.encode_json(
-                self._node.status(self._group, may(context, Access.READ, None))
-            ),
+            "status": self._status,
             "tables": self._tables,
             **{ACTIONS_OF[kind]: partial(self._transaction, kind) for kind in payload.TOGETHER},
             "transfer_leadership": self._transfer_leadership,
@@ -429,6 +428,12 @@ class Actions:
         return [] if found is None else [found]
 
     # -- members and leadership --------------------------------------------------------------------------------------------
+
+    def _status(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        brief = False
+        with contextlib.suppress(UsageError):  # Any body will do for the whole of it.
+            brief = json_values.decode_object(body, "status", wire.TICKET_BYTES_MAX, ("brief",))["brief"] is True
+        return json_values.encode_json(self._node.status(self._group, may(context, Access.READ, None), brief=brief))
 
     def _members(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         if _consistency(body, "members") == "linearizable":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from array import array
 from dataclasses import replace
 from pathlib import Path
 
@@ -118,3 +119,20 @@ def test_a_full_disk_keeps_nothing_of_what_did_not_fit(tmp_path: Path, monkeypat
         tables.keep_outcomes(b"second")
     assert files.list(DIRECTORY) == before
     assert tables.kept_outcomes() == b"first"
+
+
+def test_sums_of_one_table_cost_no_look_at_those_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    row = pa.record_batch([pa.array([1])], schema=TABLE.schema)
+    monkeypatch.setattr("marble.lsm.outcomes.SUMS_BYTES_MAX", 10 * row.nbytes)
+    outcomes = Outcomes()
+    for index in range(1, 10):
+        outcomes.note_sums(index, [(index, array("Q", [index]), row)])
+    with monkeypatch.context() as patch:
+        for other in range(2, 10):
+            patch.setitem(outcomes._sums, other, None)
+        for _ in range(2):  # The second is a repeat.
+            outcomes.note_sums(10, [(1, array("Q", [10]), row)])
+        assert outcomes.known(1, 11, {1, 99}).sums == {1: [row, row]}
+    assert outcomes.floor == 0
+    outcomes.note_sums(11, [(1, array("Q", [11]), row)])
+    assert outcomes.floor > 0, "all of them count for the limit"

@@ -10,8 +10,10 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -24,6 +26,7 @@ from marble.client.call_streams import CallStreams
 from marble.client.client import RemoteBackend, _CallPlace
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
+from marble.node.node import Node
 from marble.runtime.deadlines import within
 from marble.transport.stream._calls import CallTable
 from marble.transport.wire.tables import CALLS
@@ -315,6 +318,49 @@ def test_rights_count_for_look_ups(tmp_path: Any) -> None:
 
 
 @pytest.mark.long
+def test_a_look_up_wakes_no_other_client_at_the_node(shared: Cluster, table: str) -> None:
+    def wakings() -> dict[str, int]:
+        """Of each thread that serves a stream."""
+        found = {}
+        for task in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(OSError):
+                status = dict(line.split(":\t", 1) for line in (task / "status").read_text().splitlines())
+                if status["Name"] == "marble-socket":
+                    found[task.name] = int(status["voluntary_ctxt_switches"])
+        return found
+
+    with contextlib.ExitStack() as stack:
+        busy, *others = (stack.enter_context(connect(shared)).table(table) for _ in range(21))
+        for each in (busy, *others, *others):
+            each.get(1)
+        before, begun = wakings(), time.monotonic()
+        for _ in range(300):
+            busy.get(1)
+        after, seconds = wakings(), time.monotonic() - begun
+    woken = [task for task in before.keys() & after.keys() if after[task] - before[task] > 100 + 3 * seconds]
+    assert len(before) > len(others) > len(woken) > 0
+
+
+def test_a_client_asks_who_leads_without_hearing_of_every_table(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told: list[dict[str, Any]] = []
+    status = Node.status
+
+    def noted(*arguments: Any, **more: Any) -> dict[str, Any]:
+        told.append(answer := status(*arguments, **more))
+        return answer
+
+    monkeypatch.setattr(Node, "status", noted)
+    with connect(shared) as db:
+        db.table(table).write(rows(0, 1))
+        db._backend._refresh()
+        assert told
+        assert not any("table_bytes" in each or "metrics" in each for each in told)
+        assert {"table_bytes", "metrics"} <= db.status().keys()
+        assert "metrics" in db._backend.ask("status", b"whatever")
+
+
 def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Cluster) -> None:
     with connect(shared) as db, connect(shared) as other:
         many = [db.create_table(f"many{number}", SCHEMA, key=["id"]) for number in range(300)]
