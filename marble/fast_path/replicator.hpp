@@ -977,7 +977,7 @@ class Replicator final : public GroupEnd {
   std::map<uint64_t, Way> ways_;
   std::atomic<int> watching_ = 0;
   std::atomic<int64_t> watched_us_ = 0;  // when `watching_` last changed
-  std::vector<ClientStream*> clients_;                   // One for each table of each client, so no call looks at all.
+  std::vector<ClientStream*> clients_;                   // thousands, perhaps: one for each table of each client
   std::deque<std::pair<uint64_t, ClientStream*>> owed_;  // entries that are not committed yet, and who waits for that
   std::vector<Reader> readers_;
   std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last

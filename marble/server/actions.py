@@ -429,12 +429,6 @@ class Actions:
 
     # -- members and leadership --------------------------------------------------------------------------------------------
 
-    def _status(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        brief = False
-        with contextlib.suppress(UsageError):  # Any body will do for the whole of it.
-            brief = json_values.decode_object(body, "status", wire.TICKET_BYTES_MAX, ("brief",))["brief"] is True
-        return json_values.encode_json(self._node.status(self._group, may(context, Access.READ, None), brief=brief))
-
     def _members(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         if _consistency(body, "members") == "linearizable":
             self._confirm()
@@ -491,6 +485,12 @@ class Actions:
         else:
             index = self._wait(self._node.snapshot(self._group), SNAPSHOT_TIMEOUT_S, UnavailableError)
         return json_values.encode_json({"index": index})
+
+    def _status(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        brief = False
+        with contextlib.suppress(UsageError):  # Any body will do for the whole of it.
+            brief = json_values.decode_object(body, "status", wire.TICKET_BYTES_MAX, ("brief",))["brief"] is True
+        return json_values.encode_json(self._node.status(self._group, may(context, Access.READ, None), brief=brief))
 
     def _picture(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = json_values.decode_object(body, "picture", wire.TICKET_BYTES_MAX, (), ("after",)) if len(body) else {}

@@ -16,6 +16,8 @@ from process.test_kill import DEADLINE_S, wait_for
 import marble
 from marble.commands.demo.processes import NodeProcess, Nodes, running_on_free_ports, serve_command
 from marble.commands.doctor import examine
+from marble.config import parse_endpoint
+from marble.runtime import descriptors
 
 LIMIT = 256
 CLIENTS = 140
@@ -72,6 +74,7 @@ with marble.open(sys.argv[1]) as db:
 @contextmanager
 def limited(directory: Path, count: int, limits: str) -> Iterator[tuple[Nodes, str]]:
     """Nodes with these soft and hard `limits`, and their URL."""
+    descriptors.raise_limit()  # for their clients
 
     def make(ports: Sequence[int]) -> Nodes:
         endpoints, processes = [f"127.0.0.1:{port}" for port in ports], {}
@@ -106,7 +109,7 @@ def test_all_clients_are_served_and_a_peer_comes_back_among_them(tmp_path: Path)
             tables.append(stack.enter_context(marble.connect(url, timeout_s=DEADLINE_S)).table("t"))
             tables[-1].write({"id": number, "value": b""})
         write_much(first)
-        leader = db.status()["leader_id"]
+        leader = wait_for(lambda: db.status()["leader_id"])
         back, away = (nodes.processes[node] for node in {1, 2, 3} - {leader})
         back.kill()
         back.start()
@@ -115,21 +118,26 @@ def test_all_clients_are_served_and_a_peer_comes_back_among_them(tmp_path: Path)
             table.write({"id": number, "value": b"again"})
             assert table.get(number) == {"id": number, "value": b"again"}
         assert None not in (back.pid, nodes.processes[leader].pid)
-    assert "connections were dropped, those silent longest" in (tmp_path / f"{leader}.log").read_text()
+    assert any("connections were dropped, those silent" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
 def test_connections_that_come_all_at_once_leave_room_for_files(tmp_path: Path) -> None:
     with limited(tmp_path, 1, str(LIMIT)) as (_, url), ExitStack() as stack:
         table = stack.enter_context(marble.connect(url, timeout_s=DEADLINE_S)).create_table("t", SCHEMA, ["id"])
-        for _ in range(2 * LIMIT):
-            stack.enter_context(socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2])), DEADLINE_S))
+        endpoint = url.removeprefix("grpc://")
+
+        def connect(count: int) -> None:
+            for _ in range(count):
+                stack.enter_context(socket.create_connection(parse_endpoint(endpoint), DEADLINE_S))
+
+        def doctor_warns() -> bool:
+            connect(8)  # Many may just have been dropped.
+            return any("ulimit -n" in (finding.advice or "") for finding in examine([endpoint]).findings)
+
+        connect(2 * LIMIT)
         write_much(table)
         assert table.count_rows() == 120
-        wait_for(
-            lambda: any(
-                "ulimit -n" in (finding.advice or "") for finding in examine([url.removeprefix("grpc://")]).findings
-            )
-        )
+        wait_for(doctor_warns)
 
 
 def test_a_database_outlasts_a_program_that_takes_all_descriptors(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import sys
 import threading
 from contextlib import ExitStack, closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -67,9 +66,8 @@ def test_those_silent_longest_go_when_descriptors_are_short(
             caller.send(b"a")
             assert other.recv(1) == b"a"
         monkeypatch.setattr(connections, "KEPT", 2)
-        # Nodes of other tests may run in this process, and are to see the truth.
-        short = SimpleNamespace(**vars(descriptors) | {"count": lambda: used, "limit": lambda: 16})
-        monkeypatch.setattr(connections, "descriptors", short)
+        monkeypatch.setattr(descriptors, "count", lambda: used)
+        monkeypatch.setattr(descriptors, "limit", lambda: 16)
         found.relieve()
         assert [is_ended(each) for each in accepted] == [False] * (7 - dropped) + [True] * dropped
 
