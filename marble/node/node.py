@@ -606,10 +606,12 @@ class Node:
 
     def standings(self) -> dict[int, dict[str, Any]]:
         """How this node stands in each group that it shares with others; see `marble.node.status.standing_of`."""
-        running = (driver for driver in self._groups if driver.group not in self._alone)
-        return self._engine.ask(
-            lambda: self._hosted.dropped.standings() | {driver.group: standing_of(driver) for driver in running}
-        )
+
+        def look() -> dict[int, dict[str, Any]]:
+            running = (driver for driver in self._groups if driver.group not in self._alone)
+            return self._hosted.dropped.standings() | {driver.group: standing_of(driver) for driver in running}
+
+        return self._engine.ask(look)
 
     def dropped_index(self, group: int) -> int | None:
         """Up to which entry this node has a partition whose table was dropped a while ago; None if it has it no more, or it runs."""

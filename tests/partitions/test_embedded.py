@@ -191,3 +191,17 @@ def test_without_one_it_is_said_what_is_missing(guarded: Callable[[bool], list[m
     servers = guarded(False)
     with pytest.raises(UnauthenticatedError, match=r"token_file in \[node\] or SecurityConfig"):
         make_orders(servers)
+
+
+def test_a_node_says_how_it_stands_while_groups_begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with marble.open(tmp_path) as db:
+        node = db._backend.node
+        ask = node._engine.ask
+
+        def ask_late(question: Callable[[], object]) -> object:
+            monkeypatch.undo()
+            db.create_table("t", SCHEMA, ["id"], partitions=2)
+            return ask(question)
+
+        monkeypatch.setattr(node._engine, "ask", ask_late)
+        assert node.standings().keys() >= {db.table("t").info.group(number) for number in (0, 1)}

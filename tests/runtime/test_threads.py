@@ -14,9 +14,10 @@ from marble.runtime import threads
 DEADLINE_S = 120.0
 
 PROGRAM = """
-import contextlib, ctypes, sys, threading, time
+import contextlib, ctypes, sys, threading
 import marble, pyarrow as pa
 from marble.commands.demo.processes import find_free_ports
+from marble.database.lease import Lease
 from marble.runtime import threads
 
 libc, usual, huge = ctypes.CDLL(None), ctypes.create_string_buffer(128), ctypes.create_string_buffer(128)
@@ -45,9 +46,10 @@ with marble.serve(marble.RaftClusterConfig("c", [place]), sys.argv[1]) as db:
             table.write({"id": 1})
     with without_threads(), marble.connect(f"grpc://{place}") as second:
         assert second.table("t").get(1) == {"id": 1}
-    with without_threads(), db.lease("l", ttl_s=3) as lease:
-        while lease._thread.ident is None:  # It is to be renewed.
-            time.sleep(0.05)
+    renews = threading.Event()
+    Lease._renew = lambda lease: renews.set()
+    with without_threads(), db.lease("l", ttl_s=3):
+        assert renews.wait(30)
 """
 
 

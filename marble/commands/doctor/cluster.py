@@ -31,7 +31,7 @@ _ADVICE: Final = {
     "replication": "it catches up by itself if the numbers fall; else the peer's disk or network is slower than what is written",
     "clock": "run an NTP client (chrony, systemd-timesyncd) on all nodes",
     "certificates": RENEW,
-    "descriptors": "raise its limit on open files: ulimit -n, LimitNOFILE of systemd, --ulimit nofile of Docker",
+    "descriptors": "raise its limit on open files: `ulimit -n`, LimitNOFILE of systemd, `docker run --ulimit nofile=65536`",
     "pace": "look at its disk (iostat) and at what else runs on that machine. Until it is quick again, let others do its work: "
     "marble transfer URL --to ID, marble members URL --drain ID",
 }
