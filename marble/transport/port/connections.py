@@ -3,6 +3,7 @@
 Rule 1: the program around the node notices nothing of that search.
 Rule 2: gRPC accepts any number of connections. Before they leave no descriptor for files, those are dropped that have been silent longest:
 mostly no call is open there, and their clients connect again when they have one.
+Rule 3: a machine that vanishes closes nothing. The kernel asks after silent connections, and ends those whose other end does not answer.
 """
 
 from __future__ import annotations
@@ -27,6 +28,11 @@ RELIEVED: Final = 3 / 4
 
 KEPT: Final = 32
 """So many stay whatever else takes the descriptors. Those of peers are among them, for their heartbeats."""
+
+PROBE_AFTER_S: Final = 10
+PROBE_EVERY_S: Final = 2
+PROBES: Final = 10
+"""Of TCP's keepalive. gRPC has the kernel give up after 20 s, and by then several must have been sent: one may be lost."""
 
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51
 _BPF_RETURN: Final = 0x06
@@ -157,6 +163,17 @@ def address_of(peer: str) -> Address | None:
     if family not in ("ipv4", "ipv6") or not port.isascii() or not port.isdigit():
         return None
     return host.strip("[]").partition("%")[0], int(port)
+
+
+def keep_alive(*ports: int) -> None:
+    """Keep rule 3 at these `ports`: for the connections that are there, and, by those that listen, for all that come."""
+    for _, found in sockets():
+        with contextlib.suppress(OSError):  # It is gone by now, or a sandbox knows no such thing.
+            if found.getsockname()[1] in set(ports) - {0}:
+                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER_S)
+                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
+                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+                found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def share_port(port: int) -> None:

@@ -36,6 +36,7 @@ from marble.transport.port.connections import (
     Connections,
     address_of,
     count_listeners,
+    keep_alive,
     leave_connections,
     prefer_newest,
     share_port,
@@ -96,6 +97,7 @@ class _Server:
         except BaseException:
             self.server_limits.close()
             raise
+        keep_alive(int(self.port.port), self.server_limits.sockets[0])
         self.drain: threading.Thread | None = None
 
     def shut_down(self, grace_s: float) -> None:
