@@ -20,7 +20,7 @@ import pyarrow.flight as fl
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
-from marble.runtime.threads import Thread, alarm
+from marble.runtime.threads import Thread, alarm, are_greenlets
 from marble.transport.stream._calls import CallStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -95,6 +95,8 @@ class CallStreams:
 
     def _open(self, endpoint: str) -> tuple[CallStream | None, float]:
         """A new stream, or for how long to do without."""
+        if are_greenlets():
+            return None, WITHOUT_S
         try:
             descriptor = fl.FlightDescriptor.for_path(*CALLS)
             writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(None))

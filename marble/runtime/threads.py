@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
+from marble.errors import UsageError
+
 T = TypeVar("T")
 
 WAIT_S: Final = 10.0
@@ -39,6 +41,20 @@ def patiently(starting: Callable[[], T]) -> T:
 def is_lacking(error: Exception) -> bool:
     """Whether `error` says that this process can have no more threads."""
     return LACKING in str(error)
+
+
+def are_greenlets() -> bool:
+    """Whether gevent has made greenlets of threads. One of these that waits outside of Python stops all others."""
+    return threading.get_ident.__module__.startswith("gevent")
+
+
+def check_real(what: str) -> None:
+    """Raise UsageError if `what`, which waits outside of Python on a thread of its own, would stop the program for ever."""
+    if are_greenlets():
+        raise UsageError(
+            f"{what} needs real threads, and gevent has replaced them: "
+            "call gevent.monkey.patch_all(thread=False, queue=False), or use workers with threads or asyncio"
+        )
 
 
 class Thread(threading.Thread):

@@ -28,6 +28,7 @@ from marble.runtime.env import Clock
 from marble.runtime.failures import attempt
 from marble.runtime.metrics import Metrics
 from marble.runtime.ports import why_not_bound
+from marble.runtime.threads import check_real
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.peers import host_of
 from marble.transport.port import _shutdown
@@ -132,7 +133,7 @@ class PortListener:
     Raises
     ------
     UsageError
-        `endpoint` is not one.
+        `endpoint` is not one, or gevent has replaced threads.
     UnavailableError
         It cannot be listened on.
     """
@@ -149,6 +150,7 @@ class PortListener:
         metrics: Metrics,
         node_id: int,
     ) -> None:
+        check_real("a node with a port")
         self._owner = owner
         self._authenticator = Authenticator(security, cluster_id, node_id, metrics, clock)
         self._security = security

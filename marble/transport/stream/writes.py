@@ -49,7 +49,7 @@ from marble.errors import (
 )
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
-from marble.runtime.threads import Thread, alarm
+from marble.runtime.threads import Thread, alarm, check_real
 from marble.transport.stream import limits as patience
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream._pipeline import Message, Pipeline
@@ -166,6 +166,7 @@ class WriteStream:
         """Have a thread of its own, unless there is one."""
         with self._lock:
             if self._thread is None:
+                check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
                 thread = Thread(name, self._run)
                 thread.start()
