@@ -73,6 +73,9 @@ class Reader:
         CorruptionError
             Naming file and offset.
         """
+    @staticmethod
+    def get_each(asked: Sequence[tuple[Reader, pa.RecordBatch]]) -> list[tuple[pa.RecordBatch, pa.BooleanArray]]:
+        """As `get_many` of each reader with its keys. Python's lock is given up once for all."""
     def get_many(
         self, keys: pa.RecordBatch, columns: Sequence[str] | None = None
     ) -> tuple[pa.RecordBatch, pa.BooleanArray]:

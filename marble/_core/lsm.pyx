@@ -150,6 +150,29 @@ cdef class Reader:
         raise_read_status(status)
         return wrap_batch(rows), wrap_array(found)
 
+    @staticmethod
+    def get_each(asked):
+        cdef vector[shared_ptr[CLsmReader]] readers
+        cdef vector[shared_ptr[CRecordBatch]] keys, rows
+        cdef vector[shared_ptr[CArray]] found
+        cdef vector[vector[int]] columns
+        cdef CStatus status
+        cdef size_t at
+        for reader, wanted in asked:
+            readers.push_back((<Reader?>reader).reader)
+            keys.push_back(shared_ptr[CRecordBatch]())
+            batch_of(wanted, &keys.back())
+            columns.push_back(range(readers.back().get().layout().get().schema.get().num_fields()))
+        rows.resize(keys.size())
+        found.resize(keys.size())
+        with nogil:
+            for at in range(keys.size()):
+                status = readers[at].get().GetMany(keys[at].get()[0], columns[at], &rows[at], &found[at])
+                if not status.ok():
+                    break
+        raise_read_status(status)
+        return [(wrap_batch(rows[at]), wrap_array(found[at])) for at in range(keys.size())]
+
     def get_row(self, tuple names, tuple key):
         cdef CPointHit hit
         cdef CStatus status

@@ -628,6 +628,24 @@ class RemoteBackend:
         calls = None if self._tracker.leader is None else self._calls(place, connected=True)
         return None if calls is None else calls.get_async(place.table, key)
 
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
+        """See `marble.database.backend.FarBackend`."""
+        place = self._call_place(table)
+        calls = None if self._tracker.leader is None else self._calls(place, connected=True)
+        asked = None if calls is None else calls.get_many_async(place.table, keys)
+        if asked is None:
+            return None
+        deadline = until(SILENT_S)
+
+        def wait() -> pa.RecordBatch | None:
+            with contextlib.suppress(TimeoutError):
+                if (rows := asked.result(max(0.0, deadline - time.monotonic()))) is not False:
+                    return rows
+            self._ask_elsewhere(place)
+            return None
+
+        return wait
+
     def _calls(self, place: _CallPlace, connected: bool = False) -> CallStream | None:
         """The stream for calls to the leader; None if it takes none, or is not known. `connected`: only if there is one already."""
         self._check_open()

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from typing import Any, Final, Literal, Protocol, get_args, runtime_checkable
+from typing import Any, Final, Literal, Protocol, Self, get_args, runtime_checkable
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -173,6 +173,31 @@ class AskingBackend(Protocol):
 
 
 @runtime_checkable
+class FarBackend(Protocol):
+    """A partition that is asked over the network, together with others."""
+
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
+        """Begin a linearizable `Backend.get_many`. What is returned waits for the rows. None, of either: that must be called."""
+
+
+class Replica(Protocol):
+    """A partition as the node in this process has it."""
+
+    def get_each(
+        self, asked: Sequence[tuple[Self, TableInfo, pa.RecordBatch]], consistency: Consistency
+    ) -> list[pa.RecordBatch | None]:
+        """As `Backend.get_many` of each of these, all at once. None: that must be called."""
+
+
+@runtime_checkable
+class NearBackend(Protocol):
+    """A partition of which this process may have a replica."""
+
+    def replica_for(self, table: TableInfo, consistency: Consistency) -> Replica | None:
+        """That one, if such a read of `table` is to be tried there."""
+
+
+@runtime_checkable
 class CountingBackend(Protocol):
     """A `Backend` that knows how many rows there are without giving them."""
 
@@ -195,7 +220,7 @@ class JoiningBackend(Protocol):
     """Sends what is written into several partitions in few messages."""
 
     def together(self, table: TableInfo) -> AbstractContextManager[None]:
-        """What is written into partitions of `table` in here goes out with its end, at the latest."""
+        """What is written into partitions of `table` in here, or asked by `FarBackend.ask_rows`, goes out with its end, at the latest."""
 
 
 @runtime_checkable

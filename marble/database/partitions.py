@@ -85,6 +85,9 @@ ANNOUNCE_US: Final = 1_200
 CALLS_MAX: Final = 16
 """How many partitions one call asks at a time."""
 
+TOGETHER_KEYS_MAX: Final = 16_384
+"""So many are looked up in all partitions at once. For more, threads and messages of their own pay."""
+
 DROP_S: Final = 2.0
 """How long a dropped table's partitions are told of that: one that has lost its leader gets no other."""
 
@@ -291,6 +294,7 @@ class Partitions:
         found = self._single_rows.get(table.id)
         if found is not None or table.partitioning is None:
             return found
+        catalog = self._catalog
         home, id_, ids = table.home, table.id, [each.id for each in table.definitions]
 
         def is_settled() -> bool:
@@ -303,6 +307,7 @@ class Partitions:
             lambda number: self._parts.get((home, number), {}).get(id_),
             is_settled,
             partial(self._check_there, table),
+            partial(catalog.together, table) if isinstance(catalog, JoiningBackend) else contextlib.nullcontext,
         )
         return self._single_rows.setdefault(id_, made)
 
@@ -587,11 +592,20 @@ class Partitions:
             return part.backend.get_many(part.info, keys, consistency, None)
         sorted_keys = keys.take(order)
 
-        def ask(number: int) -> pa.RecordBatch:
-            part, (start, end) = self.part(table, number), parts[number]
-            return part.backend.get_many(part.info, sorted_keys.slice(start, end - start), consistency, None)
+        wanted = {number: sorted_keys.slice(start, end - start) for number, (start, end) in parts.items()}
 
-        found = pa.concat_batches(self._alike(table, lambda: self._each(ask, list(parts))))
+        def ask(number: int) -> pa.RecordBatch:
+            part = self.part(table, number)
+            return part.backend.get_many(part.info, wanted[number], consistency, None)
+
+        def ask_all() -> list[pa.RecordBatch]:
+            short = self.writer(table) if keys.num_rows <= TOGETHER_KEYS_MAX else None
+            found = {} if short is None else short.get_each(wanted, consistency)
+            left = [number for number in wanted if number not in found]
+            found.update(zip(left, self._each(ask, left), strict=True))
+            return [found[number] for number in wanted]
+
+        found = pa.concat_batches(self._alike(table, ask_all))
         places = pc.sort_indices(order)  # the way back
         return found.take(places)
 

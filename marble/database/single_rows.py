@@ -1,4 +1,4 @@
-"""What is about one partition of a table takes the short ways of a table without any.
+"""What is about one partition of a table takes the short ways of a table without any, and so do look-ups in several.
 
 Rule 1: nothing here waits for a partition that is not known yet, and no write overtakes one that has no answer: these go the other way.
 Rule 2: so does what is refused because its key has moved; that way finds out where to.
@@ -6,8 +6,9 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
@@ -15,7 +16,16 @@ import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
 from marble._core.plain import free_table
-from marble.database.backend import AskingBackend, Backend, Consistency, InProcessBackend, TableWriter, WritingBackend
+from marble.database.backend import (
+    AskingBackend,
+    Backend,
+    Consistency,
+    FarBackend,
+    InProcessBackend,
+    NearBackend,
+    TableWriter,
+    WritingBackend,
+)
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
@@ -36,6 +46,8 @@ class _Ways(NamedTuple):
     near: InProcessBackend | None
     asking: AskingBackend | None
     writer: TableWriter | None
+    replicated: NearBackend | None
+    far: FarBackend | None
 
 
 class SingleRows:
@@ -53,6 +65,8 @@ class SingleRows:
         Whether all writes that went the other way have their answers.
     check_there
         Raises if the table is gone.
+    together
+        See `marble.database.backend.JoiningBackend`.
     """
 
     def __init__(
@@ -63,6 +77,7 @@ class SingleRows:
         known: Callable[[int], Part | None],
         is_settled: Callable[[], bool],
         check_there: Callable[[], None],
+        together: Callable[[], AbstractContextManager[None]],
     ) -> None:
         assert table.partitioning is not None
         self._count = table.partitioning.count
@@ -74,6 +89,7 @@ class SingleRows:
         self._known = known
         self._is_settled = is_settled
         self._check_there = check_there
+        self._together = together
         self._ways: dict[int, _Ways] = {}
 
     def get_row(
@@ -89,6 +105,23 @@ class SingleRows:
         """See `marble.database.backend.AskingBackend`."""
         ways = self._ways_to(key)
         return None if ways is None or ways.asking is None else ways.asking.ask_row(ways.part.info, key)
+
+    def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
+        """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""
+        here, waits = {}, {}
+        with self._together():
+            for number, wanted in keys.items():
+                if (ways := self._ways_of(number)) is None:
+                    continue
+                info = ways.part.info
+                if replica := ways.replicated and ways.replicated.replica_for(info, consistency):
+                    here[number] = replica, info, wanted
+                elif ways.far and consistency == "linearizable" and (wait := ways.far.ask_rows(info, wanted)):
+                    waits[number] = wait
+        asked = [*here.values()]
+        found = dict(zip(here, asked[0][0].get_each(asked, consistency), strict=True)) if asked else {}
+        found |= {number: wait() for number, wait in waits.items()}
+        return {number: rows for number, rows in found.items() if rows is not None}
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         if self._plain is None or self._plain.rows_of(batch) is None:
@@ -136,5 +169,7 @@ class SingleRows:
             backend if isinstance(backend, InProcessBackend) else None,
             backend if isinstance(backend, AskingBackend) else None,
             backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
+            backend if isinstance(backend, NearBackend) else None,
+            backend if isinstance(backend, FarBackend) else None,
         )
         return ways

@@ -123,7 +123,6 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         vector[uint64_t] TakeLeft()
         cbool WriteHere(const CPlainTable& table, int64_t entry_bytes_max, uint64_t known_at, shared_ptr[CRecordBatch] rows,
                         CLocalWrite* write)
-        uint64_t ConfirmHere(uint32_t patience_ms)
         uint64_t Append(const vector[const ProposalData*]& entries, uint64_t time_us)
         cbool AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)
@@ -142,6 +141,8 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         void EndClients()
         void Watch(int by)
         uint64_t answered()
+
+    vector[uint64_t] Confirm "marble::GroupTurns::Confirm"(const vector[CReplicator*]& groups, uint32_t patience_ms)
 
 
 cdef class PeerStreams:

@@ -3,7 +3,7 @@
 Who may do what, and when: heads of ``replicator.hpp`` and ``peer_streams.hpp``.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Literal, Self, final
 
 import pyarrow as pa
@@ -19,6 +19,9 @@ def join_packets(packets: Sequence[pa.Buffer]) -> pa.Buffer:
 
 def split_packets(message: pa.Buffer) -> list[pa.Buffer]:
     """The packets of such a message; none if it is no such message."""
+
+def confirm(replicators: Iterable[Replicator], patience_s: float) -> list[int]:
+    """Of each the entry that a read must see applied, once a majority has said that the leader still is one. 0: the core is to ask."""
 
 @final
 class PeerStreams:
@@ -84,9 +87,6 @@ class Replicator:
             Index and term of its entry, and whether that is committed. If it is not, the core will have heard of it (`take_left`) by its
             next turn. None: it must take another way.
         """
-
-    def confirm(self, patience_s: float) -> int:
-        """The entry that a read must see applied, once a majority has said that the leader still is one. 0: the core is to ask."""
 
     def append(self, proposals: Sequence[Proposal], time_us: int) -> int: ...
     def add_peer(self, node: int, votes: bool, match: int) -> bool: ...

@@ -56,6 +56,17 @@ def split_packets(message):
     return [wrap_buffer(packet) for packet in SplitPackets(unwrap_buffer(message).ValueOrDie())]
 
 
+def confirm(replicators, double patience_s):
+    cdef vector[CReplicator*] groups
+    cdef vector[uint64_t] indexes
+    kept = tuple(replicators)
+    for replicator in kept:
+        groups.push_back((<Replicator?>replicator).core.get())
+    with nogil:
+        indexes = Confirm(groups, <uint32_t>(1000 * patience_s))
+    return indexes
+
+
 cdef void on_news(void* self) noexcept with gil:
     owner = (<Replicator>self).owner
     try:
@@ -161,12 +172,6 @@ cdef class Replicator:
         with nogil:
             taken = self.core.get().WriteHere(table.core, entry_bytes_max, known_at, rows, &write)
         return (write.index, write.term, write.state == CWriteState.kCommitted) if taken else None
-
-    def confirm(self, double patience_s):
-        cdef uint64_t index
-        with nogil:
-            index = self.core.get().ConfirmHere(<uint32_t>(1000 * patience_s))
-        return index
 
     def append(self, proposals, uint64_t time_us):
         cdef vector[const ProposalData*] entries

@@ -167,7 +167,7 @@ class ClientCalls {
       if (open_.size() >= kOpenMax) {
         // Those that are open may all be of these calls, for which nobody has asked yet.
         lock.unlock();
-        for (Replicator* each : groups) each->Ask();
+        GroupTurns::Ask(groups);
         lock.lock();
         room_.wait(lock, [&] { return open_.size() < kOpenMax || ended_; });
       }
@@ -175,7 +175,7 @@ class ClientCalls {
       if (group->StateOf(look_up.read) != Replicator::ReadState::kWaits) bell_.Ring();
       open_.push_back(std::move(look_up));
     }
-    for (Replicator* group : groups) group->Ask();
+    GroupTurns::Ask(groups);
     if (!changed.empty()) {
       GroupTurns::GoOn(changed);
       GroupTurns::Sync(changed);

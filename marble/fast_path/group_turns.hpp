@@ -3,8 +3,9 @@
 // Each group is looked at by itself, as if it were alone; nobody holds two of them at a time.
 #pragma once
 
-#include <map>
+#include <chrono>
 #include <memory>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -48,6 +49,26 @@ class GroupTurns {
     GoOn(groups);
   }
 
+  // Sends the questions of these that may go now.
+  static void Ask(const std::vector<Replicator*>& groups) {
+    Outbox questions;
+    for (Replicator* group : groups) group->AskWith(&questions);
+    questions.Send();
+  }
+
+  // Confirms a read of each of these, for a caller of this process and on its thread: see `Replicator::AwaitRead`.
+  static std::vector<uint64_t> Confirm(const std::vector<Replicator*>& groups, uint32_t patience_ms) {
+    Bell bell;
+    std::vector<std::optional<Replicator::Read>> reads;
+    for (Replicator* group : groups) reads.push_back(group->BeginOwnRead(&bell));
+    Ask(groups);
+    std::vector<uint64_t> indexes;
+    for (size_t i = 0; i < groups.size(); ++i) {
+      indexes.push_back(reads[i] ? groups[i]->AwaitRead(&bell, *reads[i], std::chrono::milliseconds(patience_ms)) : 0);
+    }
+    return indexes;
+  }
+
   // Sends the peers of these what they lack, and lets the engine know of what is news.
   static void GoOn(const std::vector<Replicator*>& groups) {
     struct Sending {
@@ -70,16 +91,16 @@ class GroupTurns {
         }
       }
       if (all.empty()) break;
-      std::map<PeerStream*, std::vector<Packet>> packets;
+      Outbox outbox;
       for (const Sending& each : all) {
         auto packet = each.group->PacketOf(each.node, each.parcel);
         if (packet.ok()) {
-          packets[each.parcel.stream.get()].push_back(std::move(*packet));
+          outbox.Add(each.parcel.stream, std::move(*packet));
         } else {
           each.parcel.stream->Break();
         }
       }
-      for (auto& [stream, of_it] : packets) stream->WriteAll(std::move(of_it));
+      outbox.Send();
       for (const Sending& each : all) {
         const std::lock_guard lock(each.group->mutex_);
         each.group->Sent(each.node, each.way);

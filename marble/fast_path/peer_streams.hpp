@@ -127,6 +127,22 @@ class PeerStream {
   std::atomic<bool> broken_ = false;
 };
 
+// Packets of several groups, of which each stream gets its own in one message.
+class Outbox {
+ public:
+  void Add(std::shared_ptr<PeerStream> stream, Packet packet) {
+    auto found = std::find_if(streams_.begin(), streams_.end(), [&](const auto& each) { return each.first == stream; });
+    if (found == streams_.end()) found = streams_.insert(found, {std::move(stream), {}});
+    found->second.push_back(std::move(packet));
+  }
+  void Send() {
+    for (auto& [stream, packets] : std::exchange(streams_, {})) stream->WriteAll(std::move(packets));
+  }
+
+ private:
+  std::vector<std::pair<std::shared_ptr<PeerStream>, std::vector<Packet>>> streams_;
+};
+
 // On which this node answers a peer: the thread that reads it does, and whoever learns later what the peer has asked.
 class AnswerStream {
  public:

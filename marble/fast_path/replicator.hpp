@@ -353,8 +353,12 @@ class Replicator final : public GroupEnd {
   }
   // Sends the questions that may go now, and the replies to those of followers.
   void Ask() {
-    std::vector<std::pair<std::shared_ptr<PeerStream>, WireMessage>> questions;
-    std::vector<uint64_t> nodes;
+    Outbox questions;
+    AskWith(&questions);
+    questions.Send();
+  }
+  // The same, but the questions go with those of other groups.
+  void AskWith(Outbox* questions) {
     std::vector<Reply> replies;
     {
       const std::lock_guard lock(mutex_);
@@ -364,8 +368,8 @@ class Replicator final : public GroupEnd {
         auto stream = streams_->To(node, kQuestionLane);
         const uint64_t question = stream == nullptr ? 0 : next();
         if (question == 0) return;
-        nodes.push_back(node);
-        questions.emplace_back(std::move(stream), WireMessage{group_, kConfirm, 0, 0, term, 0, 0, 0, 0, question});
+        auto packet = EncodePacket(RouteTo(node), {group_, kConfirm, 0, 0, term, 0, 0, 0, 0, question}, nullptr);
+        if (packet.ok()) questions->Add(std::move(stream), {*std::move(packet), nullptr});
       };
       if (follower_) ask(follower_->leader(), follower_->term(), [&] { return follower_->NextQuestion(); });
       for (size_t i = 0; leader_ && i < leader_->peers().size(); ++i) {
@@ -374,13 +378,8 @@ class Replicator final : public GroupEnd {
       }
     }
     for (const auto& [node, back, word] : replies) {
-      const auto packet = EncodePacket({streams_->cluster(), node_, static_cast<uint32_t>(node)}, word, nullptr);
+      const auto packet = EncodePacket(RouteTo(node), word, nullptr);
       if (packet.ok()) back->Write(*packet);
-    }
-    for (size_t i = 0; i < questions.size(); ++i) {
-      const Route route{streams_->cluster(), node_, static_cast<uint32_t>(nodes[i])};
-      auto packet = EncodePacket(route, questions[i].second, nullptr);
-      if (packet.ok()) questions[i].first->Write({std::move(*packet), nullptr});
     }
   }
   ReadState StateOf(const Read& read) {
@@ -405,22 +404,20 @@ class Replicator final : public GroupEnd {
     if (counts_.confirmed.size() < kCountsMax) counts_.confirmed.emplace_back(seconds, 0);
     ++counts_.confirmed.back().second;
   }
-  // All of this for a caller of this process, on its own thread, at a follower too: the entry that its read must see applied. 0: others are
-  // to ask.
-  uint64_t ConfirmHere(uint32_t patience_ms) {
-    Bell bell;
+  // As `BeginRead`, for a caller of this process, at a follower too. `AwaitRead` follows.
+  std::optional<Read> BeginOwnRead(Bell* bell) {
+    const std::lock_guard lock(mutex_);
     Read read;
-    std::unique_lock lock(mutex_);
-    if (!AddRead(&bell, &read)) return 0;
-    lock.unlock();
-    Ask();
-    const auto until = read.came + std::chrono::milliseconds(patience_ms);
+    return AddRead(bell, &read) ? std::optional(read) : std::nullopt;
+  }
+  // The entry that it must see applied. 0: others are to ask.
+  uint64_t AwaitRead(Bell* bell, const Read& read, std::chrono::milliseconds patience) {
     while (StateOf(read) == ReadState::kWaits) {
-      const auto left = std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now());
-      if (left.count() <= 0 || !bell.WaitFor(left)) GiveUp(read);
+      const auto left = std::chrono::ceil<std::chrono::milliseconds>(read.came + patience - std::chrono::steady_clock::now());
+      if (left.count() <= 0 || !bell->WaitFor(left)) GiveUp(read);
     }
-    EndReads(&bell);
-    lock.lock();
+    EndReads(bell);
+    const std::lock_guard lock(mutex_);
     if (StateLocked(read) != ReadState::kConfirmed) return 0;
     CountRead(read);
     return follower_ ? follower_->read_index() : read.index;
@@ -935,9 +932,9 @@ class Replicator final : public GroupEnd {
     way->sending = false;
     CountMessages(node, 1, 0);
   }
+  Route RouteTo(uint64_t node) const { return {streams_->cluster(), node_, static_cast<uint32_t>(node)}; }
   Result<Packet> PacketOf(uint64_t node, const Parcel& parcel) const {
-    const Route route{streams_->cluster(), node_, static_cast<uint32_t>(node)};
-    ARROW_ASSIGN_OR_RAISE(auto metadata, EncodePacket(route, parcel.message, parcel.rows.get()));
+    ARROW_ASSIGN_OR_RAISE(auto metadata, EncodePacket(RouteTo(node), parcel.message, parcel.rows.get()));
     return Packet{std::move(metadata), parcel.rows};
   }
 

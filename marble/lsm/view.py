@@ -78,16 +78,30 @@ class TableView:
         CorruptionError
             A file is damaged; it is named.
         """
+        self._check_within(keys)
+        try:
+            return self._visible(*self.snapshot.get_many(keys))
+        except CorruptionError as error:
+            self._tell(error)
+            raise
+
+    @staticmethod
+    def get_each(asked: Sequence[tuple[TableView, pa.RecordBatch]]) -> list[pa.RecordBatch]:
+        """As `get_many` of each view with its keys, but nobody is told of damage."""
+        readers = []
+        for view, keys in asked:
+            view._check_within(keys)
+            readers.append((view.snapshot if isinstance(view.snapshot, Reader) else Reader([view.snapshot]), keys))
+        return [view._visible(*found) for (view, _), found in zip(asked, Reader.get_each(readers), strict=True)]
+
+    def _check_within(self, keys: pa.RecordBatch) -> None:
         span = self.info.span
         if span is not None and keys.num_rows:
             encoded = KeyCodec(self.info.key_schema).encode(keys)
             if span.closed or not encoded.within(span.lower, span.upper):
                 raise moved(self.info.name)
-        try:
-            rows, found = self.snapshot.get_many(keys)
-        except CorruptionError as error:
-            self._tell(error)
-            raise
+
+    def _visible(self, rows: pa.RecordBatch, found: pa.BooleanArray) -> pa.RecordBatch:
         if self.expired_until is not None:
             living = pc.and_not(found, expired_rows(rows, self.info, self.expired_until))
             # Nothing of a row that is gone may be seen: its place is taken by a null of every column.

@@ -49,6 +49,7 @@ from marble.node.local_writes import LocalWriter
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
+from marble.node.partition_reads import look_up
 from marble.replica.futures import Committed, IndexFuture, OfferStream, promise
 from marble.replica.identity import EMBEDDED
 from marble.replica.looking import is_backup, looked_into
@@ -342,6 +343,18 @@ class LocalBackend:
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> pa.RecordBatch:
         return self.view(table, consistency, at_index, keys).get_many(keys)
+
+    def replica_for(self, table: TableInfo, consistency: str) -> LocalBackend | None:
+        """See `marble.database.backend.NearBackend`."""
+        return None if self._closed else self
+
+    def get_each(
+        self, asked: Sequence[tuple[LocalBackend, TableInfo, pa.RecordBatch]], consistency: str
+    ) -> list[pa.RecordBatch | None]:
+        """See `marble.database.backend.Replica`."""
+        own = {each.group: (each.machine, table.id, keys) for each, table, keys in asked if each.node is self.node}
+        found = look_up(self.node, own, consistency == "linearizable", self.lease_reads)
+        return [found.get(each.group) for each, _, _ in asked]
 
     def get_many_indexed(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None

@@ -20,7 +20,7 @@ from marble._core.entry_batch import Proposal
 from marble._core.plain_table import PlainTable
 from marble.config import canonical_endpoint
 from marble.errors import InvariantError, UnavailableError, UsageError
-from marble.fast_path._replicator import Replicator
+from marble.fast_path._replicator import Replicator, confirm
 from marble.fast_path.replication import FastPathReplication, NearTransport
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -396,20 +396,26 @@ class Node:
 
     def confirm_quickly(self, group: int = GROUP, lease: bool = False) -> bool:
         """As waiting for `read_index`, by the fast path, which leaves the core alone and the group asleep. False: it cannot."""
-        requests, replicator = self.requests(group), self.replicator(group)
-        leader = requests.leader
-        leads = leader == self.options.node_id
-        # A lease is the core's, and spares the question.
-        if self.fast_path is None or replicator is None or leader == NO_NODE or (leads and lease):
-            return False
-        if is_completing():
-            return False
-        if not leads:
-            self.fast_path.ask_at(leader)
-        index = replicator.confirm(self.options.confirm_timeout_s / 4)
+        index = self.confirm_each([group], lease).get(group)
         if index:
             self.catch_up(group, index)
-        return index > 0
+        return bool(index)
+
+    def confirm_each(self, groups: Sequence[int], lease: bool = False) -> dict[int, int]:
+        """Of those `groups` whose reads the fast path confirms, all in one go, the entries that these must see applied."""
+        if self.fast_path is None or is_completing():
+            return {}
+        asked = {}
+        for group in groups:
+            leader, replicator = self.requests(group).leader, self.replicator(group)
+            leads = leader == self.options.node_id
+            # A lease is the core's, and spares the question.
+            if replicator is not None and leader != NO_NODE and not (leads and lease):
+                asked[group] = replicator
+                if not leads:
+                    self.fast_path.ask_at(leader)
+        indexes = confirm(asked.values(), self.options.quick_read_s) if asked else []
+        return {group: index for group, index in zip(asked, indexes, strict=True) if index}
 
     def is_there(self, other: int) -> bool:
         """Whether this node hears of node `other` now."""
@@ -448,25 +454,31 @@ class Node:
         """What replicates `group` without Python, if anything does."""
         return None if self.fast_path is None or group in self._alone else self.fast_path.replicator(group)
 
+    def answered(self, group: int = GROUP) -> int:
+        """Up to which entry this node has itself answered clients of `group`, perhaps before it applied that."""
+        replicator = self.replicator(group)
+        return 0 if replicator is None else replicator.answered
+
     def is_caught_up(self, group: int = GROUP) -> bool:
-        """Whether this node has applied what it has answered to clients of `group` itself."""
-        replicator, machine = self.replicator(group), self.machines.get(group)
-        return replicator is None or machine is None or replicator.answered <= machine.applied_index
+        """Whether this node has applied what it has `answered`."""
+        machine = self.machines.get(group)
+        return machine is None or self.answered(group) <= machine.applied_index
 
     def catch_up(self, group: int = GROUP, index: int | None = None) -> None:
         """Wait until `is_caught_up`, or entry `index` is applied here. Raises UnavailableError if it can't in time."""
-        if index is None:
-            if self.is_caught_up(group):
-                return
-            replicator = self.replicator(group)
-            assert replicator is not None
-            index = replicator.answered
-        elif (machine := self.machines.get(group)) is not None and machine.applied_index >= index:
+        if index is None and self.is_caught_up(group):
             return
+        if (later := self.applying(group, self.answered(group) if index is None else index)) is not None:
+            self._engine.answer(later, 2 * self.options.read_timeout_s)
+
+    def applying(self, group: int, index: int) -> Future[int] | None:
+        """Have entry `index` of `group` applied soon; the future ends then. None: it is."""
+        if (machine := self.machines.get(group)) is not None and machine.applied_index >= index:
+            return None
         future: Future[int] = promise()
         pending = self.requests(group).pending
         self._post(group, lambda: pending.add_applied(future, index, self._clock.monotonic()), future)
-        self._engine.answer(future, 2 * self.options.read_timeout_s)
+        return future
 
     def catch_up_all(self) -> None:
         """As `catch_up`, for all groups: what is copied of this node's files then has all that it has answered."""

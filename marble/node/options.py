@@ -108,6 +108,11 @@ class NodeOptions:
         return min(self.read_timeout_s, max(CONFIRM_MIN_S, two_s))
 
     @property
+    def quick_read_s(self) -> float:
+        """How long a read waits on a short way before it takes the long one."""
+        return self.confirm_timeout_s / 4
+
+    @property
     def election_spread_ticks(self) -> int:
         """Ticks below which the random part of an election timeout is: half of `election_ticks`, where etcd has all of them.
 

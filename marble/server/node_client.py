@@ -119,17 +119,26 @@ class NodeClient(RemoteBackend):
         here = self._here()
         return here if here is not None and here.replica.role is Role.LEADER else None
 
-    def _read(
-        self, consistency: str, here: Callable[[PartitionBackend], T], client: Callable[[], T], table: int = 0
-    ) -> T:
-        """What `here` reads of this node's replica, if that can answer, else what `client` does."""
+    def replica_for(self, table: TableInfo | None, consistency: str) -> PartitionBackend | None:
+        """See `marble.database.backend.NearBackend`; None: of no table in particular."""
         replica = self._here()
-        if replica is not None and table and consistency == "local" and not replica.machine.catalog.has(table):
-            replica = None  # It has not heard yet that the table was altered.
+        if replica is not None and table and consistency == "local" and not replica.machine.catalog.has(table.id):
+            return None  # It has not heard yet that the table was altered.
         if replica is not None and consistency == "linearizable":
             standing, own = replica.replica, replica.node.options.node_id
             if standing.leader == NO_NODE or own not in standing.members.voters:
-                replica = None  # It may lack much, or hear nothing.
+                return None  # It may lack much, or hear nothing.
+        return replica
+
+    def _read(
+        self,
+        consistency: str,
+        here: Callable[[PartitionBackend], T],
+        client: Callable[[], T],
+        table: TableInfo | None = None,
+    ) -> T:
+        """What `here` reads of this node's replica, if that can answer, else what `client` does."""
+        replica = self.replica_for(table, consistency)
         if replica is not None:
             try:
                 return here(replica)
@@ -261,13 +270,13 @@ class NodeClient(RemoteBackend):
             consistency,
             lambda here: here.get_row(table, names, key, consistency),
             lambda: client(table, names, key, consistency),
-            table.id,
+            table,
         )
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         client = super().count_rows
         return self._read(
-            consistency, lambda here: here.count_rows(table, consistency), lambda: client(table, consistency), table.id
+            consistency, lambda here: here.count_rows(table, consistency), lambda: client(table, consistency), table
         )
 
     def announce_moment(self, table: str, time_us: int) -> bool:
@@ -288,7 +297,7 @@ class NodeClient(RemoteBackend):
             consistency,
             lambda here: here.get_many(table, keys, consistency, at_index),
             lambda: client(table, keys, consistency, at_index),
-            table.id,
+            table,
         )
 
     def get_many_indexed(
@@ -299,7 +308,7 @@ class NodeClient(RemoteBackend):
             consistency,
             lambda here: here.get_many_indexed(table, keys, consistency, at_index),
             lambda: client(table, keys, consistency, at_index),
-            table.id,
+            table,
         )
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
@@ -308,7 +317,7 @@ class NodeClient(RemoteBackend):
             request.consistency,
             lambda here: here.scan(table, request),
             lambda: client(table, request),
-            table.id,
+            table,
         )
 
     def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:

@@ -12,7 +12,8 @@ import pytest
 from fast_path.test_native_log import WAIT_S, Owner, command, open_log
 
 from marble._core import entry_batch
-from marble.fast_path._replicator import PeerStreams, Replicator
+from marble.fast_path._replicator import PeerStreams, Replicator, confirm, split_packets
+from marble.fast_path.replication import QUESTIONS
 from marble.model.schema import ENTRY_SCHEMA
 
 PACKET_BYTES = 96
@@ -81,4 +82,30 @@ def test_small_entries_go_packed_to_who_unpacks_them(tmp_path: Path, unpacks: bo
             reader.cancel()
             thread.join(WAIT_S)
     assert not thread.is_alive()
+    log.close()
+
+
+@pytest.mark.parametrize(("unbundles", "messages"), [(True, [3]), (False, [1, 1, 1])])
+def test_questions_of_several_groups_share_a_message(tmp_path: Path, unbundles: bool, messages: list[int]) -> None:
+    log, owner = open_log(tmp_path), Streams()
+    streams = PeerStreams(1, 77, 1 << 20, owner)
+    groups = [Replicator(group, 1, log.appender, Owner(log), streams) for group in range(4)]
+    with Peer() as peer, fl.connect(f"grpc://127.0.0.1:{peer.port}") as client:
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b"entries"))
+        writer.begin(ENTRY_SCHEMA)
+        thread = threading.Thread(target=streams.read_answers, args=(2, QUESTIONS, writer, reader, True, unbundles))
+        thread.start()
+        try:
+            assert owner.open.wait(WAIT_S)
+            for group in groups[1:]:  # The first has no log to go on with.
+                group.hold()
+                group.follow(2, 1, 1, 1, 1)
+                group.release()
+            assert confirm(groups, 0.01) == [0] * 4, "nobody has answered"
+            assert [
+                len(split_packets(pa.py_buffer(peer.chunks.get(timeout=WAIT_S)[0]))) or 1 for _ in messages
+            ] == messages
+        finally:
+            reader.cancel()
+            thread.join(WAIT_S)
     log.close()

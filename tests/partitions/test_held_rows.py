@@ -138,6 +138,22 @@ def test_the_node_s_own_process_waits_for_held_rows_too(bank: Bank, deletes: boo
     assert table.get(bank.held) == (None if deletes else {"owner": bank.held, "money": 7})
 
 
+@pytest.mark.parametrize("own", [False, True], ids=["client", "own"])
+def test_a_look_up_in_several_partitions_waits_for_held_rows(bank: Bank, own: bool) -> None:
+    table, keys = (bank.own if own else bank.db).table("accounts"), [bank.held, bank.other]
+    calls: list[Future[pa.RecordBatch]] = []
+
+    def call() -> None:
+        assert table.get_many([bank.free, bank.other])["money"].to_pylist() == [0, 0]
+        calls.append(pool.submit(table.get_many, keys))
+        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+
+    table.get_many(keys)
+    with ThreadPoolExecutor(1) as pool:
+        bank.pay(call)
+    assert calls[0].result()["money"][0].as_py() == 10
+
+
 def test_what_follows_a_write_that_waited_in_vain_is_refused(bank: Bank) -> None:
     table, lane = bank.db.table("accounts"), OfferStream()
 

@@ -267,8 +267,7 @@ def test_who_writes_and_reads_sees_nothing_of_splits(cluster: Cluster) -> None:
                             del mine[key]
                     for each in under_way:
                         each.result(WAIT_S)
-                    [found] = table.get_many([keys[-1]]).to_pylist()
-                    assert found["n"] == n
+                    assert table.get_many(keys[5:])["n"].to_pylist() == [n] * 15
             except BaseException as error:
                 failed.append(error)
 

@@ -26,7 +26,7 @@ from marble.transport.stream._pipeline cimport (
 )
 
 from marble.errors import OutcomeUnknownError
-from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.lazy_future import ClientFuture, LazyFuture
 from marble.transport.wire.acks import decode_ack
 
 
@@ -56,7 +56,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         int64_t value
         uint32_t outcome
 
-    const uint32_t kFailed
+    const uint32_t kFailed, kAllRows
 
     cdef cppclass CAsked "marble::Asked":
         vector[pair[uint64_t, uint32_t]] tickets
@@ -94,7 +94,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
     cdef cppclass CCallStream "marble::CallStream":
         shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint64_t ticket, uint32_t* row)
-        shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller)
+        shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Change(const CCall& head, const CBuffer& payload, shared_ptr[CCaller] caller)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
@@ -135,11 +135,20 @@ cdef class CallTable:
         self.names = tuple(lookup_schema.names)
         self.key = lookup_schema.get_field_index(key_schema.names[0])
 
+    cdef shared_ptr[CKeyColumn] encode(self, keys) except *:
+        cdef shared_ptr[CRecordBatch] batch
+        cdef shared_ptr[CKeyColumn] encoded
+        batch_of(keys, &batch)
+        raise_status(encode_keys(self.core.get().codec.get()[0], batch.get()[0], &encoded))
+        return encoded
+
     cdef object row(self, const CAsked& found, uint32_t row):
-        """A row as a dict; None if there is none."""
+        """A row as a dict, None if there is none; or all as a batch."""
         cdef PyObject* value
         cdef int column
         cdef CSchema* schema = self.core.get().rows.get()
+        if row == kAllRows:
+            return wrap_batch(found.rows)
         values = {}
         if found.rows.get().column(self.key).get().IsNull(row):
             return None
@@ -221,14 +230,11 @@ cdef class CallStream:
         return table.row(asked.get()[0], row) if self._wait(caller.get(), patience_s) and asked.get().state > 0 else False
 
     def get_many(self, CallTable table not None, keys, double patience_s):
-        cdef shared_ptr[CRecordBatch] batch
-        cdef shared_ptr[CKeyColumn] encoded
+        cdef shared_ptr[CKeyColumn] encoded = table.encode(keys)
         cdef shared_ptr[CAsked] asked
-        batch_of(keys, &batch)
-        raise_status(encode_keys(table.core.get().codec.get()[0], batch.get()[0], &encoded))
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().GetMany(table.core, encoded.get()[0], caller)
+            asked = self.core.get().GetMany(table.core, encoded.get()[0], caller, 0)
             caller.get().Wait()
         if not self._wait(caller.get(), patience_s) or asked.get().state < 0:
             return None
@@ -273,6 +279,25 @@ cdef class CallStream:
         if not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return None
         future = LazyFuture()
+        cdef uint64_t ticket = self._ticket(future, table)
+        if ticket == 0:
+            return None
+        with nogil:
+            self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
+        return future
+
+    def get_many_async(self, CallTable table not None, keys):
+        cdef shared_ptr[CKeyColumn] encoded = table.encode(keys)
+        future = ClientFuture()
+        cdef uint64_t ticket = self._ticket(future, table)
+        if ticket == 0:
+            return None
+        with nogil:
+            self.core.get().GetMany(table.core, encoded.get()[0], shared_ptr[CCaller](), ticket)
+        return future
+
+    cdef uint64_t _ticket(self, future, CallTable table) except? 0:
+        """Under which `future` is told of a look-up; 0 if this has ended."""
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
@@ -280,10 +305,8 @@ cdef class CallStream:
         # Only now: to make any object, even that tuple, may collect garbage, and so let `end` run.
         if self.ended:
             self._futures.pop(ticket, None)
-            return None
-        with nogil:
-            self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
-        return future
+            return 0
+        return ticket
 
     def attach(self, Pipeline pipeline not None, uint32_t kind, uint32_t group, uint32_t table, uint64_t session, uint64_t sequence, int64_t gather_max):
         if self.ended:

@@ -70,6 +70,7 @@ struct Asked {
   Source source;  // the same, for `PointValue`
 };
 using AskedRef = std::shared_ptr<Asked>;
+constexpr uint32_t kAllRows = UINT32_MAX;  // as the row of a ticket
 
 inline arrow::Status EncodeKeys(const KeyCodec& codec, const arrow::RecordBatch& keys, std::shared_ptr<const KeyColumn>* out) {
   return Guarded([&] { return codec.Encode(keys, out); });
@@ -111,14 +112,18 @@ class CallStream final : public LineStream {
     SendAll(&lock);
     return asked;
   }
-  // The same of many keys, which share their answer with nobody.
-  AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller) {
+  // The same of many keys, which share their answer with nobody. Those of a ticket wait for the next `Release`, if one is to come.
+  AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller, uint64_t ticket) {
     auto asked = NewLookUp(table);
-    asked->callers.push_back(std::move(caller));
+    if (caller == nullptr) {
+      asked->tickets.emplace_back(ticket, kAllRows);
+    } else {
+      asked->callers.push_back(std::move(caller));
+    }
     for (int64_t i = 0; i < keys.rows; ++i) AddKey(reinterpret_cast<const char*>(keys.data(i)), keys.size(i), asked.get());
     std::unique_lock lock(mutex_);
     waiting_.push_back(asked);
-    SendAll(&lock);
+    if (asked->tickets.empty() || holders_ == 0) SendAll(&lock);
     return asked;
   }
   // What changes something in a group, under a stamp.
@@ -194,7 +199,8 @@ class CallStream final : public LineStream {
   void Hold() { ++holders_; }
   void Release() {
     std::unique_lock lock(mutex_);
-    if (--holders_ == 0) SendAll(&lock);
+    --holders_;
+    SendAll(&lock);
   }
   void Flush() override {
     std::unique_lock lock(mutex_);

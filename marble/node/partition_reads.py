@@ -1,0 +1,51 @@
+"""Look-ups in many replicas of this node at once: one message asks for all of their groups, and one call of a kernel reads them.
+
+Rule 1: each is as linearizable as it would be alone.
+Rule 2: none waits for long, or says what is wrong. That is left to the read of its partition alone, which may go to another node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from concurrent.futures import wait
+
+import pyarrow as pa
+
+from marble.errors import MarbleError
+from marble.lsm.machine import TableMachine
+from marble.lsm.view import TableView
+from marble.node.held_reads import holding
+from marble.node.node import Node
+from marble.runtime.settling import is_completing
+
+
+def look_up(
+    node: Node, asked: Mapping[int, tuple[TableMachine, int, pa.RecordBatch]], linearizable: bool, lease: bool
+) -> dict[int, pa.RecordBatch]:
+    """The rows of those groups that can answer now. `asked` has of each the machine, a table's id and keys."""
+    views: dict[int, TableView] = {}
+    try:
+        for group in _ready(node, asked.keys(), linearizable, lease):
+            machine, table, keys = asked[group]
+            view = machine.read(table)
+            if not (linearizable and holding(view.info, keys)):
+                views[group] = view
+        found = TableView.get_each([(view, asked[group][2]) for group, view in views.items()])
+    except MarbleError:
+        return {}
+    return dict(zip(views, found, strict=True))
+
+
+def _ready(node: Node, groups: Collection[int], linearizable: bool, lease: bool) -> list[int]:
+    """Those of `groups` that have applied what a read must see."""
+    if is_completing():
+        return []
+    indexes = {group: node.answered(group) for group in groups if not linearizable or node.decides_alone(group)}
+    indexes |= node.confirm_each([group for group in groups if group not in indexes], lease)
+    behind = {group: later for group, index in indexes.items() if (later := node.applying(group, index)) is not None}
+    applied = wait(behind.values(), node.options.quick_read_s).done
+    return [
+        group
+        for group in indexes
+        if group not in behind or (behind[group] in applied and not behind[group].exception())
+    ]
