@@ -303,9 +303,9 @@ class RemoteBackend:
         tracker = self._tracker
         if failed:
             tracker.leader = None
-        elif tracker.leader is not None and tracker.is_fresh(tracker.leader):
+        elif (leader := tracker.leader) is not None and tracker.is_fresh(leader):
             # It led a moment ago. If it does no longer, it relays, or says so.
-            return self._client(tracker.leader)
+            return self._client(leader)
         backoff = Backoff(deadline, self._closed)
         while True:
             with tracker.presence.searching(deadline):
@@ -352,6 +352,7 @@ class RemoteBackend:
             tracker.answered(endpoint)
             self._learn(status)
             if status["role"] == "leader":
+                tracker.helped(endpoint)  # Whatever it refused before: only who is asked first is found to be gone.
                 tracker.leader = endpoint
                 return endpoint, silent
             named = status["leader_endpoint"]
@@ -809,9 +810,7 @@ class RemoteBackend:
         """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
         without: dict[str, UsageError] = {}
         if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
-            leader, _ = self._seek_leader(until(self._options.timeout_s))
-            if leader is not None:
-                self._tracker.helped(leader)  # Though its last stream broke off, as it does when a table is altered.
+            self._seek_leader(until(self._options.timeout_s))
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             if closed.is_set():

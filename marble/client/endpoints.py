@@ -77,7 +77,6 @@ class Presence:
 class EndpointTracker:
     """The nodes that one client knows.
 
-    - ``leader`` is a guess: every use may find it wrong.
     - ``given`` are the user's endpoints; what asks one replica about itself stays with them. ``learnt`` are the others that nodes named.
     - ``_unwilling`` has those that last answered that they cannot. All are hints, as in `Presence`.
 
@@ -96,12 +95,22 @@ class EndpointTracker:
     ) -> None:
         self.given = tuple(given)
         self.learnt: tuple[str, ...] = ()
-        self.leader: str | None = None
+        self._leader: str | None = None
         self._clock = clock
         self.presence = presence or Presence()
         self._silent = self.presence.silent
         self._unwilling: set[str] = set()
         self._heard: dict[str, float] = {}
+
+    @property
+    def leader(self) -> str | None:
+        """A guess: every use may find it wrong. Not one that fell silent, also for another partition: it is asked last, so none would."""
+        leader = self._leader
+        return None if leader in self._silent else leader
+
+    @leader.setter
+    def leader(self, endpoint: str | None) -> None:
+        self._leader = endpoint
 
     def candidates(self) -> list[str]:
         """All known nodes, the likely leader first, those last that did not answer."""
@@ -136,8 +145,8 @@ class EndpointTracker:
         self._unwilling.add(endpoint)
         self._heard.pop(endpoint, None)
         self.presence.heard.pop(endpoint, None)
-        if self.leader == endpoint:
-            self.leader = None
+        if self._leader == endpoint:
+            self._leader = None
 
     def fell_silent(self, endpoint: str) -> None:
         """It does not answer."""

@@ -87,6 +87,14 @@ def test_who_answers_about_one_partition_is_there_for_all() -> None:
     assert not first.node_is_fresh("a:1")
 
 
+def test_a_leader_that_fell_silent_for_another_partition_is_looked_for_anew() -> None:
+    presence = Presence()
+    first, second = (EndpointTracker(["a:1", "b:1"], presence=presence) for _ in range(2))
+    second.leader = "a:1"
+    first.fell_silent("a:1")
+    assert second.leader is None
+
+
 def test_who_shares_knows_who_is_silent_and_asks_for_all() -> None:
     presence = Presence()
     first, second = (EndpointTracker(["a:1", "b:1"], presence=presence) for _ in range(2))
