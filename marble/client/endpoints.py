@@ -104,7 +104,10 @@ class EndpointTracker:
 
     @property
     def leader(self) -> str | None:
-        """A guess: every use may find it wrong. Not one that fell silent, also for another partition: it is asked last, so none would."""
+        """A guess, which every use may find wrong.
+
+        Never a node that fell silent, for whichever partition: that is asked last, so no call would find out that it is gone.
+        """
         leader = self._leader
         return None if leader in self._silent else leader
 

@@ -45,7 +45,7 @@ def is_lacking(error: Exception) -> bool:
 
 def are_greenlets() -> bool:
     """Whether gevent has made greenlets of threads. One of these that waits outside of Python stops all others."""
-    return threading.get_ident.__module__.startswith("gevent")
+    return str(getattr(threading.get_ident, "__module__", "")).startswith("gevent")
 
 
 def check_real(what: str) -> None:

@@ -167,13 +167,14 @@ def address_of(peer: str) -> Address | None:
 
 def keep_alive(*ports: int) -> None:
     """Keep rule 3 at these `ports`: for the connections that are there, and, by those that listen, for all that come."""
-    for _, found in sockets():
-        with contextlib.suppress(OSError):  # It is gone by now, or a sandbox knows no such thing.
-            if found.getsockname()[1] in set(ports) - {0}:
-                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER_S)
-                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
-                found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
-                found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    with contextlib.suppress(OSError):  # There is no descriptor to look with: the server is worth more.
+        for _, found in sockets():
+            with contextlib.suppress(OSError):  # It is gone by now, or a sandbox knows no such thing.
+                if found.getsockname()[1] in set(ports) - {0}:
+                    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER_S)
+                    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
+                    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+                    found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def share_port(port: int) -> None:
