@@ -626,13 +626,13 @@ class RemoteBackend:
         """See `marble.database.backend.AskingBackend`."""
         place = self._call_place(table)
         # To find the leader, or to connect to it, would keep others waiting.
-        calls = None if self._tracker.leader is None else self._calls(place, connected=True)
+        calls = self._calls(place, connected=True)
         return None if calls is None else calls.get_async(place.table, key)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
         """See `marble.database.backend.FarBackend`."""
         place = self._call_place(table)
-        calls = None if self._tracker.leader is None else self._calls(place, connected=True)
+        calls = self._calls(place, connected=True)
         asked = None if calls is None else calls.get_many_async(place.table, keys)
         if asked is None:
             return None
@@ -653,7 +653,7 @@ class RemoteBackend:
         if is_telling() or (place.elsewhere_until and time.monotonic() < place.elsewhere_until):
             return None
         tracker = self._tracker
-        if tracker.leader is None:
+        if tracker.leader is None and not connected:
             try:
                 self._locate(until(self._options.timeout_s), False)
             except MarbleError:

@@ -190,7 +190,7 @@ class Replica(Protocol):
 
 
 @runtime_checkable
-class NearBackend(Protocol):
+class HostedBackend(Protocol):
     """A partition of which this process may have a replica."""
 
     def replica_for(self, table: TableInfo, consistency: Consistency) -> Replica | None:

@@ -21,8 +21,8 @@ from marble.database.backend import (
     Backend,
     Consistency,
     FarBackend,
+    HostedBackend,
     InProcessBackend,
-    NearBackend,
     TableWriter,
     WritingBackend,
 )
@@ -46,7 +46,7 @@ class _Ways(NamedTuple):
     near: InProcessBackend | None
     asking: AskingBackend | None
     writer: TableWriter | None
-    replicated: NearBackend | None
+    hosted: HostedBackend | None
     far: FarBackend | None
 
 
@@ -114,7 +114,7 @@ class SingleRows:
                 if (ways := self._ways_of(number)) is None:
                     continue
                 info = ways.part.info
-                if replica := ways.replicated and ways.replicated.replica_for(info, consistency):
+                if replica := ways.hosted and ways.hosted.replica_for(info, consistency):
                     here[number] = replica, info, wanted
                 elif ways.far and consistency == "linearizable" and (wait := ways.far.ask_rows(info, wanted)):
                     waits[number] = wait
@@ -169,7 +169,7 @@ class SingleRows:
             backend if isinstance(backend, InProcessBackend) else None,
             backend if isinstance(backend, AskingBackend) else None,
             backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
-            backend if isinstance(backend, NearBackend) else None,
+            backend if isinstance(backend, HostedBackend) else None,
             backend if isinstance(backend, FarBackend) else None,
         )
         return ways

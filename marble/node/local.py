@@ -345,7 +345,7 @@ class LocalBackend:
         return self.view(table, consistency, at_index, keys).get_many(keys)
 
     def replica_for(self, table: TableInfo, consistency: str) -> LocalBackend | None:
-        """See `marble.database.backend.NearBackend`."""
+        """See `marble.database.backend.HostedBackend`."""
         return None if self._closed else self
 
     def get_each(

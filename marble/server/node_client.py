@@ -120,7 +120,7 @@ class NodeClient(RemoteBackend):
         return here if here is not None and here.replica.role is Role.LEADER else None
 
     def replica_for(self, table: TableInfo | None, consistency: str) -> PartitionBackend | None:
-        """See `marble.database.backend.NearBackend`; None: of no table in particular."""
+        """See `marble.database.backend.HostedBackend`; None: of no table in particular."""
         replica = self._here()
         if replica is not None and table and consistency == "local" and not replica.machine.catalog.has(table.id):
             return None  # It has not heard yet that the table was altered.
