@@ -17,8 +17,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from marble.aio.answers import Answers, closed
-from marble.aio.threads import Lane
 from marble.errors import MarbleError, UsageError
+from marble.runtime.pool import Pool
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -51,10 +51,10 @@ class Calls:
         self._latest = Answers(loop)
         self._loops = [self._latest]
         self._abandoned: set[Future[Any]] = set()
-        self._lanes: weakref.WeakSet[Lane] = weakref.WeakSet()
+        self._lanes: weakref.WeakSet[Pool] = weakref.WeakSet()
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
-        self._closing: tuple[Lane, Future[None]] | None = None
+        self._closing: tuple[Pool, Future[None]] | None = None
 
     @property
     def here(self) -> Answers:
@@ -153,10 +153,10 @@ class Calls:
                     await self.wait(found)
             self._abandoned.discard(source)
 
-    def lane(self, name: str) -> Lane:
+    def lane(self, name: str) -> Pool:
         """A thread for one purpose, which ends with the database at the latest, if `at_end` has it end."""
         self.check_open()
-        lane = Lane(name)
+        lane = Pool(name)
         self._lanes.add(lane)
         return lane
 
@@ -240,7 +240,7 @@ class Calls:
         here = self.here
         with self._lock:
             if self._closing is None:
-                lane = Lane("marble-aio-close")
+                lane = Pool("marble-aio-close")
                 self._closing = lane, lane.submit(functools.partial(self._end, last))
                 lane.end()
                 for each in self._loops:

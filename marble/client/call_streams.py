@@ -12,7 +12,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
 import pyarrow.flight as fl
@@ -21,6 +21,7 @@ from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
+from marble.runtime.uninterrupted import acquired, between
 from marble.transport.stream._calls import CallStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -81,17 +82,13 @@ class CallStreams:
     def _begun(self, endpoint: str) -> CallStream | None:
         with self._lock:
             place = self._places.setdefault(endpoint, _Place())
-        if not place.lock.acquire(timeout=left_s(OPEN_TIMEOUT_S)):
-            return None
-        try:
-            if self._closed or time.monotonic() < place.without_until:
+        with acquired(place.lock, left_s(OPEN_TIMEOUT_S)) as held:
+            if not held or self._closed or time.monotonic() < place.without_until:
                 return None
             if place.stream is None or place.stream.ended:
                 place.stream, without_s = self._open(endpoint)
                 place.without_until = time.monotonic() + without_s
             return place.stream
-        finally:
-            place.lock.release()
 
     def _open(self, endpoint: str) -> tuple[CallStream | None, float]:
         """A new stream, or for how long to do without."""
@@ -112,25 +109,22 @@ class CallStreams:
             _end(writer, reader)
             told = from_flight_error(error)
             return None, AGAIN_S if isinstance(told, UnavailableError | OutcomeUnknownError) else WITHOUT_S
-        stream = CallStream(writer, reader)
-        thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
-        thread.start()
-        with self._lock:
-            self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
-        self._watch()
+        try:
+            stream = CallStream(writer, reader)
+            thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
+            thread.start()
+            with self._lock:
+                self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+            self._watch()
+        except BaseException:
+            reader.cancel()  # Nobody else knows of it.
+            raise
         return stream, 0.0
 
-    @contextlib.contextmanager
-    def together(self) -> Iterator[None]:
+    def together(self) -> between:
         """What is written in here goes out with its end, as few messages."""
         streams = [stream for place in [*self._places.values()] if (stream := place.stream) is not None]
-        for stream in streams:
-            stream.hold()
-        try:
-            yield
-        finally:
-            for stream in streams:
-                stream.release()
+        return between([stream.hold for stream in streams], [stream.release for stream in streams])
 
     def close(self) -> None:
         """End all streams. What has no answer ends as if they had broken."""

@@ -23,6 +23,7 @@ from marble.client.leader_client import Backoff
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
+from marble.runtime.threads import Event
 from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -90,7 +91,7 @@ class RemoteChanges:
         self._watched = watched
         self._timeout_s = timeout_s
         self._client_closed = closed
-        self._closed = threading.Event()
+        self._closed = Event()
         self.deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._backoff: Backoff | None = None
         self._reader: tuple[str, fl.FlightStreamReader] | None = None

@@ -79,6 +79,8 @@ from marble.runtime.deadlines import in_time, left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.main_thread import interruptible
 from marble.runtime.settling import is_telling
+from marble.runtime.threads import Event
+from marble.runtime.uninterrupted import acquired
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
@@ -204,7 +206,7 @@ class RemoteBackend:
         self._clients = clients or ClientPool(credentials or options.credentials.current)
         self._puts: dict[tuple[int, str], WriteStream] = {}
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
-        self._closed = threading.Event()
+        self._closed = Event()
         self._leader_client = LeaderClient(self._locate, options.timeout_s, self._closed)
         forks.check_grpc()
         self._forked = False
@@ -436,12 +438,10 @@ class RemoteBackend:
 
     def _all_nodes(self) -> list[str]:
         """For hundreds of partitions that want to know it from time to time: one of them asks for all, and not for long."""
-        if time.monotonic() > self._refreshed + REFRESH_S / 2 and self._refreshing.acquire(blocking=False):
-            try:
+        with acquired(self._refreshing, 0) as held:
+            if held and time.monotonic() > self._refreshed + REFRESH_S / 2:
                 self._refresh()
                 self._refreshed = time.monotonic()
-            finally:
-                self._refreshing.release()
         return self._tracker.candidates()
 
     @in_time

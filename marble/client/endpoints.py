@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from marble.errors import UnavailableError
+from marble.runtime.uninterrupted import Semaphore, acquired
 
 PROBE_TIMEOUT_S: Final = 1.0
 """How long a node may take to answer that it is there, or who leads, before the next one is asked."""
@@ -49,17 +49,17 @@ class Presence:
         self.farewell_s = FAREWELL_S
         """What is left of that time."""
         self._asked: set[str] = set()
-        self._places = threading.BoundedSemaphore(SEARCHES_MAX)
+        self._places = Semaphore(SEARCHES_MAX)
 
     @contextlib.contextmanager
     def searching(self, deadline: float) -> Iterator[None]:
         """Look for a leader in here. Raises UnavailableError if `SEARCHES_MAX` others still do so at `deadline` (``time.monotonic()``)."""
-        if not self._places.acquire(timeout=max(0.0, deadline - time.monotonic())):
-            raise UnavailableError("many partitions look for their leaders, and this one could not begin to in time")
-        try:
+        with acquired(self._places, deadline - time.monotonic()) as held:
+            if not held:
+                raise UnavailableError(
+                    "many partitions look for their leaders, and this one could not begin to in time"
+                )
             yield
-        finally:
-            self._places.release()
 
     @contextlib.contextmanager
     def asking(self, endpoint: str) -> Iterator[bool]:

@@ -27,6 +27,7 @@ from marble.errors import (
     UsageError,
 )
 from marble.runtime.deadlines import left_s, until
+from marble.runtime.uninterrupted import acquired
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import call_options
@@ -191,16 +192,14 @@ class LeaderClient:
 
     def _next_stamp(self, client: fl.FlightClient, deadline: float, attempt_s: float) -> Stamp:
         # Held while a session is opened, which all who wait are to share.
-        if not self._lock.acquire(blocking=False) and not self._lock.acquire(timeout=_left(deadline)):
-            raise UnavailableError("the leader did not open a session in time: nothing was sent")
-        try:
+        with acquired(self._lock, _left(deadline)) as held:
+            if not held:
+                raise UnavailableError("the leader did not open a session in time: nothing was sent")
             if not self._session:
                 until_s = min(deadline, time.monotonic() + attempt_s)
                 self._session, self._sequence = open_session(client, until_s), 0
             self._sequence += 1
             return Stamp(self._session, self._sequence)
-        finally:
-            self._lock.release()
 
     def _end_session(self, stamp: Stamp | None) -> None:
         if stamp is None or stamp.session != self._session:

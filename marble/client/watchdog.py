@@ -27,7 +27,7 @@ from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Event, Thread
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S
@@ -230,12 +230,12 @@ class _Rounds:
     def add(self, watchdog: StreamWatchdog) -> None:
         with self._lock:
             if self._running is None:
-                ended = threading.Event()
+                ended = Event()
                 thread = Thread("marble-client-watch", lambda: self._run(ended))
                 try:
                     thread.start()
                 except BaseException:
-                    ended.set()  # After a Ctrl-C it may run all the same.
+                    ended.set()  # After a Ctrl-C it runs all the same.
                     raise
                 self._running = thread, ended
             self._watchdogs.add(watchdog)

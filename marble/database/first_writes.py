@@ -5,7 +5,7 @@ Invariants:
 - what is written into a partition goes out in the order in which it came;
 - few streams are opened at a time, each of which takes several threads.
 
-Thread-safe. Threads ("marble-partition-first_…", until `close`) wait for what is to be found.
+Thread-safe. Threads ("marble-partition-first", until `close`) wait for what is to be found.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 
 from marble.runtime.deadlines import until, within
-from marble.runtime.threads import Thread
+from marble.runtime.pool import Pool
+from marble.runtime.threads import Outcome
 
 UNDER_WAY_MAX: Final = 64
 """Into so many partitions the first write may be under way at a time."""
@@ -55,7 +56,7 @@ class FirstWrites:
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._pool: ThreadPoolExecutor | None = None
+        self._pool: Pool | None = None
         self._waiting: dict[Place, deque[_Write]] = {}
         self._begun: set[Place] = set()
         self._under_way = threading.Semaphore(UNDER_WAY_MAX)
@@ -68,29 +69,18 @@ class FirstWrites:
 
     def write(self, place: Place, rows: pa.RecordBatch, find: Callable[[], Send]) -> Future[int]:
         """Write `rows` when `find` has found who takes them, which may take long. The future ends as that does, or the write."""
-        write = _Write(rows, Future(), until(self._timeout_s))
+        write = _Write(rows, Outcome(), until(self._timeout_s))
         with self._lock:
             if place in self._waiting:
                 self._waiting[place].append(write)
                 return write.answer
             if self._pool is None:
-                self._pool = ThreadPoolExecutor(THREADS_MAX, "marble-partition-first")
-            once = threading.Lock()
-
-            def go() -> None:
-                if once.acquire(blocking=False):  # A pool that finds no thread keeps the job all the same.
-                    self._go(place, find)
-
-            try:
-                self._pool.submit(go)
-            except RuntimeError:
-                # There is none, or the program's main thread has ended, and pools with it. Others may go on.
-                thread = Thread("marble-partition-first", go)
-                thread.daemon = threading.current_thread().daemon
-                thread.start()
-            self._waiting[place] = deque([write])
+                self._pool = Pool("marble-partition-first", THREADS_MAX)
             # It may have begun since the caller looked: the next write must not pass this one.
             self._begun.discard(place)
+            waiting = deque([write])
+            self._pool.submit(partial(self._go, place, waiting, find))
+            self._waiting[place] = waiting
         return write.answer
 
     def close(self) -> None:
@@ -98,10 +88,14 @@ class FirstWrites:
         with self._lock:
             pool, self._pool = self._pool, None
         if pool is not None:
-            pool.shutdown()
+            pool.end()
+            pool.join()
 
-    def _go(self, place: Place, find: Callable[[], Send]) -> None:
-        """Send all that waits for `place`."""
+    def _go(self, place: Place, waiting: deque[_Write], find: Callable[[], Send]) -> None:
+        """Send all that is `waiting` for `place`."""
+        with self._lock:
+            if self._waiting.get(place) is not waiting:
+                return  # Who wrote was interrupted.
         send: Send | None = None
         while (write := self._next(place, send is not None)) is not None:
             try:

@@ -27,7 +27,8 @@ from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseRequest, check_request
 from marble.model.requests import TableCondition
 from marble.runtime.later import later
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Event, Thread
+from marble.runtime.uninterrupted import mended_by
 
 RENEWALS: Final = 3
 """So often a lease is renewed within its time: two attempts may fail."""
@@ -92,13 +93,13 @@ class Lease:
                 raise UsageError(f"lease {name!a}: {what} must be a number of seconds, not {value!r}")
         self.name = name
         self.token = 0
-        self.lost = threading.Event()
+        self.lost = Event()
         self._backend = backend
         self._ttl_s = float(ttl_s)
         self._timeout_s = wait_s
         self._on_lost = on_lost
         self._held_until = 0.0
-        self._stop = threading.Event()
+        self._stop = Event()
         self._thread: threading.Thread | None = None
         owner = f"{socket.gethostname()}:{os.getpid()}"
         self._request = LeaseRequest(LeaseAction.TAKE, name, secrets.randbits(63) + 1, int(ttl_s * 1_000_000), owner)
@@ -109,14 +110,24 @@ class Lease:
         """Whether it is held, as far as this process can know without asking."""
         return self._thread is not None and not self.lost.is_set() and time.monotonic() < self._held_until
 
+    def _let_go(self) -> None:
+        """Somebody was interrupted: it is to end by itself, if it is not given back."""
+        self._stop.set()
+
     def __enter__(self) -> Lease:
         if self.token:
             raise UsageError(f"lease {self.name!r} is used once: ask for another one")
-        self._take()
-        self._thread = Thread(f"marble-lease-{self.name}", self._renew)
-        later.add(self._thread, self._ttl_s / RENEWALS)
+        try:
+            self._take()
+            self._thread = Thread(f"marble-lease-{self.name}", self._renew)
+            later.add(self._thread, self._ttl_s / RENEWALS)
+        except BaseException as error:
+            if isinstance(error, OutcomeUnknownError) or not isinstance(error, MarbleError):
+                self._give_up()
+            raise
         return self
 
+    @mended_by(_let_go)
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -137,6 +148,14 @@ class Lease:
                 # It ends by itself.
                 logger.info("lease %r could not be given back and ends by itself: %s", self.name, failure)
 
+    def _give_up(self) -> None:
+        """Nobody would have what was given to somebody who does not know of it."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            later.cancel(thread)
+        with contextlib.suppress(MarbleError):
+            self._ask(LeaseAction.RELEASE, ONCE_S)
+
     def _ask(self, action: LeaseAction, timeout_s: float) -> int:
         request = self._request
         asked = LeaseRequest(action, request.name, request.holder, request.ttl_us, request.owner)
@@ -146,13 +165,7 @@ class Lease:
         deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
         while True:
             asked = time.monotonic()
-            try:
-                answer = self._ask(LeaseAction.TAKE, max(ONCE_S, deadline - asked))
-            except OutcomeUnknownError:
-                # Nobody would have what was given to somebody who does not know of it.
-                with contextlib.suppress(MarbleError):
-                    self._ask(LeaseAction.RELEASE, ONCE_S)
-                raise
+            answer = self._ask(LeaseAction.TAKE, max(ONCE_S, deadline - asked))
             if answer > 0:
                 self.token, self._held_until = answer, asked + self._ttl_s
                 if self._held_until > time.monotonic():

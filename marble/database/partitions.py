@@ -4,7 +4,7 @@ Invariants:
 - every row is written to, and looked for in, the partition that its key says (`marble.model.partitioning`), and in no other;
 - what one partition takes of a batch takes effect as a whole, and a transaction does in all partitions, or in none.
 
-Thread-safe. Threads ("marble-partition_…", until `Partitions.close`) ask several partitions at a time.
+Thread-safe. Threads ("marble-partition", until `Partitions.close`) ask several partitions at a time.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast
@@ -61,6 +61,8 @@ from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCo
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.runtime.deadlines import carried, in_time, until, within
+from marble.runtime.pool import Pool
+from marble.runtime.threads import Event
 from marble.types import EntryKind
 
 READY_TIMEOUT_S: Final = 60.0
@@ -138,8 +140,8 @@ class Partitions:
         """How long a call may take, if that depends on the network; see `marble.runtime.deadlines.in_time`."""
         self._write_s = WRITE_TIMEOUT_S if self.timeout_s is None else self.timeout_s
         self._first_writes = FirstWrites(self._write_s)
-        self._pool: ThreadPoolExecutor | None = None
-        self._closed = threading.Event()
+        self._pool: Pool | None = None
+        self._closed = Event()
         self._codecs: dict[int, KeyCodec] = {}
         self._routing = KeyRouting(catalog.find, self._closed, self._write_s)
 
@@ -273,18 +275,16 @@ class Partitions:
 
     def _each(self, act: Callable[[N], T], numbers: Sequence[N], at_once: bool = False) -> list[T]:
         """What `act` gives for each partition, several at a time, or all of them. Raises the first error."""
-        # When the program's main thread has ended, pools take nothing any more; other threads may go on.
+        # When the program's main thread has ended, Python may begin no more threads; others may go on.
         if len(numbers) < 2 or not threading.main_thread().is_alive():
             return [act(number) for number in numbers]
-        if at_once:
-            with ThreadPoolExecutor(len(numbers), "marble-partition-moment") as threads:
-                return list(threads.map(carried(act), numbers))
-        return list(self._threads().map(carried(act), numbers))
+        threads = Pool("marble-partition-moment", len(numbers)) if at_once else self._threads()
+        return threads.each(carried(act), numbers)
 
-    def _threads(self) -> ThreadPoolExecutor:
+    def _threads(self) -> Pool:
         with self._lock:
             if self._pool is None:
-                self._pool = ThreadPoolExecutor(CALLS_MAX, "marble-partition")
+                self._pool = Pool("marble-partition", CALLS_MAX)
             return self._pool
 
     # -- single rows ---------------------------------------------------------------------------------------------------
@@ -793,7 +793,7 @@ class Partitions:
     def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:
         """The changes of some partitions of `table`, and of those that lie together with it, as `requests` say."""
         begun: dict[int, ChangeStream] = {}
-        failed = threading.Event()
+        failed = Event()
 
         def begin(number: int) -> None:
             backend, request = self.part(table, number).backend, requests[number]
@@ -890,10 +890,8 @@ class Partitions:
                 part.backend.drop_table(part.info)
             part.backend.close()
 
-        threads = self._threads()
-        dropping = {threads.submit(drop, part): part for part in parts}
-        for late in wait(dropping, DROP_S).not_done:
-            dropping[late].backend.close()  # Whoever asks for a leader that is gone gives up.
+        for late in self._late(drop, parts):
+            late.backend.close()  # Whoever asks for a leader that is gone gives up.
 
     def _await_dropped(self, table: TableInfo, parts: Sequence[Part]) -> None:
         """The groups stay for the tables that lie there, too, and their leaders drop this one in a moment."""
@@ -906,8 +904,16 @@ class Partitions:
                 ):
                     self._closed.wait(READY_WAIT_S)
 
-        threads = self._threads()
-        wait([threads.submit(look, part) for part in parts], DROP_S)
+        self._late(look, parts)
+
+    def _late(self, act: Callable[[Part], None], parts: Sequence[Part]) -> list[Part]:
+        """Have `act` done with all `parts`; those with which it has not ended within `DROP_S`."""
+        threads, deadline = self._threads(), time.monotonic() + DROP_S
+        acting = [(part, threads.submit(partial(act, part))) for part in parts]
+        with contextlib.suppress(TimeoutError):
+            for _, future in acting:
+                future.exception(deadline - time.monotonic())
+        return [part for part, future in acting if not future.done()]
 
     def tables(self) -> Sequence[TableInfo]:
         return self._catalog.tables()
@@ -954,7 +960,8 @@ class Partitions:
         with self._lock:
             pool, self._pool = self._pool, None
         if pool is not None:
-            pool.shutdown()
+            pool.end()
+            pool.join()
 
 
 def _begun(send: Callable[[], Future[int]]) -> Future[int]:

@@ -28,6 +28,7 @@ from marble.errors import UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
+from marble.runtime.uninterrupted import mended_by
 from marble.types import EntryKind
 
 
@@ -199,18 +200,23 @@ class Transaction:
             raise UsageError(f"table {table.name!r}: replicated tables and local ones cannot change in one transaction")
         return self._operations
 
+    def _leave(self) -> None:
+        """The block is over."""
+        in_transaction.set(self._around)
+
     def __enter__(self) -> Transaction:
         if self._operations is not None or self.index is not None:
             raise UsageError("a transaction is used once: begin another one")
         self._operations = []
         self._around = in_transaction.get()
-        in_transaction.set(database_of(self._backend))
+        try:
+            in_transaction.set(database_of(self._backend))
+        except BaseException:
+            self._leave()
+            raise
         return self
 
-    def _leave(self) -> None:
-        """The block is over."""
-        in_transaction.set(self._around)
-
+    @mended_by(_leave)
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -14,6 +14,8 @@ Thread-safe. One thread ("marble-gathered-<table>"), from when a write first wai
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import threading
 import time
@@ -32,6 +34,7 @@ from marble.errors import MovedError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites
 from marble.runtime.threads import Thread
+from marble.runtime.uninterrupted import Condition
 
 SMALL_BYTES_MAX: Final = 64 * 1024
 """What is larger, for one partition, is worth a message of its own."""
@@ -67,6 +70,12 @@ class _Write(NamedTuple):
     deadline: float = 0.0
     refused: bool = False
     """Whether `answer` still counts who refused these rows. It must: else it would be complete with what others have done."""
+
+
+class _Round:
+    """What goes out together: which in turn it is, and how many partitions have not answered."""
+
+    number = owed = 0
 
 
 class WriteGathering:
@@ -105,13 +114,14 @@ class WriteGathering:
         self._together = together
         self._refused: list[tuple[int, _Write]] = []
         """Rows whose keys have moved, each with the round in which it went out."""
-        self._parts = self._round = 0
-        """Messages without an answer; rounds that have begun."""
-        self._changed = threading.Condition()
+        self._numbers = itertools.count()
+        self._changed = Condition()
         self._waiting: deque[_Write] = deque()
-        self._sending = False
-        self._rounds: dict[_Countdown, tuple[float, int]] = {}
-        """Small writes that went out together and have no answer: until when they hold others back, and how many they are."""
+        self._sending: _Round | None = None
+        self._open: set[_Round] = set()
+        """Those that are owed answers."""
+        self._holding: dict[_Round, tuple[float, int]] = {}
+        """Those of them with small writes: until when they hold others back, and how many they are."""
         self._closed = False
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
@@ -138,6 +148,18 @@ class WriteGathering:
         write = _Write(
             batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, PartialOutcomes(self._name), deadline
         )
+        round_ = _Round()
+        try:
+            if self._may_go(write, round_):
+                self._go([write], round_)
+            self._pending.add(write.answer)
+        except BaseException:
+            self._give_up(round_)
+            raise
+        return write.answer
+
+    def _may_go(self, write: _Write, round_: _Round) -> bool:
+        """Whether its caller is to send `write`, as that round. If not, it waits."""
         with self._changed:
             if len(self._waiting) >= WAITING_MAX and not self._changed.wait_for(
                 lambda: len(self._waiting) < WAITING_MAX or self._closed, left_s(self._timeout_s)
@@ -146,15 +168,21 @@ class WriteGathering:
             if self._closed:
                 raise UsageError("the database is closed")
             if self._sending or self._waiting or self._may_be_refused() or (write.nbytes and self._under_way()):
-                self._waiting.append(write)
-                self._pending.add(write.answer)
                 self._start()
                 self._changed.notify_all()
-                return write.answer
-            self._sending = True
-        self._go([write])
-        self._pending.add(write.answer)
-        return write.answer
+                self._waiting.append(write)  # Last: who is interrupted leaves none that nobody would send.
+                return False
+            self._sending = round_
+            return True
+
+    def _give_up(self, round_: _Round) -> None:
+        """Who sent it has failed, or was interrupted, at whatever point. Nobody is to wait for it."""
+        with self._changed:
+            if self._sending is round_:
+                self._sending = None
+            self._open.discard(round_)
+            self._holding.pop(round_, None)
+            self._changed.notify_all()
 
     def close(self) -> None:
         """Send what waits, and end the thread. Idempotent."""
@@ -181,13 +209,14 @@ class WriteGathering:
                 if not self._waiting:
                     return
                 writes = self._take()
-                self._sending = True
+                round_ = self._sending = _Round()
                 self._changed.notify_all()
             try:
                 if refused:
                     self._look_again()
-                self._go(writes)
+                self._go(writes, round_)
             except Exception as error:
+                self._give_up(round_)
                 # A fault of ours, too, has somebody who waits for an answer, and others come after them.
                 for write in writes:
                     write.answer.set_exception(error)
@@ -203,23 +232,16 @@ class WriteGathering:
         assert self._renew is not None
         with self._changed:
             self._changed.wait_for(lambda: self._closed, RENEW_S)
-        try:
+        with contextlib.suppress(UnavailableError):  # Then they are refused again.
             self._renew()
-        except UnavailableError:
-            pass  # Then they are refused again.
-        except BaseException:
-            with self._changed:
-                self._sending = False
-                self._changed.notify_all()
-            raise
 
     def _may_be_refused(self) -> bool:
         """Whether rows may have to go out again."""
-        return bool(self._refused) or (self._renew is not None and self._parts > 0)
+        return bool(self._refused) or (self._renew is not None and bool(self._open))
 
     def _may_send(self) -> bool:
         if self._refused or self._renew is not None:
-            return not self._parts and bool(self._refused or self._waiting)
+            return not self._open and bool(self._refused or self._waiting)
         if not self._waiting:
             return False
         under_way = self._under_way()
@@ -229,7 +251,7 @@ class WriteGathering:
     def _under_way(self) -> list[int]:
         """How many writes there are in each round that holds others back."""
         now = time.monotonic()
-        return [count for until, count in self._rounds.values() if now < until]
+        return [count for until, count in self._holding.values() if now < until]
 
     def _take(self) -> list[_Write]:
         """One that goes alone, or all that may go together. Those behind it stay."""
@@ -240,42 +262,39 @@ class WriteGathering:
             nbytes += writes[-1].nbytes
         return writes
 
-    def _go(self, writes: list[_Write]) -> None:
-        """Send these, which go together; `_sending` says that nobody else does."""
-        try:
-            batch = writes[0].batch if len(writes) == 1 else pa.concat_batches([write.batch for write in writes])
-            order, places = self._divide(batch)
-            if len(writes) == 1:
-                owners = dict.fromkeys(places, writes)
-            else:
-                rows_of = [write.batch.num_rows for write in writes]
-                numbers = np.repeat(np.arange(len(writes)), rows_of)[order.to_numpy()]
-                owners = {
-                    number: [writes[each] for each in dict.fromkeys(numbers[start:end].tolist())]
-                    for number, (start, end) in places.items()
-                }
-            for concerned in owners.values():
-                for write in concerned:
-                    write.answer.count += 1
-            for write in writes:
-                # Whoever gets the rows now answers in the place of who refused them.
-                write.answer.count -= write.refused
-            rows = batch if len(places) == 1 else batch.take(order)
-            left = _Countdown(len(places), self._end)
-            with self._changed:
-                self._parts += len(places)
-                self._round += 1
-                if writes[0].nbytes:
-                    self._rounds[left] = time.monotonic() + PATIENCE_S, len(writes)
-            with self._together(places):
-                for number, (start, end) in places.items():
-                    part = rows.slice(start, end - start)
-                    whose = None if len(writes) == 1 else numbers[start:end]
-                    self._send_part(number, part, owners[number], whose, left, sole=len(places) == 1)
-        finally:
-            with self._changed:
-                self._sending = False
-                self._changed.notify_all()
+    def _go(self, writes: list[_Write], round_: _Round) -> None:
+        """Send these, which go together; `_sending` says that nobody else does. If it raises, the round is to be given up."""
+        batch = writes[0].batch if len(writes) == 1 else pa.concat_batches([write.batch for write in writes])
+        order, places = self._divide(batch)
+        if len(writes) == 1:
+            owners = dict.fromkeys(places, writes)
+        else:
+            rows_of = [write.batch.num_rows for write in writes]
+            numbers = np.repeat(np.arange(len(writes)), rows_of)[order.to_numpy()]
+            owners = {
+                number: [writes[each] for each in dict.fromkeys(numbers[start:end].tolist())]
+                for number, (start, end) in places.items()
+            }
+        for concerned in owners.values():
+            for write in concerned:
+                write.answer.count += 1
+        for write in writes:
+            # Whoever gets the rows now answers in the place of who refused them.
+            write.answer.count -= write.refused
+        rows = batch if len(places) == 1 else batch.take(order)
+        with self._changed:
+            round_.number, round_.owed = next(self._numbers), len(places)
+            self._open.add(round_)
+            if writes[0].nbytes:
+                self._holding[round_] = time.monotonic() + PATIENCE_S, len(writes)
+        with self._together(places):
+            for number, (start, end) in places.items():
+                part = rows.slice(start, end - start)
+                whose = None if len(writes) == 1 else numbers[start:end]
+                self._send_part(number, part, owners[number], whose, round_, sole=len(places) == 1)
+        with self._changed:
+            self._sending = None
+            self._changed.notify_all()
 
     def _send_part(
         self,
@@ -283,20 +302,17 @@ class WriteGathering:
         rows: pa.RecordBatch,
         writes: list[_Write],
         whose: np.ndarray[Any, Any] | None,
-        left: _Countdown,
+        round_: _Round,
         *,
         sole: bool,
     ) -> None:
         """`whose`: a number for each row, by which those of one write are known; None if all are of one."""
-        round_ = self._round
         try:
             # On the thread of the gathering the deadline of who wrote first counts for all that goes out with it.
             with within(min(write.deadline for write in writes) - time.monotonic()):
                 future = self._send(number, rows)
         except Exception as error:
             if sole:
-                self._part_ended()
-                left.down()
                 raise
             # Other partitions may have taken theirs by now.
             future = Future()
@@ -305,8 +321,7 @@ class WriteGathering:
         def done(ended: Future[int]) -> None:
             moved = ended.exception() if self._renew is not None else None
             kept = isinstance(moved, MovedError) and self._keep(round_, rows, writes, whose)
-            self._part_ended()
-            left.down()
+            self._part_ended(round_)
             if kept:
                 return
             if isinstance(moved, MovedError):
@@ -318,9 +333,9 @@ class WriteGathering:
         future.add_done_callback(done)
 
     def _keep(
-        self, round_: int, rows: pa.RecordBatch, writes: list[_Write], whose: np.ndarray[Any, Any] | None
+        self, round_: _Round, rows: pa.RecordBatch, writes: list[_Write], whose: np.ndarray[Any, Any] | None
     ) -> bool:
-        """Keep rows that were refused until they can go out again. False if that has taken too long."""
+        """Keep rows that were refused until they can go out again. False if that has taken too long, or they were given up."""
         if writes[0].deadline < time.monotonic():
             return False
         parts = (
@@ -328,39 +343,24 @@ class WriteGathering:
             if whose is None
             else [rows.filter(pa.array(whose == each)) for each in dict.fromkeys(whose.tolist())]
         )
-        again = [(round_, write._replace(batch=part, refused=True)) for write, part in zip(writes, parts, strict=True)]
+        again = [
+            (round_.number, write._replace(batch=part, refused=True)) for write, part in zip(writes, parts, strict=True)
+        ]
         with self._changed:
-            self._refused += again
+            if round_ not in self._open:
+                return False  # What came after it may have gone out.
             self._start()
+            self._refused += again
         return True
 
-    def _part_ended(self) -> None:
+    def _part_ended(self, round_: _Round) -> None:
         with self._changed:
-            self._parts -= 1
-            if not self._parts and (self._refused or self._renew is not None):
-                self._changed.notify_all()
-
-    def _end(self, ended: _Countdown) -> None:
-        """All partitions have answered to what went out together."""
-        with self._changed:
-            if self._rounds.pop(ended, None) is not None and self._waiting:
-                self._changed.notify_all()
-
-
-class _Countdown:
-    """Calls `done` when `down` was called `count` times. Thread-safe."""
-
-    def __init__(self, count: int, done: Callable[[_Countdown], None]) -> None:
-        self._left = count
-        self._done = done
-        self._lock = threading.Lock()
-
-    def down(self) -> None:
-        with self._lock:
-            self._left -= 1
-            ended = not self._left
-        if ended:
-            self._done(self)
+            round_.owed -= 1
+            if not round_.owed:
+                self._open.discard(round_)
+                self._holding.pop(round_, None)
+                if self._waiting or self._renew is not None:
+                    self._changed.notify_all()
 
 
 def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> int:

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol, runtime_checkable
 
 import pyarrow as pa
@@ -28,6 +28,7 @@ from marble.fast_path._replicator import PeerStreams, Replicator
 from marble.logstore.log import Log
 from marble.model.machine import Result
 from marble.runtime.metrics import Metrics
+from marble.runtime.uninterrupted import undisturbed
 from marble.transport.link.carrier import FlightStream
 from marble.transport.link.handshake import BUNDLED, CONFIRMS, PACKED
 from marble.transport.wire.acks import Ack, encode_ack
@@ -67,25 +68,24 @@ class NearTransport(Protocol):
 class Engine(Protocol):
     """What is needed of `marble.node.engine.Engine`."""
 
-    def look(self, group: int) -> None: ...
+    def looking(self, group: int) -> Callable[[], None]: ...
     def take_in(self, envelopes: list[Envelope]) -> threading.Event: ...
     def fail(self, error: BaseException) -> None: ...
 
 
 class _Owner:
-    """What the replicator of one group asks for."""
+    """What the replicator of one group asks for, also on the thread of whoever writes. What that raises stops the node: Ctrl-C must not."""
 
     def __init__(self, group: int, log: Log, engine: Engine) -> None:
-        self._group = group
         self._log = log
         self._engine = engine
+        self.news = engine.looking(group)
 
-    def news(self) -> None:
-        self._engine.look(self._group)
-
+    @undisturbed
     def roll(self) -> None:
         self._log.roll()
 
+    @undisturbed
     def failed(self, error: BaseException) -> None:
         self._engine.fail(error)
 
@@ -234,7 +234,7 @@ class FastPathReplication:
     # -- what the streams ask for ------------------------------------------------------------------------------------
 
     def changed(self) -> None:
-        self._engine.look(0)  # The others find out with their next tick.
+        self._engine.looking(0)()  # The others find out with their next tick.
 
     def receive(self, sender: int, metadata: bytes, rows: pa.RecordBatch | None) -> None:
         """Raises ProtocolError if that is no packet from `sender`."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 
+from marble.runtime.threads import Outcome
+
 
 class LeaseWatchers:
     """Futures by the name of a lease. `note` and `tell` belong to the applying thread; `watch` to any."""
@@ -16,7 +18,7 @@ class LeaseWatchers:
 
     def watch(self, name: str) -> Future[None]:
         """A future that ends with the next news of `name`. One that was cancelled is forgotten with the next call."""
-        future: Future[None] = Future()
+        future: Future[None] = Outcome()
         with self._lock:
             waiting = [each for each in self._waiting.get(name, ()) if not each.done()]
             self._waiting[name] = [*waiting, future]

@@ -13,7 +13,6 @@ loses its power may lose them.
 from __future__ import annotations
 
 import contextlib
-import threading
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -31,6 +30,7 @@ from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.sealed import seal, unseal
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
+from marble.runtime.uninterrupted import Condition
 
 MARK_US: Final = 10_000_000
 """How finely it is known when an entry was applied."""
@@ -118,7 +118,7 @@ class Outcomes:
         self.ended = False
         self.opened: dict[int, int] = {}
         self._time_us = 0
-        self._news = threading.Condition()
+        self._news = Condition()
         self._resting: list[Callable[[], None]] = []
         self._refused: array[int] = array("Q")
         self._late: array[int] = array("Q")

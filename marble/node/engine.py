@@ -22,6 +22,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from marble._core.gathered_writes import GatheredWrites
@@ -321,9 +322,9 @@ class Engine:
                 f"the engine of node {self._options.node_id} does not answer (a slow disk?)"
             ) from None
 
-    def look(self, group: int) -> None:
-        """Whoever borrows the log of `group` has news."""
-        self._inbox.put(lambda: self._look(group))
+    def looking(self, group: int) -> Callable[[], None]:
+        """To be called when whoever borrows the log of `group` has news. It runs no Python, and so no handler of a signal."""
+        return partial(self._inbox.put, partial(self._look, group))
 
     def take_in(self, envelopes: list[Envelope]) -> threading.Event:
         """As `receive`; the event is set when the engine has dealt with them, or has ended."""

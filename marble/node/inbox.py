@@ -91,8 +91,8 @@ class Inbox:
         with self.lock:
             self._check_running()
             self._check_room(nbytes)
-            self._bytes += nbytes
             self._seal()
+            self._bytes += nbytes  # No call may come between these two: Ctrl-C could.
             self.actions.put(action)
 
     def gather(

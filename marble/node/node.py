@@ -445,7 +445,7 @@ class Node:
 
         watch(1)
         try:
-            self._engine.look(group)  # for what was committed before
+            self._engine.looking(group)()  # for what was committed before
             yield
         finally:
             watch(-1)

@@ -10,7 +10,6 @@ called, on any thread.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from marble.replica.futures import Committed, Offer, PendingFutures, promise
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
+from marble.runtime.uninterrupted import Condition
 from marble.types import NO_NODE, Change, ChangeKind, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
@@ -128,7 +128,7 @@ class PendingRequests:
         self._handovers: list[_Handover] = []
         self._snapshots: list[tuple[int, Future[int]]] = []
         """Who waits for a snapshot, and what had been applied when it was asked for."""
-        self._changed = threading.Condition()
+        self._changed = Condition()
 
     @property
     def leader_endpoint(self) -> str | None:

@@ -17,6 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
+from marble.runtime.uninterrupted import assigned
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -39,19 +41,9 @@ def left_s(timeout_s: float) -> float:
     return timeout_s if deadline == math.inf else max(0.0, min(timeout_s, deadline - time.monotonic()))
 
 
-class within:  # noqa: N801  (used as a function)
+def within(timeout_s: float) -> assigned:
     """What this thread does in here has `timeout_s` seconds, or less if the call that it is a part of has."""
-
-    __slots__ = ("_before", "_deadline")
-
-    def __init__(self, timeout_s: float) -> None:
-        self._deadline = until(timeout_s)
-
-    def __enter__(self) -> None:
-        self._before, _here.deadline = _here.deadline, self._deadline
-
-    def __exit__(self, *_: object) -> None:
-        _here.deadline = self._before
+    return assigned(_here, "deadline", until(timeout_s))
 
 
 class Timed(Protocol):

@@ -13,6 +13,7 @@ import time
 from typing import Final
 
 from marble.runtime.threads import Thread
+from marble.runtime.uninterrupted import Condition
 
 AGAIN_S: Final = 0.2
 
@@ -21,7 +22,7 @@ class LaterThreads:
     """Those of one process."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = Condition()
         self._due: dict[threading.Thread, float] = {}
         self._next = math.inf
         """When the starter looks again."""

@@ -10,6 +10,7 @@ from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, Final
 
 from marble.runtime.settling import EngineFuture
+from marble.runtime.threads import Outcome
 
 _NOT_YET: Final[Any] = object()
 
@@ -42,7 +43,7 @@ class LazyFuture(EngineFuture):
             raise AttributeError(name)
         with _making:
             if not self._is_made:
-                made: Future[Any] = Future()
+                made = Outcome()
                 made.set_running_or_notify_cancel()
                 # In one step: nobody may meet half of it.
                 self.__dict__.update(made.__dict__, _is_made=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Outcome, Thread
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] 
     """
     if not is_main():
         return work()
-    done: Future[T] = Future()
+    done: Future[T] = Outcome()
     try:
         beside(work, name, done)
         return done.result()

@@ -19,6 +19,8 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from marble.errors import UsageError
+from marble.runtime.threads import Outcome
+from marble.runtime.uninterrupted import Condition
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -109,9 +111,9 @@ class _Line(Generic[A, B]):
         self._source: tuple[Callable[[], A | None], Callable[[A], B], Callable[[A], B]] | None = take, work, at_once
         self._ahead_max = ahead_max
         self._lock = threading.Lock()
-        self._room = threading.Condition(self._lock)
+        self._room = Condition(self._lock)
         """For threads: an item may be taken, or none ever again."""
-        self._news = threading.Condition(self._lock)
+        self._news = Condition(self._lock)
         """For the reader: something is ready, or an item may be taken."""
         # With `_lock`:
         self._results: deque[Future[list[B] | None]] = deque()
@@ -183,7 +185,7 @@ class _Line(Generic[A, B]):
             take, work, at_once = source
             if reader and not self._results:
                 work = at_once
-            later: Future[list[B] | None] = Future()
+            later: Future[list[B] | None] = Outcome()
             self._results.append(later)
         item = None
         try:

@@ -16,6 +16,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.runtime.threads import Outcome
 
 
 class _Here(threading.local):
@@ -48,7 +49,7 @@ def is_completing() -> bool:
     return _here.completes
 
 
-class EngineFuture(Future[Any]):
+class EngineFuture(Outcome):
     """One that an engine's thread ends, and therefore cannot wait for."""
 
     def result(self, timeout: float | None = None) -> Any:
@@ -98,8 +99,12 @@ class PendingWrites:
 
     def add(self, write: Future[Any]) -> None:
         """Another one was sent."""
-        self._writes[write] = None
-        write.add_done_callback(self._ended)
+        try:
+            self._writes[write] = None
+            write.add_done_callback(self._ended)
+        except BaseException:
+            self._ended(write)  # Ctrl-C: else it would stay for ever.
+            raise
 
     @property
     def is_empty(self) -> bool:

@@ -1,4 +1,7 @@
-"""Threads that begin while a node or a client is at work. A process may have only so many, and lacks one mostly for a moment."""
+"""Threads that begin while a node or a client is at work, and what callers wait for of them.
+
+A process may have only so many, and lacks one mostly for a moment. A caller may be interrupted: see `marble.runtime.uninterrupted`.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,11 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from concurrent.futures import Future
+from typing import Any, Final, TypeVar
 
 from marble.errors import UsageError
+from marble.runtime.uninterrupted import Condition, undisturbed
 
 T = TypeVar("T")
 
@@ -58,7 +63,7 @@ def check_real(what: str) -> None:
 
 
 class Thread(threading.Thread):
-    """A daemon that does `work`, and starts `patiently`."""
+    """A daemon that does `work`, and starts `patiently`, also if who starts it is interrupted."""
 
     def __init__(self, name: str, work: Callable[[], object]) -> None:
         super().__init__(name=name, daemon=True)
@@ -67,6 +72,7 @@ class Thread(threading.Thread):
     def run(self) -> None:
         self._work.pop()()  # What it refers to goes with its end.
 
+    @undisturbed
     def start(self) -> None:
         patiently(self._start_once)
 
@@ -79,10 +85,26 @@ class Thread(threading.Thread):
             raise
 
 
+class Event(threading.Event):
+    """One that nobody leaves locked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cond = Condition(threading.Lock())
+
+
+class Outcome(Future[Any]):
+    """A future that nobody leaves locked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._condition = Condition()
+
+
 @contextlib.contextmanager
 def alarm(name: str, after_s: float, act: Callable[[], object]) -> Iterator[None]:
     """Have a thread call `act` if the block has not ended after so many seconds."""
-    ended = threading.Event()
+    ended = Event()
     try:
         Thread(name, lambda: ended.wait(after_s) or act()).start()
         yield

@@ -24,6 +24,7 @@ from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.threads import Thread
+from marble.runtime.uninterrupted import Condition
 from marble.transport.stream import limits
 
 Send = Callable[[pa.RecordBatch], Future[int]]
@@ -78,7 +79,7 @@ class OrderedWrites:
         self._timeout_s = timeout_s
         self._order = threading.RLock()  # Who hears of an outcome while others are sent may write, too.
         self._lock = threading.RLock()
-        self._state = threading.Condition(self._lock)
+        self._state = Condition(self._lock)
         self._join: Join | None = None
         self._last: tuple[_Write, Future[int]] | None = None
         """The latest write, and what it was sent as, while that has no outcome."""
@@ -86,7 +87,8 @@ class OrderedWrites:
         self._waiting: deque[_Write] = deque()
         self._waiting_bytes = 0
         self._refused: list[_Write] = []
-        self._under_way = 0
+        self._under_way: set[int] = set()
+        """By their numbers."""
         self._term = 0
         """Under which leadership of this node that is; 0: by the client."""
         self._lane = OfferStream()
@@ -102,20 +104,25 @@ class OrderedWrites:
                 if not self._state.wait_for(self._has_room, self._timeout_s):
                     raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")
         with self._order:
-            with self._state:
-                if self._stopped:
-                    raise UnavailableError("the server has stopped: nothing was written")
-                self._count += 1
-                self._last = None
-                write = _Write(self._count, batch, [future], deadline)
-                send = self._way() if self._thread is None else None
-                if send is None:
-                    self._waiting.append(write)
-                    self._waiting_bytes += batch.nbytes
-                    self._mend()
-                    return future
-                self._under_way += 1
-            self._send(send, write)
+            self._count = number = self._count + 1
+            try:
+                with self._state:
+                    if self._stopped:
+                        raise UnavailableError("the server has stopped: nothing was written")
+                    self._last = None
+                    write = _Write(number, batch, [future], deadline)
+                    send = self._way() if self._thread is None else None
+                    if send is None:
+                        self._mend()
+                        self._waiting_bytes += batch.nbytes
+                        self._waiting.append(write)
+                        return future
+                    self._under_way.add(number)
+                self._send(send, write)
+            except BaseException:
+                with self._state:  # After Ctrl-C its outcome may never be heard of.
+                    self._end(number)
+                raise
         return future
 
     def join(self, batch: object) -> Future[int] | None:
@@ -161,6 +168,13 @@ class OrderedWrites:
         offer, lane = leading.offer, self._lane
         return lambda batch: offer(batch, term, lane)
 
+    def _end(self, number: int) -> None:
+        self._under_way.discard(number)
+        if number == self._count:
+            self._last = None
+        if not self._under_way:
+            self._state.notify_all()
+
     def _mend(self) -> None:
         if self._thread is None:
             self._thread = Thread("marble-partition-writes", self._run)
@@ -184,19 +198,15 @@ class OrderedWrites:
         )
 
     def _hear(self, write: _Write, here: bool, error: BaseException | None, index: int) -> None:
-        again = here and isinstance(error, NotLeaderError | UnavailableError)
         with self._state:
-            self._under_way -= 1
-            if write.number == self._count:
-                self._last = None
+            again = here and isinstance(error, NotLeaderError | UnavailableError) and write.number in self._under_way
+            self._end(write.number)
             if again:
                 write.batch, write.joined = pa.concat_batches([write.batch, *write.joined]), []
                 assert isinstance(error, MarbleError)
                 write.refusal = error
                 self._refused.append(write)
                 self._mend()
-            if not self._under_way:
-                self._state.notify_all()
         if not again:
             write.end(error, index)
 
@@ -245,6 +255,6 @@ class OrderedWrites:
                         return False
                     write = self._waiting.popleft()
                     self._waiting_bytes -= write.batch.nbytes
-                    self._under_way += 1
+                    self._under_way.add(write.number)
                     self._state.notify_all()
                 self._send(send, write)

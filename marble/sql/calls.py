@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.main_thread import interruptible, is_main
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Event, Thread
 
 if TYPE_CHECKING:
     import duckdb
@@ -49,7 +49,7 @@ class Stop:
         self._lock = threading.Lock()
         self._stopped = False
         self._changes = False
-        self._over = threading.Event()
+        self._over = Event()
 
     def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """What `work` gives, which is one statement. Raises UnavailableError if that was stopped."""
@@ -115,7 +115,7 @@ class _Call:
         # Which one carries it out for the main thread. It has objects of DuckDB's to free after the call.
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
-        self._over = threading.Event()
+        self._over = Event()
 
     def begin(self, thread: threading.Thread | None = None) -> None:
         """It is under way from here on, by a `thread` that is only for it, if one is given.
@@ -215,7 +215,7 @@ def statement() -> Iterator[None]:
     except Exception:
         # DuckDB refuses to read tables from the moment on at which the main thread is done.
         if threading.current_thread().daemon and not threading.main_thread().is_alive():
-            threading.Event().wait()
+            Event().wait()
         raise
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pyarrow as pa
 
 from marble.errors import UnavailableError, UsageError
+from marble.runtime.threads import Event
 from marble.sql.engine import Limits, Parameters, connection, given
 from marble.sql.statements import KNOWN_CHARS_MAX, explained, syntax_tree
 
@@ -37,7 +38,7 @@ def limited_query(
 
     Raises UnavailableError when it took too long or nobody waits any more, UsageError when it took too much.
     """
-    ended, why = threading.Event(), ""
+    ended, why = Event(), ""
 
     def watch(own: duckdb.DuckDBPyConnection) -> None:
         nonlocal why

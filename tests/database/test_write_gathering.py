@@ -247,19 +247,19 @@ def test_nothing_is_written_before_the_rows_are_that_were_refused(monkeypatch: p
     """One partition refuses its rows, and they are about to go out again when what another one has answered is heard."""
     partitions, heard, done = Partitions(), threading.Event(), list[bool]()
     answering = threading.Thread(target=lambda: partitions.answer(1, 7))
-    down = write_gathering._Countdown.down
+    ended = WriteGathering._part_ended
 
-    def slowly_down(countdown: write_gathering._Countdown) -> None:
+    def slowly_ended(gathering: WriteGathering, round_: write_gathering._Round) -> None:
+        ended(gathering, round_)
         if threading.current_thread() is answering:
             assert heard.wait(WAIT_S)
-        down(countdown)
 
     def renew() -> None:
         heard.set()
         answering.join(WAIT_S)
         done.append(write.done())
 
-    monkeypatch.setattr(write_gathering._Countdown, "down", slowly_down)
+    monkeypatch.setattr(WriteGathering, "_part_ended", slowly_ended)
     gathering = WriteGathering("t", 1, divide, partitions.send, WAIT_S, renew)
     write = gathering.write(rows(0, 1))
     partitions.sent[0][2].set_exception(MovedError("elsewhere"))

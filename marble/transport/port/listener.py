@@ -94,24 +94,32 @@ class _Server:
         if security.tokens is not None and (tls is None or not tls.client_certificates):
             options["auth_handler"] = Greeting()
         try:
-            self.port = Port(location, owner, CallIdentityFactory(authenticator), options)
+            port = Port(location, owner, CallIdentityFactory(authenticator), options)
         except BaseException:
             self.server_limits.close()
             raise
-        keep_alive(int(self.port.port), self.server_limits.sockets[0])
+        self._port: Port | None = port
+        self.number = int(port.port)
+        keep_alive(self.number, self.server_limits.sockets[0])
         self.drain: threading.Thread | None = None
 
     def shut_down(self, grace_s: float) -> None:
         """Listen no more, wait for calls, cancel them at last, and give everything back."""
-        _shutdown.shut_down(self.port, grace_s)
+        if (port := self._port) is None:
+            return
+        _shutdown.shut_down(port, grace_s)
         # Breaks the cycle between the Python and the C++ server.
-        _shutdown.finalizer_of(self.port)()
+        _shutdown.finalizer_of(port)()
         self.server_limits.close()
+        # Another one leads through its middleware, unseen by Python, and would keep the whole node.
+        self._port = None
 
-    def leave(self) -> None:
-        """Never touch it again: pyarrow would wait, at exit or in its destructor, for what has not ended."""
-        _shutdown.finalizer_of(self.port).detach()
-        _shutdown.immortalize(self.port)
+    def leave(self) -> bool:
+        """Never touch it again: pyarrow would wait, at exit or in its destructor, for what has not ended. False: it has."""
+        if (port := self._port) is not None:
+            _shutdown.finalizer_of(port).detach()
+            _shutdown.immortalize(port)
+        return port is not None
 
 
 class PortListener:
@@ -172,7 +180,7 @@ class PortListener:
         except _ERRORS as error:
             why = why_not_bound(self.host, int(endpoint.rpartition(":")[2]))
             raise UnavailableError(f"cannot listen on {endpoint}: {why or error}") from None
-        self.port = int(self._server.port.port)
+        self.port = self._server.number
         self._connections = Connections(self.port)
         self._server.server_limits.report(node_id)
 
@@ -280,8 +288,8 @@ class PortListener:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""
         self._connections.abandon()
         for server in (self._server, *self._older):
-            server.leave()
-            leave_connections(self.port, server.server_limits.sockets)
+            if server.leave():
+                leave_connections(self.port, server.server_limits.sockets)
 
     def _watch(self) -> None:
         while not self._stopping.wait(WATCH_S):

@@ -168,9 +168,12 @@ class WriteStream:
             if self._thread is None:
                 check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
-                thread = Thread(name, self._run)
-                thread.start()
-                self._thread, self._used = thread, True
+                self._thread, self._used = Thread(name, self._run), True
+                try:
+                    self._thread.start()
+                except RuntimeError:
+                    self._thread = None
+                    raise
 
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""

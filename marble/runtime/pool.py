@@ -1,0 +1,94 @@
+"""Threads that do jobs. Unlike those of `concurrent.futures` they outlast a caller who is interrupted while he gives them one."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, TypeVar
+
+from marble.errors import UsageError
+from marble.runtime.threads import Outcome, Thread
+
+T = TypeVar("T")
+N = TypeVar("N")
+
+
+class Pool:
+    """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe."""
+
+    def __init__(self, name: str, most: int = 1) -> None:
+        self._name = name
+        self._most = most
+        self._work = _Work()
+        self._ended = False
+        weakref.finalize(self, self._work.jobs.put, None).atexit = False
+
+    def submit(self, job: Callable[[], T]) -> Future[T]:
+        """Have `job` done. After `end` the future has a UsageError."""
+        future: Future[T] = Outcome()
+        work = self._work
+        with work.lock:
+            if self._ended:
+                future.set_exception(UsageError("it is closed"))
+                return future
+            if len(work.threads) < min(self._most, work.jobs.qsize() + len(work.busy) + 1):
+                thread = Thread(self._name, work.run)
+                thread.start()
+                work.threads.append(thread)
+            work.jobs.put((future, job))
+        return future
+
+    def each(self, act: Callable[[N], T], items: Iterable[N]) -> list[T]:
+        """What `act` gives for each of `items`. Raises the first error; what has not begun by then never does."""
+        futures = [self.submit(partial(act, item)) for item in items]
+        try:
+            return [future.result() for future in futures]
+        except BaseException:
+            for future in futures:
+                future.cancel()
+            raise
+
+    def end(self) -> None:
+        """Let the threads end once what they have is done. Does not wait; idempotent."""
+        with self._work.lock:
+            self._ended = True
+            self._work.jobs.put(None)
+
+    def join(self) -> None:
+        """Wait until they have ended."""
+        for thread in self._work.threads:
+            thread.join()
+
+
+class _Work:
+    """What the threads know of their pool."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self.threads: list[threading.Thread] = []
+        self.busy: set[threading.Thread] = set()
+
+    def run(self) -> None:
+        this = threading.current_thread()
+        with self.lock:
+            if this not in self.threads:
+                return  # Who started it was interrupted.
+        while (job := self.jobs.get()) is not None:
+            self.busy.add(this)
+            _do(*job)
+            del job  # What came of it is not kept until the next one comes.
+            self.busy.discard(this)
+        self.jobs.put(None)
+
+
+def _do(future: Future[T], job: Callable[[], T]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(job())
+        except BaseException as error:
+            future.set_exception(error)

@@ -1,0 +1,46 @@
+"""Steps that Ctrl-C cannot cut in two."""
+
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar, final
+
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+class Condition(threading.Condition): ...
+
+class Semaphore:
+    """So many places, for `acquired`."""
+
+    def __init__(self, places: int) -> None: ...
+    def acquire(self, blocking: bool, timeout: float) -> bool: ...
+    def release(self) -> None: ...
+
+@final
+class acquired:  # noqa: N801  (used as a function)
+    """Has `lock` in here, if it is to be had within `timeout_s` seconds, and says whether it is so."""
+
+    def __init__(self, lock: threading.Lock | threading.RLock | Semaphore, timeout_s: float) -> None: ...
+    def __enter__(self) -> bool: ...
+    def __exit__(self, kind: object, error: object, traceback: object) -> None: ...
+
+@final
+class assigned:  # noqa: N801
+    """The attribute `name` of `owner` is `value` in here."""
+
+    def __init__(self, owner: object, name: str, value: object) -> None: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, kind: object, error: object, traceback: object) -> None: ...
+
+@final
+class between:  # noqa: N801
+    """Calls each of `begins` before the block, and each of `ends` behind it. None of them is written in Python, or fails."""
+
+    def __init__(self, begins: list[Callable[[], object]], ends: list[Callable[[], object]]) -> None: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, kind: object, error: object, traceback: object) -> None: ...
+
+def mended_by(mend: Callable[[Any], object]) -> Callable[[_Method], _Method]:
+    """For a method: if it raises anything, even before its first line, ``mend(self)`` is called first."""
+
+def undisturbed(method: _Method) -> _Method:
+    """For a short method that gives nothing. In the main thread another one carries it out, and handlers of signals run afterwards."""
