@@ -21,10 +21,6 @@ class Interrupted(BaseException):
     """What the handler raises, as Ctrl-C does."""
 
 
-class TimeIsUpError(Interrupted, Exception):
-    """The same of a time limit, which whoever catches all errors takes for one."""
-
-
 class _Again:
     """``_Again()[signal]`` lets `signal` be pending. After a call in its place the handler would run at once, within itself."""
 
@@ -34,12 +30,12 @@ class _Again:
 class Interruptions:
     """Keeps a signal pending all through a call, so that its handler sees each place. For the main thread.
 
-    `chosen` is asked once for each place whether to raise `kind` there.
+    `chosen` is asked once for each place whether to raise there. Places are those that are reached from the files `within`.
     """
 
-    def __init__(self, chosen: Callable[[], bool] = lambda: True, kind: type[Interrupted] = Interrupted) -> None:
+    def __init__(self, chosen: Callable[[], bool] = lambda: True, within: str = _OURS) -> None:
         self.count = 0
-        self._kind = kind
+        self._within = within
         self._raised: Interrupted | None = None
         self._chosen = chosen
         self._known: set[object] = set()
@@ -62,26 +58,26 @@ class Interruptions:
     def _handle(self, _: int, frame: FrameType | None) -> None:
         if self._visits is None:
             return
-        if place := _place(frame):
+        if place := _place(frame, self._within):
             self._visits[place] = visit = min(self._visits[place] + 1, _VISITS)
             if (place, visit) not in self._known:
                 self._known.add((place, visit))
                 if self._chosen():
                     self.count += 1
-                    self._raised = self._kind()
+                    self._raised = Interrupted()
                     raise self._raised
         _Again()[_SIGNAL]
 
 
-def _place(frame: FrameType | None) -> tuple[object, ...]:
-    """Where `frame` is, and the two innermost places in marble that led there. Empty outside of marble, and where Python drops errors."""
+def _place(frame: FrameType | None, within: str) -> tuple[object, ...]:
+    """Where `frame` is, and the two innermost places `within` that led there. Empty without any, and where Python drops errors."""
     first = None if frame is None else (frame.f_code, frame.f_lasti)
     ours = []
     while frame is not None:
         code = frame.f_code
         if code.co_name == "__del__" or "weakref" in code.co_filename or "importlib" in code.co_filename:
             return ()
-        if code.co_filename.startswith(_OURS):
+        if code.co_filename.startswith(within):
             ours.append((code, frame.f_lasti))
         frame = frame.f_back
     return (first, *ours[:2]) if ours else ()

@@ -152,6 +152,7 @@ class Lease:
         """Nobody would have what was given to somebody who does not know of it."""
         thread, self._thread = self._thread, None
         if thread is not None:
+            self._stop.set()
             later.cancel(thread)
         with contextlib.suppress(MarbleError):
             self._ask(LeaseAction.RELEASE, ONCE_S)

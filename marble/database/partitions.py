@@ -62,7 +62,7 @@ from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
-from marble.runtime.threads import Event
+from marble.runtime.threads import Event, wait_for_all
 from marble.types import EntryKind
 
 READY_TIMEOUT_S: Final = 60.0
@@ -908,12 +908,9 @@ class Partitions:
 
     def _late(self, act: Callable[[Part], None], parts: Sequence[Part]) -> list[Part]:
         """Have `act` done with all `parts`; those with which it has not ended within `DROP_S`."""
-        threads, deadline = self._threads(), time.monotonic() + DROP_S
-        acting = [(part, threads.submit(partial(act, part))) for part in parts]
-        with contextlib.suppress(TimeoutError):
-            for _, future in acting:
-                future.exception(deadline - time.monotonic())
-        return [part for part, future in acting if not future.done()]
+        acting = {self._threads().submit(partial(act, part)): part for part in parts}
+        wait_for_all(acting, DROP_S)
+        return [part for future, part in acting.items() if not future.done()]
 
     def tables(self) -> Sequence[TableInfo]:
         return self._catalog.tables()

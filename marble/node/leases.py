@@ -8,6 +8,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, Final
 
 from marble.lsm.machine import TableMachine
+from marble.runtime.threads import wait_for_all
 
 LOOK_S: Final = 1.0
 
@@ -34,7 +35,11 @@ def wait_until_free(
         if machine.lease(name) is None:  # It went meanwhile, and no news of it may come.
             news.cancel()
             return True
-        wait([news, *stopped], min(free - now, deadline - now, LOOK_S), FIRST_COMPLETED)
+        wait_s = min(free - now, deadline - now, LOOK_S)
+        if stopped:
+            wait([news, *stopped], wait_s, FIRST_COMPLETED)  # On a thread of the port, which nobody interrupts.
+        else:
+            wait_for_all([news], wait_s)
         look()
         if any(future.done() for future in stopped):
             return False

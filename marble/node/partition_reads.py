@@ -7,7 +7,6 @@ Rule 2: none waits for long, or says what is wrong. That is left to the read of 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from concurrent.futures import wait
 
 import pyarrow as pa
 
@@ -17,6 +16,7 @@ from marble.lsm.view import TableView
 from marble.node.held_reads import holding
 from marble.node.node import Node
 from marble.runtime.settling import is_completing
+from marble.runtime.threads import wait_for_all
 
 
 def look_up(
@@ -43,9 +43,7 @@ def _ready(node: Node, groups: Collection[int], linearizable: bool, lease: bool)
     indexes = {group: node.answered(group) for group in groups if not linearizable or node.decides_alone(group)}
     indexes |= node.confirm_each([group for group in groups if group not in indexes], lease)
     behind = {group: later for group, index in indexes.items() if (later := node.applying(group, index)) is not None}
-    applied = wait(behind.values(), node.options.quick_read_s).done
+    wait_for_all(behind.values(), node.options.quick_read_s)
     return [
-        group
-        for group in indexes
-        if group not in behind or (behind[group] in applied and not behind[group].exception())
+        group for group in indexes if group not in behind or (behind[group].done() and not behind[group].exception())
     ]

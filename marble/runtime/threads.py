@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import CancelledError, Future
 from typing import Any, Final, TypeVar
 
 from marble.errors import UsageError
@@ -99,6 +99,14 @@ class Outcome(Future[Any]):
     def __init__(self) -> None:
         super().__init__()
         self._condition = Condition()
+
+
+def wait_for_all(futures: Iterable[Future[Any]], timeout_s: float) -> None:
+    """Return when they have ended, or after `timeout_s`. Ctrl-C in `concurrent.futures.wait` can leave them locked."""
+    deadline = time.monotonic() + timeout_s
+    for future in futures:
+        with contextlib.suppress(TimeoutError, CancelledError):
+            future.exception(deadline - time.monotonic())
 
 
 @contextlib.contextmanager

@@ -10,8 +10,10 @@ Rule 1: a block that one of these begins is ended by it, whatever is raised and 
 import _thread
 import functools
 import os
+import sys
 import threading
 from collections import deque
+from types import BuiltinFunctionType
 
 cimport cython
 from cpython.pythread cimport WAIT_LOCK, PyThread_acquire_lock, PyThread_allocate_lock, PyThread_free_lock, PyThread_release_lock, PyThread_type_lock
@@ -167,7 +169,7 @@ def undisturbed(method):
 
     @functools.wraps(method)
     def call(*args):
-        if _thread.get_ident() != _main:
+        if _thread.get_ident() != _main or not _has_threads():
             return method(*args)
         cdef _Errand errand = _Errand(method, args)
         try:
@@ -177,6 +179,11 @@ def undisturbed(method):
         errand.wait()
 
     return call
+
+
+cdef bint _has_threads() except -1:
+    """Whether one that begins would run while this one waits outside of Python: not if it is gevent's, or Python ends."""
+    return isinstance(_thread.start_new_thread, BuiltinFunctionType) and not sys.is_finalizing()
 
 
 @cython.final

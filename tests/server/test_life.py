@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -482,3 +484,15 @@ def test_clients_of_a_node_that_stopped_by_itself_go_to_another(make_cluster: Ma
         assert [info.name for info in db.tables()] == ["t"]
         assert table.count_rows() == 2
         assert table.get(1) == {"id": 1, "name": "x1"}
+
+
+def test_a_server_that_has_stopped_is_freed(tmp_path: Path) -> None:
+    server = create_raft_server(data_dir=tmp_path)
+    server.initialize(_one_node())
+    server.start()
+    with marble_connect(f"grpc://{server.endpoint}") as db:
+        db.create_table("t", SCHEMA, ["id"]).write(rows(0, 10))
+    node = weakref.ref(server._started("a test").node)
+    server.stop()
+    del server
+    eventually(lambda: (gc.collect(), node() is None)[1], "the end of the node")

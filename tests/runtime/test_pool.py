@@ -1,0 +1,68 @@
+"""Threads that do jobs: as many as are needed, and none for ever."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from interrupting import Interruptions
+
+from marble.errors import UsageError
+from marble.runtime.pool import Pool
+
+DEADLINE_S = 60.0
+
+
+def threads_of(name: str) -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name == name]
+
+
+def test_jobs_run_beside_each_other_on_so_many_threads_at_most() -> None:
+    pool, together = Pool("beside", 3), threading.Barrier(3, timeout=DEADLINE_S)
+    assert pool.each(lambda number: (together.wait(), number)[1], range(9)) == [*range(9)]
+    assert len(threads_of("beside")) == 3
+    pool.end()
+    pool.join()
+    assert threads_of("beside") == []
+    assert isinstance(pool.submit(int).exception(), UsageError)
+
+
+def test_after_an_error_no_more_jobs_begin() -> None:
+    pool, begun, told = Pool("failing"), [], threading.Event()
+
+    def act(number: int) -> None:
+        begun.append(number)
+        assert number
+        assert told.wait(DEADLINE_S)
+
+    with pytest.raises(AssertionError):
+        pool.each(act, range(5))
+    told.set()
+    pool.end()
+    pool.join()
+    assert begun in ([0], [0, 1])
+
+
+def test_the_threads_of_a_pool_that_nobody_has_end() -> None:
+    pool = Pool("forgotten", 2)
+    assert pool.each(abs, [-1, -2]) == [1, 2]
+    threads = threads_of("forgotten")
+    del pool
+    for thread in threads:
+        thread.join(DEADLINE_S)
+    assert threads_of("forgotten") == []
+
+
+def test_who_is_interrupted_leaves_it_working() -> None:
+    interruptions = Interruptions()
+    while True:
+        pool = Pool("left", 2)
+        interrupted = interruptions.next(lambda pool=pool: pool.each(abs, [-1, -2]))
+        assert pool.submit(int).result(DEADLINE_S) == 0
+        pool.end()
+        for thread in threads_of("left"):
+            thread.join(DEADLINE_S)
+        assert threads_of("left") == []
+        if interrupted is None:
+            break
+    assert interruptions.count > 10

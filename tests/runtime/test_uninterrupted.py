@@ -1,0 +1,121 @@
+"""What the main thread shares with others is as it should be, wherever that is interrupted."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from interrupting import Interrupted, Interruptions
+
+from marble.runtime import deadlines
+from marble.runtime.threads import Event, Outcome, Thread
+from marble.runtime.uninterrupted import Condition, Semaphore, acquired, undisturbed
+
+DEADLINE_S = 60.0
+
+
+def everywhere(call: Callable[[], object], check: Callable[[], object]) -> None:
+    """Interrupt `call` at each of its places, also those outside of marble; `check` must hold after each."""
+    interruptions = Interruptions(within=__file__)
+    while interruptions.next(call):
+        assert check()
+    assert interruptions.count
+
+
+def is_free(lock: threading.Condition | threading.Lock | Semaphore) -> bool:
+    with ThreadPoolExecutor(1) as other:
+        return other.submit(lambda: lock.acquire(True, 0) and lock.release() is None).result()
+
+
+@pytest.mark.parametrize("lock", [threading.Lock, threading.RLock])
+def test_a_condition_is_not_left_locked(lock: Callable[[], threading.Lock]) -> None:
+    changed = Condition(lock())
+
+    def call() -> None:
+        with changed:
+            changed.wait_for(lambda: False, 0.001)
+            changed.notify_all()
+
+    everywhere(call, lambda: is_free(changed))
+
+
+def test_nor_is_an_event_or_a_future() -> None:
+    event, outcome = Event(), Outcome()
+    everywhere(lambda: (event.wait(0.001), event.set(), event.clear()), lambda: is_free(event._cond))
+    everywhere(lambda: (outcome.done(), outcome.add_done_callback(id)), lambda: is_free(outcome._condition))
+
+
+@pytest.mark.parametrize("lock", [threading.Lock(), Semaphore(1)], ids=["lock", "semaphore"])
+def test_what_was_acquired_is_released(lock: threading.Lock | Semaphore) -> None:
+    def call() -> None:
+        with acquired(lock, 0) as first, acquired(lock, 0.001) as second:
+            assert (first, second) == (True, False)
+
+    everywhere(call, lambda: is_free(lock))
+
+
+def test_a_deadline_ends_with_its_block() -> None:
+    def call() -> None:
+        with deadlines.within(1):
+            assert deadlines.left_s(DEADLINE_S) <= 1
+
+    everywhere(call, lambda: deadlines.left_s(DEADLINE_S) == DEADLINE_S)
+
+
+def test_a_notice_goes_to_who_still_waits() -> None:
+    changed, waits = Condition(), threading.Event()
+    with changed:
+        assert not changed.wait(0.001)
+
+    def wait() -> bool:
+        with changed:
+            waits.set()
+            return changed.wait(DEADLINE_S)
+
+    with ThreadPoolExecutor(1) as other:
+        woken = other.submit(wait)
+        assert waits.wait(DEADLINE_S)
+        with changed:
+            changed.notify()
+        assert woken.result()
+
+
+def test_a_handler_runs_after_what_is_undisturbed() -> None:
+    steps = []
+
+    @undisturbed
+    def work() -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        steps.extend(step for step in range(3))
+
+    def interrupt(*_: object) -> None:
+        raise Interrupted
+
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with pytest.raises(Interrupted):
+            _ = work(), threading.Event().wait(DEADLINE_S)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert steps == [0, 1, 2]
+
+
+def test_its_error_is_its_caller_s() -> None:
+    with pytest.raises(ZeroDivisionError):
+        undisturbed(divmod)(1, 0)
+
+
+def test_a_thread_has_begun_or_is_unknown() -> None:
+    def call() -> None:
+        Thread("interrupted", int).start()
+
+    def ended() -> bool:
+        for thread in threading.enumerate():
+            if thread.name == "interrupted":
+                thread.join(DEADLINE_S)  # Raises of one that is listed, and was never started.
+        return all(thread.name != "interrupted" for thread in threading.enumerate())
+
+    everywhere(call, ended)
