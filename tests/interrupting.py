@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import _thread
+import dis
 import signal
+import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +17,8 @@ _SIGNAL = signal.SIGUSR1
 _OURS = str(Path(marble.__file__).parent)
 _VISITS = 2
 """So many times a place counts as another one within one call: a wait is interrupted before and after its answer."""
+_UNGUARDED = dis.opmap["JUMP_BACKWARD"] if sys.version_info >= (3, 12) else None
+"""Where some loops go round, Python 3.13.0 forgets the `with` around them, whatever its lock is."""
 
 
 class Interrupted(BaseException):
@@ -48,6 +52,8 @@ class Interruptions:
             self._visits = Counter()
             _Again()[_SIGNAL]
             call()
+            if self._raised is not None:
+                raise AssertionError("the caller has not heard of his interruption") from self._raised
         except Interrupted:
             pass
         finally:
@@ -71,8 +77,9 @@ class Interruptions:
 
 def _place(frame: FrameType | None, within: str) -> tuple[object, ...]:
     """Where `frame` is, and the two innermost places `within` that led there. Empty without any, and where Python drops errors."""
-    first = None if frame is None else (frame.f_code, frame.f_lasti)
-    ours = []
+    if frame is None or frame.f_code.co_code[frame.f_lasti] == _UNGUARDED:
+        return ()
+    first, ours = (frame.f_code, frame.f_lasti), []
     while frame is not None:
         code = frame.f_code
         if code.co_name == "__del__" or "weakref" in code.co_filename or "importlib" in code.co_filename:

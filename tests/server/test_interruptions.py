@@ -115,8 +115,12 @@ def test_so_does_each_kind_in_each_way(db: Database, partitions: int | None, nam
 @pytest.mark.parametrize("way", ["embedded", "serving"])
 def test_a_write_that_somebody_follows_does_not_stop_the_node(db: Database) -> None:
     table = filled(db)
-    with table.changes():
+    followed: Future[object] = Future()
+    with table.changes() as changes:
+        beside(lambda: next(batch for batch in changes if "last" in str(batch)), "following", followed)
         try_call(db, table, "write")
+        table.write({"id": 1, "name": "last"})
+        assert followed.result(WAIT_S)
 
 
 def test_nor_does_one_that_begins_a_segment(make_cluster: Callable[..., Cluster]) -> None:
