@@ -442,6 +442,7 @@ class RemoteBackend:
             if held and time.monotonic() > self._refreshed + REFRESH_S / 2:
                 self._refresh()
                 self._refreshed = time.monotonic()
+        self._look_around()
         return self._tracker.candidates()
 
     @in_time
@@ -926,6 +927,7 @@ class RemoteBackend:
 
     def _look_around(self) -> None:
         """No node that is known could help: others may be known elsewhere."""
+        self._tracker.learn_from_others()
 
     def _client(self, endpoint: str) -> fl.FlightClient:
         self._check_open()

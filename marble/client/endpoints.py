@@ -37,13 +37,14 @@ FAREWELL_S: Final = 1.0
 class Presence:
     """Which nodes there are, which do not answer, and who asks them: shared by all partitions that one client knows. Thread-safe.
 
-    - ``nodes`` gives the endpoints of all, without asking for each partition.
+    - ``nodes`` gives the endpoints of all, without asking for each partition; ``named`` are those that a node spoke of last.
     - ``silent`` has those that did not answer, with how many times in a row, and ``heard`` when the others last did. Both are hints:
       threads may overtake one another here, at the cost of a question.
     """
 
     def __init__(self, nodes: Callable[[], Iterable[str]] = tuple) -> None:
         self.nodes = nodes
+        self.named: tuple[str, ...] = ()
         self.silent: dict[str, int] = {}
         self.heard: dict[str, float] = {}
         self.farewell_s = FAREWELL_S
@@ -127,7 +128,12 @@ class EndpointTracker:
 
     def learn(self, status: Mapping[str, Any]) -> None:
         """A node has said which nodes there are."""
-        self.learn_all(status["nodes"].values())
+        self.presence.named = named = tuple(status["nodes"].values())
+        self.learn_all(named)
+
+    def learn_from_others(self) -> None:
+        """Add those of which another partition has heard."""
+        self.learn_all(dict.fromkeys((*self.learnt, *self.presence.named)))
 
     def learn_all(self, endpoints: Iterable[str]) -> None:
         """All nodes are here."""

@@ -111,6 +111,20 @@ def test_who_only_looked_for_tables_finds_them_and_their_partitions_when_its_fir
         assert db.table("spread").count_rows() == 10
 
 
+def test_nodes_of_which_only_partitions_have_told_serve_the_whole_client(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "REFRESH_S", 10 * WAIT_S)
+    cluster = make_cluster()
+    cluster.servers[cluster.leader()].database.create_table("spread", SCHEMA, ["id"], partitions=2)
+    with marble.connect(f"grpc://{cluster.config.endpoints[1]}", timeout_s=WAIT_S) as db:
+        db.table("spread").write(rows(0, 10))
+        db._backend._tracker.learn_all([])  # As if the others had joined since it last asked.
+        db._backend._tracker.leader = None
+        cluster.stop_node(1)
+        assert [info.name for info in db.tables()] == ["spread"]
+
+
 def test_a_node_is_replaced_by_an_empty_one(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.create_table("t")
