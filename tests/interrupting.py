@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import dis
+import gc
 import signal
 import sys
 from collections import Counter
@@ -48,6 +49,7 @@ class Interruptions:
     def next(self, call: Callable[[], object]) -> Interrupted | None:
         """Make `call`, and interrupt it at a place where it has not been. None: it has met none."""
         before, self._raised = signal.signal(_SIGNAL, self._handle), None
+        gc.disable()  # Python drops what is raised in the collector's callbacks.
         try:
             self._visits = Counter()
             _Again()[_SIGNAL]
@@ -59,6 +61,7 @@ class Interruptions:
         finally:
             self._visits = None
             signal.signal(_SIGNAL, before)
+            gc.enable()
         return self._raised
 
     def _handle(self, _: int, frame: FrameType | None) -> None:

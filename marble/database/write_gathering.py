@@ -33,7 +33,7 @@ from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
 SMALL_BYTES_MAX: Final = 64 * 1024
@@ -192,11 +192,11 @@ class WriteGathering:
             self._closed = True
             self._changed.notify_all()
             thread = self._thread
-        if thread is not None:
+        if has_begun(thread):
             thread.join()
 
     def _start(self) -> None:
-        if self._thread is None:
+        if not has_begun(self._thread):
             self._thread = Thread(f"marble-gathered-{self._name}", self._run)
             self._thread.start()
 

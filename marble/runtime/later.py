@@ -12,7 +12,7 @@ import threading
 import time
 from typing import Final
 
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
 AGAIN_S: Final = 0.2
@@ -33,7 +33,7 @@ class LaterThreads:
         at = time.monotonic() + delay_s
         with self._changed:
             self._due[thread] = at
-            if self._starter is None:
+            if not has_begun(self._starter):
                 self._next = at
                 self._starter = Thread("marble-later", self._run)
                 self._starter.start()

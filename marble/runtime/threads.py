@@ -5,12 +5,13 @@ A process may have only so many, and lacks one mostly for a moment. A caller may
 
 from __future__ import annotations
 
+import concurrent.futures.thread  # noqa: F401  pyarrow imports pandas late, and pandas this, which fails once the main thread has ended.
 import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeGuard, TypeVar
 
 from marble.errors import UsageError
 from marble.runtime.uninterrupted import Condition, undisturbed
@@ -83,6 +84,11 @@ class Thread(threading.Thread):
             if is_lacking(error):  # From Python 3.13 on it could not be tried again as it is.
                 super().__init__(name=self.name, daemon=self.daemon)
             raise
+
+
+def has_begun(thread: threading.Thread | None) -> TypeGuard[threading.Thread]:
+    """Whether there is one, and its start has not failed."""
+    return thread is not None and thread.ident is not None
 
 
 class Event(threading.Event):

@@ -70,6 +70,23 @@ def gathering(partitions: Partitions, monkeypatch: pytest.MonkeyPatch) -> Iterat
     made.close()
 
 
+def test_a_thread_that_could_not_begin_is_tried_again(
+    partitions: Partitions, gathering: WriteGathering, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_: threading.Thread) -> None:
+        raise RuntimeError("refused")
+
+    gathering.write(rows(0))
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RuntimeError, match="refused"):
+            gathering.write(rows(4))
+    gathering.write(rows(8))
+    partitions.answer(0, 1)
+    partitions.wait_for(2)
+    assert partitions.sent[1][1] == [8]
+
+
 def test_what_comes_while_others_wait_goes_out_together(
     partitions: Partitions, gathering: WriteGathering, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,3 +39,19 @@ def test_who_cannot_begin_for_now_does_so_later(monkeypatch: pytest.MonkeyPatch)
     later.add(thread, 0)
     assert begun.wait(10)
     assert len(tries) == 2
+
+
+def test_a_starter_that_could_not_begin_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    later, begun = LaterThreads(), threading.Event()
+    refused = threading.Thread(target=print)
+
+    def refuse(_: threading.Thread) -> None:
+        raise RuntimeError("refused")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RuntimeError, match="refused"):
+            later.add(refused, 0)
+    assert later.cancel(refused)
+    later.add(threading.Thread(target=begun.set), 0)
+    assert begun.wait(10)

@@ -49,7 +49,7 @@ from marble.errors import (
 )
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
-from marble.runtime.threads import Thread, alarm, check_real
+from marble.runtime.threads import Thread, alarm, check_real, has_begun
 from marble.transport.stream import limits as patience
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream._pipeline import Message, Pipeline
@@ -159,21 +159,17 @@ class WriteStream:
             settle(pending, left_s(timeout_s))
 
     def _start(self) -> None:
-        if self._thread is None and not self._pipeline.rests:
+        if not has_begun(self._thread) and not self._pipeline.rests:
             self._begin()
 
     def _begin(self) -> None:
         """Have a thread of its own, unless there is one."""
         with self._lock:
-            if self._thread is None:
+            if not has_begun(self._thread):
                 check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
                 self._thread, self._used = Thread(name, self._run), True
-                try:
-                    self._thread.start()
-                except RuntimeError:
-                    self._thread = None
-                    raise
+                self._thread.start()
 
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""
