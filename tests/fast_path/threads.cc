@@ -479,9 +479,13 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   pipeline->AttachTo(shared, 1, kWrite, kGroups, 1, 7, 0, 1 << 20);
   callers.emplace_back([&] { WriteAndWait(pipeline.get()); });
   std::vector<std::vector<AskedRef>> kept(kWriters);
+  // How many look-ups meet a log that is taken back is the scheduler's choice, so they go on until there were enough of both kinds.
+  const auto enough = [&] { return found > kWritesEach && refused > 0; };
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
   for (int caller = 0; caller < kWriters; ++caller) {
     callers.emplace_back([&, caller] {
-      for (int64_t i = 0; i < kWritesEach; ++i) {
+      for (int64_t i = 0; i < kWritesEach || !enough(); ++i) {
+        Check(enough() || std::chrono::steady_clock::now() < deadline, "hardly anything was looked up, or nothing refused");
         const uint32_t group = static_cast<uint32_t>(i) % kGroups;
         const auto waiter = stream.NewCaller();
         if (i % 8 == 7) {
@@ -498,7 +502,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
         table->group = group;
         table->codec = server.codec;
         table->rows = Row(0)->schema();
-        const int64_t key = caller * 1000 + i;
+        const int64_t key = i * kWriters + caller;
         std::shared_ptr<const KeyColumn> encoded;
         Check(server.codec->Encode(*Row(key), &encoded).ok(), "no key");
         uint32_t row = 0;
@@ -525,7 +529,6 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   hearing.join();
   engine.join();
   Check(changes > 0, "nobody was told of a change");
-  Check(found > kWritesEach && refused > 0, "hardly anything was looked up, or nothing refused");
 }
 
 // A stream's answers have ended, as when its client is gone or has lost its rights, and what that has sent before is still read.
