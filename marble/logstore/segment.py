@@ -173,7 +173,7 @@ class SegmentReader:
         self.size = size
         self._files = files
         self._path = path
-        self._window_bytes = window_bytes
+        self.window_bytes = window_bytes
         self._data = b""
         self._start = 0
 
@@ -183,7 +183,7 @@ class SegmentReader:
         missing = min(offset + size, self.size) > self._start + len(self._data)
         if missing or offset < self._start:
             # The file may shrink only if someone else cuts it; then there are simply fewer bytes.
-            self._data = self._files.read(self._path, offset, min(max(size, self._window_bytes), self.size - offset))
+            self._data = self._files.read(self._path, offset, min(max(size, self.window_bytes), self.size - offset))
             self._start = offset
         return self._data, offset - self._start
 
@@ -198,7 +198,7 @@ class SegmentReader:
 
     def find_frame(self, segment: int, offset: int, bytes_max: int = FRAME_BYTES_LIMIT) -> frame.Seal | None:
         """The frame at `offset` of the file, or None if there is no sound and whole one."""
-        size = frame.METADATA_BYTES_MAX
+        size = min(frame.METADATA_BYTES_MAX, bytes_max)
         while True:
             data, at = self.view(offset, size)
             found = frame.check(data, at, segment, offset, bytes_max)

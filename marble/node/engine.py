@@ -429,7 +429,8 @@ class Engine:
             now = self._clock.monotonic()
             if self._offering:
                 self._propose(now)
-            if now >= next_tick:
+            ticks = now >= next_tick
+            if ticks:
                 # Ticks are never closer than this: leases rest on it. Nor does a process that was paused make up for lost
                 # ones: its peers' answers still wait in the inbox.
                 next_tick = now + tick_s
@@ -449,6 +450,9 @@ class Engine:
                 self._handover[1].set()
                 self._handover = None
             self._turn()
+            if ticks and self._applier.outstanding > FEW_GROUPS:
+                # The ticks of many groups could take all the time, and Python's lock with it: then nothing would be applied.
+                next_tick = self._clock.monotonic() + tick_s
             if any(self._requests[group].may_propose for group in self._offering):
                 # They waited for the turn that has just ended, and nothing else will wake this thread for them.
                 self._inbox.put(lambda: None)
@@ -482,6 +486,8 @@ class Engine:
                 self._owing.add(driver.group)
             else:
                 self._owing.discard(driver.group)
+            if driver.applying is not None and (requests.owes or requests.watchers or driver.group == 0):
+                self._applier.hurry(driver.applying)
             self._peers_stale |= outcome.members_changed or bool(outcome.events)
             if outcome.refused:
                 self._metrics.counter("messages_refused").add(outcome.refused)

@@ -26,7 +26,7 @@ from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm.machine import TableMachine
 from marble.model.features import GATED
-from marble.model.machine import StateMachine, StoredMachine
+from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.engine import Engine
 from marble.node.handover import Handover
@@ -728,8 +728,9 @@ class Node:
 
     def _pressure(self) -> float:
         """What lags behind of the tables' files, as a part of what may before writers are refused."""
-        stored = [machine for machine in [*self.machines.values()] if isinstance(machine, StoredMachine)]
-        backlog = max((machine.backlog_bytes for machine in stored), default=0) / self.options.backlog_bytes_max
+        # To ask a protocol whether a machine has files takes a hundred times as long.
+        backlogs = [getattr(machine, "backlog_bytes", 0) for machine in [*self.machines.values()]]
+        backlog: float = max(backlogs, default=0) / self.options.backlog_bytes_max
         return backlog if self._groups.memory is None else max(backlog, self._groups.memory.share)
 
     def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:

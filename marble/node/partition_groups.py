@@ -82,6 +82,10 @@ DECIDE_TIMEOUT_S: Final = 30.0
 QUIESCE_TICKS: Final = 3 * CARE_TICKS
 """After so long without work a group sleeps. Who was woken to hand over the lead is looked at before."""
 
+CROWD: Final = 100
+"""While more groups than these are awake, their heartbeats take time from their work, so they sleep in place of the next one. Fewer stay
+awake longer: those replace a leader sooner."""
+
 DROPPED_S: Final = 3600.0
 """For how long at most a dropped table can be taken back, as long as the log of group 0 tells of it."""
 
@@ -201,6 +205,8 @@ class PartitionGroups:
         The node's.
     found
         The groups that its log knew when it was opened.
+    crowd
+        See `CROWD`.
     """
 
     def __init__(
@@ -211,7 +217,9 @@ class PartitionGroups:
         options: NodeOptions,
         files: Files,
         found: Mapping[int, object],
+        crowd: int = CROWD,
     ) -> None:
+        self._crowd = crowd
         self._host = host
         self._catalog = catalog
         self._make = make
@@ -242,6 +250,8 @@ class PartitionGroups:
         """Groups that this node leads, and in which tick that was first seen."""
         self._restless: set[int] = set()
         """Groups that may not be as they should."""
+        self._rested: set[int] = set()
+        """Groups that were let sleep early, perhaps between two looks at those that are awake."""
         self._silent: dict[tuple[int, int], int] = {}
         """Group and node of members that are to go, and for how many ticks nothing was heard of them."""
         self._planned: object = None
@@ -364,13 +374,16 @@ class PartitionGroups:
         if self._ticks % self._sample_ticks == 0:
             self._tell_loads()
         self._answer_calls()
+        self._rest_early()
         if self._ticks % CARE_TICKS == 0:
             self._plan()
             if self._host.leads(0):
                 self._joint.look(0, self._ticks)
             # Of those that sleep few have news; after a change of the catalog all are looked at.
             awake = self._host.awake & self._running.keys()
-            self._restless |= awake
+            rested = self._rested & self._running.keys()
+            self._restless |= awake | rested
+            self._rested = {group for group in rested if self._has_to_apply(group)}
             begun = awake & self._places.keys() - self._blank.keys()  # What was never there cannot be missed.
             self._watch.look(self._ticks, {group: self._places[group].voters for group in begun})
             if news := self._watch.news():
@@ -383,6 +396,21 @@ class PartitionGroups:
             followed = self._follow(group)
             if self._care(group, self._places[group].voters) and followed:
                 self._restless.discard(group)
+
+    def _rest_early(self) -> None:
+        """In a crowd, let the groups sleep that are where they belong and have had nothing to do since their last heartbeat."""
+        awake = self._host.awake
+        if len(awake) <= self._crowd:
+            return
+        for group in (awake & self._running.keys() & self._places.keys()) - self._restless:
+            raft = self._host.core(group)
+            if raft.role is Role.LEADER and raft.id == self._places[group].voters[0]:
+                raft.rest(self._options.heartbeat_ticks)
+                self._rested.add(group)
+
+    def _has_to_apply(self, group: int) -> bool:
+        raft = self._host.core(group)
+        return raft.applied_index < raft.commit_index
 
     def _begin(self) -> None:
         """Begin groups that are due, as far as those before have come about."""

@@ -161,9 +161,11 @@ class Raft(RaftStatus):
         """This node cannot have heard a leader in the last `ticks` ticks before its core began: no lease rests on that time."""
         self._state.since_leader = max(self._state.since_leader, ticks)
 
-    def rest(self) -> None:
-        """Nothing is to come soon: as leader, let the group sleep as soon as everybody has everything."""
-        self._state.idle_ticks = max(self._state.idle_ticks, self._state.config.quiesce_ticks)
+    def rest(self, idle_ticks: int = 0) -> None:
+        """As a leader that has had nothing to do for `idle_ticks`, let the group sleep as soon as everybody has everything."""
+        state = self._state
+        if state.idle_ticks >= idle_ticks:
+            state.idle_ticks = max(state.idle_ticks, state.config.quiesce_ticks)
 
     def campaign(self, force: bool = False) -> None:
         """Try to become leader now. A leader does nothing.
@@ -408,7 +410,7 @@ class Raft(RaftStatus):
         """Count time again: the node of this group's leader may be gone. A leader stays awake until it has seen who still answers."""
         state = self._state
         state.wake()
-        state.idle_ticks = min(0, state.config.quiesce_ticks - state.config.election_ticks - 1)
+        state.doubts_quorum = state.role is Role.LEADER
 
     def report_unreachable(self, peer: int) -> None:
         """A message to `peer` could not be sent."""

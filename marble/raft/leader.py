@@ -66,7 +66,7 @@ def tick(state: State) -> None:
         state.become_follower(state.term, NO_NODE)
         return
     if state.election_elapsed >= state.config.election_ticks:
-        state.election_elapsed = 0
+        state.election_elapsed, state.doubts_quorum = 0, False
         if state.config.check_quorum and not _check_quorum(state):
             return
         # The target had its time: go on proposing.
@@ -86,7 +86,7 @@ def pass_tick(state: State) -> bool:
         state.unfinished_write
         or state.heartbeat_elapsed + 1 >= config.heartbeat_ticks
         or state.election_elapsed + 1 >= config.election_ticks
-        or state.idle_ticks + 1 >= config.quiesce_ticks
+        or (state.idle_ticks + 1 >= config.quiesce_ticks and _is_idle(state))
         or any(progress.unconfirmed_ticks for progress in state.progress.values())
     ):
         return False
@@ -388,12 +388,14 @@ def _hand_over(state: State, target: int) -> bool:
 
 
 def _is_idle(state: State) -> bool:
-    """Whether this leader has nothing to say that anybody does not know."""
+    """Whether this leader has nothing to say that anybody does not know. To apply takes no ticks, but may change the members."""
     last = state.log.last_index
     return (
-        state.log.applied_index == last == state.log.persisted_index
+        state.log.commit_index == last == state.log.persisted_index
+        and not state.log.has_change_to_apply
         and all(progress.match_index == last and progress.recent_active for progress in state.progress.values())
         and state.transferee == NO_NODE
+        and not state.doubts_quorum
         and not state.reads.pending
         and not state.membership.members.auto_leave
     )

@@ -102,6 +102,8 @@ class State:
         self.quiesced = False
         # For how many ticks a leader's group has had nothing to do.
         self.idle_ticks = 0
+        # A leader may be cut off: its group stays awake until the next check of the quorum, and then until all have answered.
+        self.doubts_quorum = False
         # For how many ticks the oldest write under way has not been reported.
         self.hanging_ticks = 0
         self.outbox: Final = Outbox()
@@ -337,7 +339,7 @@ class State:
         self.lease_until_us = 0
         self.lease_void = False
         self.reads.rounds.clear()
-        self.quiesced = False
+        self.quiesced = self.doubts_quorum = False
         self.idle_ticks = 0
 
     def _set_no_leader(self) -> None:

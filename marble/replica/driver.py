@@ -311,6 +311,11 @@ class Driver:
         )
 
     @property
+    def applying(self) -> MachineJob | None:
+        """The job of `take_apply` that is out."""
+        return self._applying
+
+    @property
     def lacks_files(self) -> bool:
         """Whether files of the machine, or of the snapshot that it would start from, are damaged or missing. `tick` mends that."""
         if self.snapshots is not None and self.snapshots.outdated:

@@ -382,8 +382,9 @@ class Groups:
         driver = self.use(job.group)
         driver.finish_snapshot(job)
         self._note_memory(driver)
-        held, self._held = self._held, set()
-        self._touched |= held
+        if self._held and not (self.memory is not None and self.memory.holds_up(self._drivers)):
+            self._touched |= self._held
+            self._held = set()
 
     def take_compactions(self) -> list[CompactJob]:
         """What the machines of touched groups have to compact, at most one job each."""

@@ -3,7 +3,8 @@
 All groups of a node share one log, which is forgotten from its beginning: one that seldom writes would keep whatever the others write
 behind its oldest entry.
 
-Rule 1: the log may have as many bytes as the tables, since who lags further behind is sooner sent these; but always `LOG_BYTES_MIN`.
+Rule 1: the log may have as many bytes as the tables, since who lags further behind is sooner sent these; but always `LOG_BYTES_MIN`, and
+`GROUP_BYTES_MIN` for each group.
 Rule 2: while it has more, the groups that need its first segments let go of what they have there, and of nothing behind it.
 """
 
@@ -16,6 +17,9 @@ from marble.replica.driver import Driver
 
 LOG_BYTES_MIN: Final = 64 * 1024 * 1024
 """What is written in a moment, which a follower may lag behind, and what lies between the snapshots of two nodes."""
+
+GROUP_BYTES_MIN: Final = 256 * 1024
+"""A snapshot costs a group as much as to take in so many bytes, however little it has."""
 
 
 class SharedLog(Protocol):
@@ -58,7 +62,8 @@ class LogLength:
 
         `asked`: somebody needs the space. Then the log gets no more than the tables, however small these are.
         """
-        least = min(self._bytes_max, max(0 if asked else LOG_BYTES_MIN, self._changes_bytes))
+        worth = 0 if asked else max(LOG_BYTES_MIN, GROUP_BYTES_MIN * len(drivers))
+        least = min(self._bytes_max, max(worth, self._changes_bytes))
         left, last = self._log.nbytes, 0
         if left > least:
             kept = min(self._bytes_max, max(least, _state_bytes(drivers.values())))

@@ -69,10 +69,12 @@ class LogPurger:
         """Let go of the log that the newest snapshot makes superfluous. Returns whether anything went."""
         raft, policy = self._raft, self._policy
         log, tail, tail_bytes = raft.log, policy.tail, policy.log_bytes
+        index = 0 if raft.snapshot is None else raft.snapshot.index
+        if index < log.first_index:
+            return False
         if tail is None:
             tail = 0 if raft.members.all == (raft.id,) else policy.distance
             tail_bytes = min(tail_bytes, max(TAIL_BYTES_MIN, self.state_bytes))
-        index = 0 if raft.snapshot is None else raft.snapshot.index
         end = index - tail
         pinned = self._pinned()
         if pinned is not None:

@@ -1,4 +1,4 @@
-"""A thread beside the engine that runs one kind of job, in order.
+"""A thread beside the engine that runs one kind of job: in order, but those first for which somebody waits.
 
 Rule 1: a job comes back through the engine's inbox, and what it raises ends the engine.
 Rule 2: what was quick lately may be done on the engine's own thread instead, while the worker has nothing to do: that saves
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import queue
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, NoReturn, Protocol, TypeVar
 
@@ -63,7 +64,11 @@ class Worker(Generic[J]):
         self._seconds = {} if seconds is None else dict(seconds)
         self._begun: float | None = None
         self._wary = 0
-        self._queue: queue.SimpleQueue[J | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._urgent: OrderedDict[J, None] = OrderedDict()
+        self._others: OrderedDict[J, None] = OrderedDict()
+        self._more: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        """True for each job that has not begun, and False at the end."""
         self.thread: Final = threading.Thread(target=self._loop, name=name, daemon=True)
 
     @property
@@ -85,11 +90,19 @@ class Worker(Generic[J]):
     def put(self, job: J) -> None:
         """Have `job` done by the worker's thread."""
         self.outstanding += 1
-        self._queue.put(job)
+        with self._lock:
+            self._others[job] = None
+        self._more.put(True)
+
+    def hurry(self, job: J) -> None:
+        """Somebody waits for `job`: if it has not begun, it goes before those for which nobody does."""
+        with self._lock:
+            if job in self._others:
+                self._urgent[job] = self._others.pop(job)
 
     def end(self) -> None:
         """Let the thread end once what it has is done."""
-        self._queue.put(None)
+        self._more.put(False)
 
     def _run(self, job: J) -> None:
         begun = self._begun = self._clock.monotonic()
@@ -105,7 +118,9 @@ class Worker(Generic[J]):
         self._wary = QUICK_AFTER if slow else max(0, self._wary - 1)
 
     def _loop(self) -> None:
-        while (job := self._queue.get()) is not None:
+        while self._more.get():
+            with self._lock:
+                job, _ = (self._urgent or self._others).popitem(last=False)
             try:
                 self._run(job)
             except BaseException as error:

@@ -26,7 +26,7 @@ from marble.node.handover import Handover
 from marble.node.hosted_groups import HostedGroups
 from marble.node.node import GROUP
 from marble.node.options import NodeOptions
-from marble.node.partition_groups import PartitionGroups
+from marble.node.partition_groups import CROWD, PartitionGroups
 from marble.raft.core import Raft
 from marble.replica.futures import Committed, Offer
 from marble.replica.groups import Groups, run_turn
@@ -128,6 +128,7 @@ class PlacedProcess:
             options,
             files,
             self.log.groups,
+            crowd=CROWD if node.id % 2 else 0,  # Some nodes do as if they had many.
         )
         self.turn()
 

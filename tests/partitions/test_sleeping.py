@@ -1,11 +1,14 @@
-"""A partition that sleeps gets no ticks: nothing that it is asked for may be left to the next one."""
+"""When a partition sleeps. It gets no ticks then: nothing that it is asked for may be left to the next one."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 import pyarrow as pa
+from calm_cluster import cluster
 from server.cluster import Cluster, eventually
+
+from marble.testing.loop import SECOND
 
 SCHEMA = pa.schema([("id", pa.int64())])
 WAIT_S = 10.0
@@ -21,3 +24,25 @@ def test_it_writes_the_snapshot_that_it_is_asked_for(make_cluster: Callable[...,
             eventually(lambda group=group: node.call(lambda raft: raft.quiesced, group).result(), "sleep")
             # That look was its first turn since the last tick; a busy group may put off what comes in a second one.
             assert node.snapshot(group).result(WAIT_S) == node.machines[group].applied_index
+
+
+def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
+    """Simulated nodes with even numbers take any groups for a crowd."""
+    seen = set()
+    for seed in range(1, 4):
+        calm = cluster(seed)
+
+        def wait(seconds: float, loop=calm.loop) -> None:
+            end = loop.now + seconds * SECOND
+            while loop.now < end:
+                loop.step()
+
+        wait(10)
+        for _ in range(100):
+            calm._write()
+        wait(0.1)
+        nodes = {node.id: node.process.hosted for node in calm.nodes.values()}
+        woken = [(id_, group) for id_, node in nodes.items() for group in node.awake if group and node.leads(group)]
+        wait(1)
+        seen |= {(id_ % 2 == 0, nodes[id_].core(group).quiesced) for id_, group in woken}
+    assert seen == {(True, True), (False, False)}

@@ -67,3 +67,16 @@ def test_follower_that_hears_nobody_looks_up_in_time() -> None:
     while raft.pass_tick():
         ticks += 1
     assert 0 < ticks < ELECTION_TICKS / 2
+
+
+def test_a_leader_that_cannot_sleep_passes_ticks() -> None:
+    """While a node is away, none of its groups sleeps at the others."""
+    raft = make(0, quiesce_ticks=1)
+    elect(raft)
+    passed = 0
+    for _ in range(6):
+        if raft.pass_tick():
+            passed += 1
+        else:
+            raft.tick()
+    assert (passed, raft.quiesced) == (4, False)

@@ -134,15 +134,18 @@ def test_busy_leader_does_not_sleep(busy: Callable[[Raft], object]) -> None:
     assert not raft.quiesced
 
 
-def test_leader_that_has_not_applied_everything_does_not_sleep() -> None:
+@pytest.mark.parametrize("changes_members", [False, True])
+def test_of_what_a_leader_has_yet_to_apply_only_members_keep_it_awake(changes_members: bool) -> None:
+    """The ticks of hundreds of groups would take the time in which they are to apply."""
     raft = make_leader(voters=1, quiesce_ticks=1)
-    raft.propose([1])
-    ready = raft.ready()
-    raft.persisted(ready.number)
+    commit_noop(raft)
+    if changes_members:
+        raft.propose_membership([learn(2)])
+    else:
+        raft.propose([1])
+    raft.persisted(raft.ready().number)
     raft.ready()
     for _ in range(5):
         raft.tick()
-    assert not raft.quiesced
-    raft.applied(2)
-    raft.tick()
-    assert raft.quiesced
+    assert raft.applied_index < raft.commit_index
+    assert raft.quiesced is not changes_members

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from node.ring import Ring, expected
 
+from marble.replica import log_length
 from marble.replica.snapshot_policy import SnapshotPolicy
 
 LOG_BYTES = 300_000
@@ -65,3 +66,14 @@ def test_who_asks_for_space_gets_all_that_the_tables_do_not_have(ring: Ring) -> 
     ring.crash(2)
     ring.restart(2)
     assert (ring[2].rows(0), ring[2].rows(5)) == (expected(40), expected(10))
+
+
+@pytest.mark.parametrize("groups", [2, 8])
+def test_many_groups_may_have_a_longer_log(groups: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_length, "LOG_BYTES_MIN", 0)
+    monkeypatch.setattr(log_length, "GROUP_BYTES_MIN", LOG_BYTES // 8)
+    ring = Ring(3, groups=range(groups), policy=RARE, log_bytes=10 * LOG_BYTES)
+    ring.create()
+    ring.write(40)
+    ring.tick(4)
+    assert (ring[1].groups.use(0).raft.log.first_index == 1) == (groups == 8)

@@ -79,3 +79,24 @@ def test_memory_is_free_again_when_the_disk_has_space_although_nobody_can_write(
     ring.tick(2 * ELECTION_TICKS)
     assert peer.groups.memory.share < 1 / 4
     assert peer.rows() == expected(400)
+
+
+def test_groups_that_wait_for_memory_are_not_looked_at_with_each_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thousand of them wait for a thousand files."""
+    ring = Ring(3, groups=GROUPS, policy=RARE, machine=eager, memory_bytes=MEMORY_BYTES)
+    for group in GROUPS:
+        ring.create(group=group)
+    groups = ring[3].groups
+    with monkeypatch.context() as hung:
+        hung.setattr(groups, "take_snapshots", list)
+        for group in GROUPS:
+            ring.write(150, group=group)
+    for group in GROUPS:
+        groups.use(group)
+    job, *_ = groups.take_snapshots()
+    groups.end_turn()
+    job.run()
+    monkeypatch.setattr(groups.memory, "holds_up", lambda _: True)
+    groups.finish_snapshot(job)
+    assert groups.held_up
+    assert {driver.group for driver in groups.end_turn()} == {job.group}

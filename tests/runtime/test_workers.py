@@ -115,3 +115,19 @@ def test_a_disk_that_fails_stops_the_node_whoever_syncs(
             table.delete([1])
         with pytest.raises(InvariantError):
             table.write(pa.record_batch({"id": [3]}, schema=schema))
+
+
+def test_jobs_that_somebody_waits_for_go_first() -> None:
+    bench = Bench()
+    jobs = [bench.job() for _ in range(5)]
+    for job in jobs:
+        bench.worker.put(job)
+    for at in (3, 1, 3):
+        bench.worker.hurry(jobs[at])
+    bench.worker.end()
+    bench.worker.thread.start()
+    bench.worker.thread.join(DEADLINE_S)
+    bench.worker.hurry(jobs[0])  # It is done, and has not come back yet.
+    while not bench.inbox.empty():
+        bench.take()
+    assert bench.done == [jobs[at] for at in (3, 1, 0, 2, 4)]
