@@ -40,6 +40,9 @@ REFRESH_S: Final = 10.0
 WAIT_MAX_S: Final = 1.0
 """How late the deadline of a stream may be noticed."""
 
+SHARE_MAX: Final = 0.05
+"""Of a processor's time, for looks: each partition has a watchdog, and of a thousand some are due at any moment."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Wait:
@@ -259,9 +262,10 @@ class _Rounds:
         """For how long nothing is due after that."""
         with self._lock:
             watchdogs = [*self._watchdogs]
-        now = time.monotonic()
+        now, used_s = time.monotonic(), time.thread_time()
         due = min((watchdog.look(now) for watchdog in watchdogs), default=math.inf)
-        return min(max(RETRY_WAIT_MIN_S, due - now), REFRESH_S, WAIT_MAX_S)
+        pause_s = (time.thread_time() - used_s) / SHARE_MAX
+        return min(max(RETRY_WAIT_MIN_S, pause_s, due - now), REFRESH_S, WAIT_MAX_S)
 
 
 _rounds = _Rounds()

@@ -39,6 +39,9 @@ ASKED_MAX: Final = 256
 FILES_LOOKED_AT: Final = 64
 """Of so many groups that sleep it is asked at a time whether they lack files: a thousand of them cost no more."""
 
+LOGS_LOOKED_AT: Final = 128
+"""To shorten the log takes a look at each group: so many for each heartbeat interval, on average."""
+
 
 @dataclass(frozen=True, slots=True)
 class Write:
@@ -213,6 +216,7 @@ class Groups:
         self._ticks += 1
         if self._ticks % self._heartbeat_ticks == 0:
             self._send_beats()
+        if self._ticks % (self._heartbeat_ticks * (1 + len(self._drivers) // LOGS_LOOKED_AT)) == 0:
             self.shorten_log()
         for leader in sorted(self._asleep):
             beats = self._beats.setdefault(leader, _PeerHeartbeats())

@@ -18,7 +18,7 @@ UNHURRIED: Final = 1 / 8
 UNBRIDLED: Final = 3 / 8
 """From this part on they are written as fast as the disk takes them. Between the two, the pauses shrink evenly."""
 
-LOOK_BYTES: Final = 256 * 1024
+LOOK_BYTES: Final = 2 * 1024 * 1024
 """After so many it is asked anew how much waits: that takes a look at all groups, of which each may write a small file."""
 
 

@@ -78,14 +78,18 @@ class Semaphore:
 
     def acquire(self, blocking, timeout):
         with self._changed:
-            found = self._free > 0 or (blocking and self._changed.wait_for(lambda: self._free > 0, timeout))
+            try:
+                found = self._free > 0 or (blocking and self._changed.wait_for(lambda: self._free > 0, timeout))
+            except BaseException:
+                self._changed.notify()  # It may have been woken for a place.
+                raise
             self._free -= found
             return found
 
     def release(self):
         with self._changed:
             self._free += 1
-            self._changed.notify_all()
+            self._changed.notify()
 
 
 @cython.final

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
 from interrupting import Interrupted, Interruptions
@@ -119,3 +119,40 @@ def test_a_thread_has_begun_or_is_unknown() -> None:
         return all(thread.name != "interrupted" for thread in threading.enumerate())
 
     everywhere(call, ended)
+
+
+def test_a_free_place_wakes_one_of_those_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thousand partitions may wait for one: all of them would be woken for each."""
+    places, waits, count = Semaphore(0), threading.Semaphore(0), 20
+    wait = places._changed.wait
+    monkeypatch.setattr(places._changed, "wait", lambda timeout: waits.release() or wait(timeout))
+    with ThreadPoolExecutor(count) as threads:
+        got = [threads.submit(places.acquire, True, DEADLINE_S) for _ in range(count)]
+        assert all(waits.acquire(timeout=DEADLINE_S) for _ in got)
+        ended = as_completed(got, DEADLINE_S)
+        for _ in got:
+            places.release()
+            assert next(ended).result()
+    assert not waits.acquire(blocking=False)
+
+
+def test_who_is_woken_for_a_place_and_interrupted_leaves_it_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    places, waits, faults = Semaphore(0), threading.Semaphore(0), [None, Interrupted()]
+    wait = places._changed.wait
+
+    def wait_or_fail(timeout: float) -> None:
+        fault = faults.pop()
+        waits.release()
+        assert wait(timeout)
+        if fault is not None:
+            raise fault
+
+    monkeypatch.setattr(places._changed, "wait", wait_or_fail)
+    with ThreadPoolExecutor(2) as threads:
+        got = []
+        for _ in range(2):
+            got.append(threads.submit(places.acquire, True, DEADLINE_S))
+            assert waits.acquire(timeout=DEADLINE_S)
+        places.release()
+        assert isinstance(got[0].exception(), Interrupted)
+        assert got[1].result()
