@@ -87,6 +87,6 @@ class EntryReader:
         return min(len(self._run), self._window_bytes_max)
 
     def _look(self, path: str, segment: int) -> SegmentReader:
-        self._window = SegmentReader(self._files, path, self._files.size(path), self._window_bytes)
+        self._window = SegmentReader(self._files, path, self._files.size(path))
         self._segment = segment
         return self._window

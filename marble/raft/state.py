@@ -38,6 +38,19 @@ _ASSERTS_LOG_OR_VOTE: Final = frozenset(
 )
 
 
+def _check_log(log: RaftLog, snapshot: SnapshotMeta | None, term: int) -> None:
+    """Raise CorruptionError unless a stored log fits the snapshot and the term that were stored with it."""
+    if log.first_index > 1 and (snapshot is None or snapshot.index + 1 < log.first_index):
+        raise CorruptionError(
+            f"the log starts at {log.first_index}, and no snapshot leads up to it: restore this node from its peers"
+        )
+    if log.last_term > term:
+        raise CorruptionError(
+            f"the log ends in term {log.last_term}, after the stored term {term}: "
+            "term and vote were lost, and with them the promise not to vote twice; restore this node from its peers"
+        )
+
+
 class State:
     """All that a node knows.
 
@@ -56,15 +69,7 @@ class State:
         self.log: Final = RaftLog(storage.term_index, hard_state.commit, storage.applied_index, storage.changes)
         # The newest snapshot that is durable here: what a peer gets that lacks entries which are gone.
         self.snapshot = storage.snapshot
-        if self.log.first_index > 1 and (self.snapshot is None or self.snapshot.index + 1 < self.log.first_index):
-            raise CorruptionError(
-                f"the log starts at {self.log.first_index}, and no snapshot leads up to it: restore this node from its peers"
-            )
-        if self.log.last_term > hard_state.term:
-            raise CorruptionError(
-                f"the log ends in term {self.log.last_term}, after the stored term {hard_state.term}: "
-                "term and vote were lost, and with them the promise not to vote twice; restore this node from its peers"
-            )
+        _check_log(self.log, self.snapshot, hard_state.term)
         self.role = Role.FOLLOWER
         self.term = hard_state.term
         self.vote = hard_state.vote
