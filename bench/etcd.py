@@ -67,6 +67,9 @@ WORK: Final = {
     "get": Work("linearizable look-ups, a thread each", {1: 1, 16: 2, 64: 4}),
     "aio": Work("linearizable look-ups by marble.aio, a task each", {1000: 6}),
     "get_many": Work("look-ups of 1,000 keys", {1: 0}),
+    "get_local": Work("look-ups of what one node has", {1: 0, 16: 0}),
+    "between": Work("linearizable scans of ten rows", {1: 0, 16: 0}),
+    "mixed": Work("as get, but every tenth call is a write", {1: 0, 16: 0}),
     "write": Work("a row of 1 KiB, a thread each", {1: 0, 16: 0, 64: 0}),
     "write_async": Work("rows of 1 KiB, so many in flight", {1: 0, 64: 0, 1000: 0}),
     "batch": Work("1,000 rows a write, a thread each", {1: 0, 8: 0}),
@@ -77,11 +80,13 @@ WORK: Final = {
     "write_of_64": Work("as write, into 64 partitions", {1: 0, 16: 0}, beside="write"),
     "scan_of_64": Work("all rows in the order of their keys, out of 64 partitions", {1: 0}, beside="scan"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),
+    "txn_by_name": Work("as txn, with the name of the table", {1: 0, 16: 0}, beside="txn"),
     "order": Work("ten items leave their stock for an order, a tenth of them with one from elsewhere", {1: 0, 16: 0}),
     "lease": Work("taken and given back", {1: 1, 16: 2}),
     "live": Work("a write, then its change at a client that follows", {1: 1.5}),
     "history": Work("5,000 changes that were written one by one before", {1: 0}),
     "embedded_get": Work("get in the process that has the data", {1: 0}),
+    "embedded_mixed": Work("mixed in the process that has the data", {1: 0}),
     "embedded_write": Work("write in the process that has the data", {1: 0}),
 }
 

@@ -225,15 +225,29 @@ func history(etcd *clientv3.Client) step {
 	}
 }
 
+func get(etcd *clientv3.Client, key string, wanted int, options ...clientv3.OpOption) error {
+	answer, err := etcd.Get(background, key, options...)
+	if err == nil && len(answer.Kvs) != wanted {
+		return errors.New("a row is missing")
+	}
+	return err
+}
+
 func begin(etcd *clientv3.Client, work string, caller int) step {
 	switch work {
 	case "get", "aio":
+		return func() error { return get(etcd, next(), 1) }
+	case "get_local":
+		return func() error { return get(etcd, next(), 1, clientv3.WithSerializable()) }
+	case "between":
+		return func() error { return get(etcd, next()[:7], 10, clientv3.WithPrefix()) }
+	case "mixed":
+		write, calls := begin(etcd, "write", caller), 0
 		return func() error {
-			answer, err := etcd.Get(background, next())
-			if err == nil && len(answer.Kvs) != 1 {
-				return errors.New("a row is missing")
+			if calls++; calls%10 == 1 {
+				return write()
 			}
-			return err
+			return get(etcd, next(), 1)
 		}
 	case "get_many":
 		return func() error { return getMany(etcd) }

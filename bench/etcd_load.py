@@ -17,7 +17,7 @@ from marble_load import BATCH_ROWS, CHANGES, HOUSES, ITEMS, STRIDE, VALUE_BYTES,
 FIELDS: Final = {
     "KeyValue": "key=1:bytes revision=3:int64 value=5:bytes",
     "Header": "member_id=2:uint64 revision=3:int64",
-    "Range": "key=1:bytes",
+    "Range": "key=1:bytes range_end=2:bytes serializable=7:bool",
     "RangeAnswer": "kvs=2:KeyValue*",
     "Put": "key=1:bytes value=2:bytes lease=3:int64",
     "PutAnswer": "header=1:Header",
@@ -96,13 +96,27 @@ class Calls:
         answer = await self._txn(M["Txn"](compare=compare, success=operations))
         assert answer.succeeded, "the transaction did not take effect"
 
-    def get(self, _: int) -> Step:
+    def get(self, _: int, local: bool = False) -> Step:
         async def step() -> None:
-            assert (await self._get(M["Range"](key=self.next_key()))).kvs, "a row is missing"
+            assert (await self._get(M["Range"](key=self.next_key(), serializable=local))).kvs, "a row is missing"
 
         return step
 
     aio = get
+
+    def get_local(self, caller: int) -> Step:
+        return self.get(caller, local=True)
+
+    def between(self, _: int) -> Step:
+        async def step() -> None:
+            prefix = self.next_key()[:-1]
+            assert len((await self._get(M["Range"](key=prefix, range_end=prefix + b":"))).kvs) == 10, "rows are missing"
+
+        return step
+
+    def mixed(self, caller: int) -> Step:
+        steps = itertools.cycle([self.write(caller), *[self.get(caller)] * 9])
+        return lambda: next(steps)()
 
     def get_many(self, _: int) -> Step:
         wanted = M["Range"]

@@ -25,6 +25,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 import marble.aio
+from marble.database import Consistency
 
 SCHEMA: Final = pa.schema([("id", pa.int64()), ("value", pa.binary())])
 VALUE_BYTES: Final = 1024
@@ -142,11 +143,25 @@ class Calls:
         for first in range(0, self.rows, BATCH_ROWS):
             self.table.write(rows_from(first, BATCH_ROWS))
 
-    def get(self, _: int) -> Step:
+    def get(self, _: int, consistency: Consistency = "linearizable") -> Step:
         def step() -> None:
-            assert self.table.get(self.next_key()) is not None, "a row is missing"
+            assert self.table.get(self.next_key(), consistency=consistency) is not None, "a row is missing"
 
         return step
+
+    def get_local(self, caller: int) -> Step:
+        return self.get(caller, "local")
+
+    def between(self, _: int) -> Step:
+        def step() -> None:
+            first = self.next_key() // 10 * 10
+            assert self.table.scan(between=(first, first + 9)).to_table().num_rows == 10, "rows are missing"
+
+        return step
+
+    def mixed(self, caller: int) -> Step:
+        steps = itertools.cycle([self.write(caller), *[self.get(caller)] * 9])
+        return lambda: next(steps)()
 
     def get_many(self, _: int) -> Step:
         lists = [[self.next_key() for _ in range(BATCH_ROWS)] for _ in range(-(-self.rows // BATCH_ROWS))]
@@ -176,20 +191,23 @@ class Calls:
         batches = [rows_from(i * BATCH_ROWS % self.rows, BATCH_ROWS) for i in range(8)]
         return lambda: self.table.write(batches[next(self.count) % len(batches)])
 
-    def txn(self, caller: int) -> Step:
+    def txn(self, caller: int, by_name: bool = False) -> Step:
         schema = pa.schema([("id", pa.int64()), ("value", pa.int64())])
         table = self.db.create_table("conditions", schema, key=["id"], exist_ok=True)
-        value = 0
+        value, named = 0, table.name if by_name else table
         table.write(pa.record_batch([[caller], [value]], schema=schema))
 
         def step() -> None:
             nonlocal value
             with self.db.transaction() as t:
-                t.require(table, caller, equals={"value": value})
-                t.write(table, {"id": caller, "value": value + 1})
+                t.require(named, caller, equals={"value": value})
+                t.write(named, {"id": caller, "value": value + 1})
             value += 1
 
         return step
+
+    def txn_by_name(self, caller: int) -> Step:
+        return self.txn(caller, by_name=True)
 
     def order(self, caller: int) -> Step:
         schema = pa.schema([("house", pa.int64()), ("item", pa.int64()), ("count", pa.int64())])

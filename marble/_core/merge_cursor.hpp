@@ -37,6 +37,8 @@ constexpr size_t kScanBatchRows = 100000;    // And it has no more rows than thi
 constexpr size_t kVersionsBytes = 2 << 20;   // Of a batch for a file: the next one gets its memory, and faults no pages in.
 constexpr size_t kScanBlockRows = 16 << 10;  // A block fits the cache together with its merge buffers.
 constexpr size_t kHeldBlocks = 64;           // Blocks held before it is asked which are still needed.
+constexpr size_t kMergeEffort = 128;         // See ScanOptions::effort_max.
+constexpr size_t kBlockEffort = 64 << 10;    // The same of a block that goes out as it is.
 constexpr size_t kResumeRows = 1 << 10;      // A merge behind blocks that went as they are begins small: often it is of few rows.
 
 // What a scan gives. Of a scan of rows, `rows` only.
@@ -81,6 +83,7 @@ class MergeCursor {
     streams_ = std::max<size_t>(1, streams.size());
     gives_blocks_ = !streams.empty() && !options_.versions && !options_.reverse;
     if (options_.limit < kScanBlockRows) block_rows_ = std::max<size_t>(16, options_.limit);
+    if (options_.effort_max > 0) block_rows_ = std::min<size_t>(block_rows_, 64);
   }
 
   const std::shared_ptr<arrow::Schema>& schema() const noexcept { return schema_; }
@@ -96,6 +99,7 @@ class MergeCursor {
       if (ready_rows_ == 0 && TextsAreFull()) BeginTextsAnew();
       for (bool more = true; more && ready_rows_ + Pending() < wanted && ready_bytes_ + pending_bytes_ < bytes_most;) {
         if (TextsAreFull()) break;
+        if (IsSpent()) return arrow::Status::CapacityError("a scan takes too long");
         broken_ = true;
         const arrow::Status status = Advance(wanted, bytes_most, &more);
         broken_ = false;
@@ -213,6 +217,7 @@ class MergeCursor {
     return arrow::Status::OK();
   }
 
+  bool IsSpent() const noexcept { return options_.effort_max > 0 && effort_ > options_.effort_max; }
   uint64_t Pending() const noexcept { return pending_.size() - pending_at_; }
 
   // Sets `key` to one that no key still to come in `lane` is below; false if the lane has ended.
@@ -280,7 +285,8 @@ class MergeCursor {
     // The other lanes stand still meanwhile.
     do {
       ARROW_RETURN_NOT_OK(TakeBlock(lane->stream.get(), rows));
-    } while (ready_rows_ < rows_wanted && ready_bytes_ < bytes_most && !TextsAreFull() && lane->stream->Seek() && (rows = whole_rows()) > 0);
+    } while (ready_rows_ < rows_wanted && ready_bytes_ < bytes_most && !TextsAreFull() && !IsSpent() && lane->stream->Seek() &&
+             (rows = whole_rows()) > 0);
     return arrow::Status::OK();
   }
 
@@ -289,6 +295,7 @@ class MergeCursor {
     std::vector<std::shared_ptr<arrow::ArrayData>> columns;
     ARROW_RETURN_NOT_OK(stream->NextColumns(options_.columns, texts_, &columns));
     AddReady(arrow::RecordBatch::Make(gathered_, rows, std::move(columns)));
+    effort_ += kBlockEffort;
     block_rows_ = std::min(block_rows_, kResumeRows);
     return arrow::Status::OK();
   }
@@ -347,6 +354,7 @@ class MergeCursor {
     const uint32_t slot = free_.back();
     sources_[slot] = block.source.get();
     NoteBytes(block.source->RowBytes());
+    effort_ += static_cast<uint64_t>(block.source->bytes);
     held_[slot - first_block_] = std::move(block);
     free_.pop_back();
     return slot;
@@ -473,6 +481,7 @@ class MergeCursor {
       pieces.push_back({lanes_[i].words + first, lanes_[i].refs + first, end - first, lanes_[i].base});
       total += end - first;
     }
+    effort_ += total * kMergeEffort;
     pending_.erase(pending_.begin(), pending_.begin() + static_cast<std::ptrdiff_t>(pending_at_));
     pending_.reserve(pending_.size() + total);
     if (options_.versions) {
@@ -673,6 +682,7 @@ class MergeCursor {
   uint64_t ready_bytes_ = 0;        // and about how many bytes they have.
   uint64_t pending_bytes_ = 0;  // Of pending rows, where they are counted:
   size_t counted_ = 0;          // of so many.
+  uint64_t effort_ = 0;
   uint64_t given_ = 0;          // Rows given out.
   bool broken_ = false;         // Whether an exception left the lanes half way.
   std::mutex mutex_;

@@ -42,6 +42,8 @@ struct ScanOptions {
   std::string upper;              // Keys are below it.
   bool reverse = false;
   uint64_t limit = std::numeric_limits<uint64_t>::max();
+  // Bytes of blocks that may be read, and `kMergeEffort` for each version that is merged; then the scan ends with a CapacityError. 0: any.
+  uint64_t effort_max = 0;
   bool versions = false;          // Tombstones as well, and the indexes of rows.
   bool drop_tombstones = false;   // But no tombstones after all: nothing older is left that they could hide.
 };

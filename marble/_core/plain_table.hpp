@@ -39,32 +39,6 @@ inline int64_t CountColumns(const std::vector<std::shared_ptr<arrow::ArrayData>>
 }
 inline int64_t CountColumns(const arrow::RecordBatch& rows) { return CountColumns(rows.column_data()); }
 
-// The keys that a partition takes, if it does not take all.
-struct KeyBounds {
-  std::shared_ptr<const KeyCodec> codec;
-  std::string lower;
-  std::optional<std::string> upper;
-
-  static arrow::Status Make(const arrow::Schema& schema, const std::vector<int>& key, std::string lower, std::optional<std::string> upper,
-                            std::shared_ptr<const KeyBounds>* out) {
-    arrow::FieldVector fields;
-    for (const int column : key) fields.push_back(schema.field(column));
-    std::shared_ptr<const KeyCodec> codec;
-    ARROW_RETURN_NOT_OK(KeyCodec::Make(arrow::schema(std::move(fields)), &codec));
-    *out = std::make_shared<const KeyBounds>(KeyBounds{std::move(codec), std::move(lower), std::move(upper)});
-    return arrow::Status::OK();
-  }
-
-  // `key`: where its columns are in `rows`.
-  bool Hold(const arrow::RecordBatch& rows, const std::vector<int>& key) const {
-    const auto keys = rows.SelectColumns(key);
-    std::shared_ptr<const KeyColumn> encoded;
-    if (!keys.ok() || !codec->Encode(**keys, &encoded).ok()) return false;
-    const std::string_view end = upper.has_value() ? std::string_view(*upper) : std::string_view();
-    return AllWithin(*encoded, lower, upper.has_value() ? &end : nullptr);
-  }
-};
-
 // What is written into a table, or deleted from it: then the columns are the key's.
 struct PlainTable {
   uint32_t id = 0;
@@ -72,7 +46,21 @@ struct PlainTable {
   std::shared_ptr<arrow::Schema> schema;
   std::vector<int> required;  // columns without nulls
   std::vector<int> key;       // in the key's order
-  std::shared_ptr<const KeyBounds> bounds;  // null: all keys are here
+  std::shared_ptr<const KeyCodec> codec;
+  std::optional<std::string> lower, upper;  // The keys that a partition takes; without `lower` all.
+
+  // `places`: where the key's columns are in `rows`. Null: they cannot be encoded.
+  std::shared_ptr<const KeyColumn> EncodeKeys(const arrow::RecordBatch& rows, const std::vector<int>& places) const {
+    const auto keys = rows.SelectColumns(places);
+    std::shared_ptr<const KeyColumn> encoded;
+    return codec != nullptr && keys.ok() && codec->Encode(**keys, &encoded).ok() ? encoded : nullptr;
+  }
+  bool TakesKeys(const arrow::RecordBatch& rows, const std::vector<int>& places) const {
+    if (!lower.has_value()) return true;
+    const auto keys = EncodeKeys(rows, places);
+    const std::string_view end = upper.has_value() ? std::string_view(*upper) : std::string_view();
+    return keys != nullptr && AllWithin(*keys, *lower, upper.has_value() ? &end : nullptr);
+  }
 
   // Whether `rows`, which have this schema, are right.
   bool Holds(const arrow::RecordBatch& rows) const {
@@ -80,7 +68,7 @@ struct PlainTable {
     for (const int column : required) {
       if (rows.column_data(column)->GetNullCount() != 0) return false;
     }
-    return bounds == nullptr || bounds->Hold(rows, key);
+    return TakesKeys(rows, key);
   }
   // Whether the first columns of `rows` are keys that are right.
   bool HoldsKeys(const arrow::RecordBatch& rows) const {
@@ -90,7 +78,7 @@ struct PlainTable {
       if (rows.column_data(i)->GetNullCount() != 0) return false;
       places.push_back(i);
     }
-    return bounds == nullptr || bounds->Hold(rows, places);
+    return TakesKeys(rows, places);
   }
   bool IsKey(int column) const { return std::find(key.begin(), key.end(), column) != key.end(); }
   // Whether applying a write of `rows` cannot fail.

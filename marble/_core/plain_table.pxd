@@ -2,6 +2,8 @@
 from libc.stdint cimport uint8_t, uint32_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
+from libcpp.optional cimport optional
+from libcpp.string cimport string
 from libcpp.vector cimport vector
 from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 
@@ -9,7 +11,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 cdef extern from "plain_table.hpp" namespace "marble" nogil:
     const uint8_t kDelete
 
-    cdef cppclass CKeyBounds "const marble::KeyBounds":
+    cdef cppclass CPlainCodec "const marble::KeyCodec":
         pass
     cdef cppclass CPlainTable "marble::PlainTable":
         uint32_t id
@@ -17,7 +19,8 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         shared_ptr[CSchema] schema
         vector[int] required
         vector[int] key
-        shared_ptr[CKeyBounds] bounds
+        shared_ptr[CPlainCodec] codec
+        optional[string] lower, upper
         cbool Fits(const CRecordBatch& rows)
 
 

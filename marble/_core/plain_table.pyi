@@ -27,7 +27,7 @@ class PlainTable:
         None: others are to look at it, who say what is wrong, if something is.
         """
     def keys_of(self, keys: object) -> pa.RecordBatch | None:
-        """One key, or a list of keys if they have one column, in the key's columns. None: as for `rows_of`."""
+        """One key, or a list of keys, in the key's columns. None: as for `rows_of`."""
     def asked_of(self, kind: int, key: object, values: dict[str, object]) -> pa.RecordBatch | None:
         """One key, and behind it `values` for columns outside of it: what a condition of `kind` compares, or an ADD adds.
 

@@ -7,9 +7,7 @@ cimport cython
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t
 from libcpp.memory cimport shared_ptr
-from libcpp.optional cimport optional
 from libcpp.string cimport string
-from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 
@@ -18,20 +16,21 @@ from marble._core.arrow_face cimport (
 
 import pyarrow as pa
 
-import_pyarrow()
-
 
 cdef extern from "plain_table.hpp" namespace "marble" nogil:
-    CStatus make_bounds "marble::KeyBounds::Make"(
-        const CSchema& schema, const vector[int]& key, string lower, optional[string] upper, shared_ptr[CKeyBounds]* out)
+    CStatus make_codec "marble::KeyCodec::Make"(shared_ptr[CSchema] schema, shared_ptr[CPlainCodec]* out)
     int64_t BytesOfBuffers(const CRecordBatch& rows)
 
 
 cdef extern from "plain_values.hpp" namespace "marble":
+    int ImportDatetime() except -1
     CResult[shared_ptr[CRecordBatch]] RowOfDict(const CPlainTable& table, PyObject* names, PyObject* row)
     CResult[shared_ptr[CRecordBatch]] KeysOf(const CPlainTable& table, const shared_ptr[CSchema]& schema, PyObject* keys)
     CResult[shared_ptr[CRecordBatch]] AskedOf(const CPlainTable& table, uint8_t kind, PyObject* key, PyObject* values)
 
+
+import_pyarrow()
+ImportDatetime()
 
 # More is looked at where others may run meanwhile.
 cdef int64_t PLAIN_BYTES_MAX = 64 * 1024
@@ -71,11 +70,11 @@ cdef class PlainTable:
         self.names = tuple(schema.names)
         schema_of(pa.schema([schema.field(column) for column in key]), &self.key_schema)
         self.core.required, self.core.key = required, key
-        cdef optional[string] end
+        raise_status(make_codec(self.key_schema, &self.core.codec))
         if lower is not None:
-            if upper is not None:
-                end = <string>upper
-            raise_status(make_bounds(self.core.schema.get()[0], key, lower, end, &self.core.bounds))
+            self.core.lower = <string>lower
+        if upper is not None:
+            self.core.upper = <string>upper
 
     def rows_of(self, rows):
         if type(rows) is dict:

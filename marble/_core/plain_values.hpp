@@ -4,7 +4,7 @@
 #pragma once
 
 #include "change_parts.hpp"
-#include "python_values.hpp"
+#include "python_columns.hpp"
 
 namespace marble {
 
@@ -13,31 +13,19 @@ using BatchResult = arrow::Result<std::shared_ptr<arrow::RecordBatch>>;
 // Columns of one row or of several keys, as they are put together.
 class ValueColumns {
  public:
-  // A column of the items of a list or a tuple. False: it is left to others.
-  arrow::Result<bool> AddAll(const std::shared_ptr<arrow::Field>& field, PyObject* values) {
+  // False: it is left to others.
+  arrow::Result<bool> AddAll(const std::shared_ptr<arrow::Field>& field, Values values) {
     ARROW_ASSIGN_OR_RAISE(auto column, ColumnOf(values, field->type()));
-    if (column == nullptr) return false;
-    rows_ = column->length();
-    fields_.push_back(field);
-    columns_.push_back(std::move(column));
-    return true;
+    return columns_.emplace_back(std::move(column)) != nullptr;
   }
-  arrow::Result<bool> AddOne(const std::shared_ptr<arrow::Field>& field, PyObject* value) {
-    PyObject* values = PyTuple_Pack(1, value);
-    if (values == nullptr) return arrow::Status::OutOfMemory("a tuple");
-    auto added = AddAll(field, values);
-    Py_DECREF(values);
-    return added;
-  }
-  std::shared_ptr<arrow::RecordBatch> Finish(std::shared_ptr<arrow::Schema> schema = nullptr) {
-    if (schema == nullptr) schema = arrow::schema(std::move(fields_));
-    return arrow::RecordBatch::Make(std::move(schema), rows_, std::move(columns_));
+  arrow::Result<bool> AddOne(const std::shared_ptr<arrow::Field>& field, PyObject* value) { return AddAll(field, {&value, 1}); }
+  std::shared_ptr<arrow::RecordBatch> Finish(std::shared_ptr<arrow::Schema> schema) {
+    const int64_t rows = columns_.front()->length;
+    return arrow::RecordBatch::Make(std::move(schema), rows, std::move(columns_));
   }
 
  private:
-  arrow::FieldVector fields_;
-  arrow::ArrayVector columns_;
-  int64_t rows_ = 0;
+  arrow::ArrayDataVector columns_;
 };
 
 // The value that `row`, a dict, has for the column `name`; null if there is none.
@@ -62,25 +50,24 @@ inline BatchResult RowOfDict(const PlainTable& table, PyObject* names, PyObject*
   return table.Holds(*batch) ? batch : nullptr;
 }
 
-// Adds one key: the value itself where the key has one column, else a tuple.
-inline arrow::Result<bool> AddKey(const PlainTable& table, PyObject* key, ValueColumns* columns) {
-  if (table.key.size() == 1) return columns->AddOne(table.schema->field(table.key.front()), key);
-  if (!PyTuple_CheckExact(key) || static_cast<size_t>(PyTuple_GET_SIZE(key)) != table.key.size()) return false;
+// Adds keys, each the value itself where the key has one column, else a tuple.
+inline arrow::Result<bool> AddKeys(const PlainTable& table, Values keys, ValueColumns* columns) {
+  if (table.key.size() == 1) return columns->AddAll(table.schema->field(table.key.front()), keys);
+  if (!std::ranges::all_of(keys, [&](PyObject* key) { return PyTuple_CheckExact(key) && ItemsOf(key).size() == table.key.size(); })) return false;
+  std::vector<PyObject*> values(keys.size());
   for (size_t i = 0; i < table.key.size(); ++i) {
-    ARROW_ASSIGN_OR_RAISE(const bool added, columns->AddOne(table.schema->field(table.key[i]), PyTuple_GET_ITEM(key, static_cast<Py_ssize_t>(i))));
+    std::ranges::transform(keys, values.begin(), [i](PyObject* key) { return ItemsOf(key)[i]; });
+    ARROW_ASSIGN_OR_RAISE(const bool added, columns->AddAll(table.schema->field(table.key[i]), values));
     if (!added) return false;
   }
   return true;
 }
 
-// One key, or a list of keys of one column, as a batch of the key's columns, which has `schema`.
+// One key, or a list of keys, as a batch of the key's columns, which has `schema`.
 inline BatchResult KeysOf(const PlainTable& table, const std::shared_ptr<arrow::Schema>& schema, PyObject* keys) {
   ValueColumns columns;
-  const bool several = PyList_CheckExact(keys);
-  if (several && table.key.size() != 1) return nullptr;
-  auto added = several ? columns.AddAll(schema->field(0), keys) : AddKey(table, keys, &columns);
-  ARROW_RETURN_NOT_OK(added.status());
-  if (!*added) return nullptr;
+  ARROW_ASSIGN_OR_RAISE(const bool added, AddKeys(table, PyList_CheckExact(keys) ? ItemsOf(keys) : Values(&keys, 1), &columns));
+  if (!added) return nullptr;
   auto batch = columns.Finish(schema);
   return table.HoldsKeys(*batch) ? batch : nullptr;
 }
@@ -101,7 +88,7 @@ inline BatchResult AskedOf(const PlainTable& table, uint8_t kind, PyObject* key,
   const auto schema = SchemaOf(part, table);
   if (part.columns.empty() || !schema.ok()) return nullptr;
   ValueColumns columns;
-  ARROW_ASSIGN_OR_RAISE(bool added, AddKey(table, key, &columns));
+  ARROW_ASSIGN_OR_RAISE(bool added, AddKeys(table, {&key, 1}, &columns));
   auto place = static_cast<int>(table.key.size());
   for (Py_ssize_t at = 0; added && PyDict_Next(values, &at, &name, &value); ++place) {
     const auto& field = (*schema)->field(place);

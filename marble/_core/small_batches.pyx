@@ -18,8 +18,9 @@ from marble._core.arrow_face cimport (
 from marble.errors import UsageError
 
 
-cdef extern from "python_values.hpp" namespace "marble":
-    CResult[shared_ptr[CArray]] ColumnOf(PyObject* values, const shared_ptr[CDataType]& type)
+cdef extern from "python_columns.hpp" namespace "marble":
+    int ImportDatetime() except -1
+    CResult[shared_ptr[CArray]] ArrayOf(PyObject* values, const shared_ptr[CDataType]& type)
 
 
 cdef extern from "first_row.hpp" namespace "marble":
@@ -27,6 +28,7 @@ cdef extern from "first_row.hpp" namespace "marble":
 
 
 import_pyarrow()
+ImportDatetime()
 
 
 def begin_alike(one, other, int columns):
@@ -54,7 +56,7 @@ def column_of(values, type_):
         return None
     cdef CResult[shared_ptr[CDataType]] wanted = unwrap_type(type_)
     raise_status(wanted.status())
-    cdef CResult[shared_ptr[CArray]] made = ColumnOf(<PyObject*>values, wanted.ValueOrDie())
+    cdef CResult[shared_ptr[CArray]] made = ArrayOf(<PyObject*>values, wanted.ValueOrDie())
     raise_status(made.status())
     cdef shared_ptr[CArray] column = made.ValueOrDie()
     return None if column.get() == NULL else wrap_array(column)
@@ -69,7 +71,7 @@ def batch_of(columns, schema):
         raise UsageError(f"{len(columns)} columns are not those of {schema}")
     for column in columns:
         if type(column) is list or type(column) is tuple:
-            array = ColumnOf(<PyObject*>column, c_schema.get().field(<int>arrays.size()).get().type())
+            array = ArrayOf(<PyObject*>column, c_schema.get().field(<int>arrays.size()).get().type())
         else:
             array = unwrap_array(column)
         raise_status(array.status())

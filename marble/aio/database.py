@@ -103,7 +103,7 @@ class Database:
 
     def transaction(self) -> Transaction:
         """Several changes that take effect at one index, all or none: ``async with db.transaction() as t: t.write("state", rows)``."""
-        return Transaction(self._plain._partitions, self._calls)
+        return Transaction(self._plain._partitions, self._calls, self._plain._table_of)
 
     def lease(
         self,

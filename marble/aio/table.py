@@ -92,7 +92,8 @@ class Table:
         warn_beside(self._backend, "write")
         data = awaited(data)
         if isinstance(data, dict | list):
-            data = rows_for(self.info, data)
+            info, plain = self._plain.plain
+            data = rows_for(info, data, plain)
         batch = _only_batch(data)
         if if_absent or batch is None or not fits(batch, self._plain._entry_bytes_max):
             return await self._send_many(functools.partial(self._plain._write_stream, data, if_absent))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from types import TracebackType
 
 from marble import database
@@ -14,7 +15,7 @@ from marble.aio.table import Table
 from marble.database import Backend
 from marble.database.window import told
 from marble.errors import ConditionError, MarbleError, UsageError
-from marble.model.schema import nearest
+from marble.model.schema import TableInfo, nearest
 
 
 class _Collected(database.Transaction):
@@ -37,10 +38,13 @@ class Transaction(AsyncOnly):
         The index at which all is committed, durable on a majority, and visible; None before, and if there was nothing to do.
     """
 
-    def __init__(self, backend: Backend, calls: Calls) -> None:
+    def __init__(
+        self, backend: Backend, calls: Calls, table_of: Callable[[TableInfo], database.Table] | None = None
+    ) -> None:
         self._backend = backend
         self._calls = calls
-        self._tables: dict[str, database.Table] = {}
+        self._tables: Sequence[TableInfo] = ()
+        self._table_of = table_of or partial(database.Table, backend)
         self._collected = _Collected(backend, self._find)
         self.index: int | None = None
 
@@ -84,16 +88,15 @@ class Transaction(AsyncOnly):
         self._collected.delete_range(_plain(table), prefix=prefix, between=between)
 
     def _find(self, name: str) -> database.Table:
-        found = self._tables.get(name)
-        if found is None:
-            raise UsageError(f"there is no table {name!r}{nearest(str(name), list(self._tables))}")
-        return found
+        for info in self._tables:
+            if info.name == name:
+                return self._table_of(info)
+        raise UsageError(f"there is no table {name!r}{nearest(str(name), [info.name for info in self._tables])}")
 
     async def __aenter__(self) -> Transaction:
         """Names mean the tables that there are now: looking them up later would make the loop wait."""
-        infos = await self._calls.run(self._backend.tables)
+        self._tables = await self._calls.run(self._backend.tables)
         self._collected.__enter__()
-        self._tables = {info.name: database.Table(self._backend, info) for info in infos}
         return self
 
     async def __aexit__(

@@ -27,7 +27,7 @@ import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.plain import free_table
-from marble.client.call_streams import SILENT_S, CallStreams
+from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
 from marble.client.leader_client import (
@@ -43,6 +43,7 @@ from marble.client.leader_client import (
     no_leader,
     open_session,
 )
+from marble.client.small_reads import SmallReads
 from marble.client.table_writer import RemoteWriter
 from marble.client.watchdog import REFRESH_S, StreamWatchdog
 from marble.config import parse_url
@@ -84,7 +85,7 @@ from marble.runtime.uninterrupted import acquired
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
-from marble.transport.stream._calls import CallStream, CallTable, Followed
+from marble.transport.stream._calls import Followed
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import call_options
@@ -125,12 +126,6 @@ REFRESH_TIMEOUT_S: Final = 1.0
 NODES_KNOWN_S: Final = 1.0
 """For how long it is believed where the nodes are. Who has moved since is found through the others."""
 
-CALL_KEYS_MAX: Final = 16_384
-"""More are looked up in a stream of their own, where their rows need not be in one message."""
-
-ELSEWHERE_S: Final = 0.2
-"""For how long a table is looked up in another way when the leader has refused that."""
-
 ACTIONS_OF: Final = {
     EntryKind.TRANSACTION: "transaction",
     EntryKind.CONDITIONAL: "transact_if",
@@ -153,14 +148,6 @@ class ClientOptions:
 
     credentials: Credentials = PLAIN
     """What the client brings to the nodes, and what it wants of them."""
-
-
-@dataclass(slots=True)
-class _CallPlace:
-    """A table in calls, and until when they are not to be used for it (``time.monotonic()``)."""
-
-    table: CallTable
-    elsewhere_until: float = 0.0
 
 
 class RemoteBackend:
@@ -195,8 +182,8 @@ class RemoteBackend:
         self._tracker = EndpointTracker(endpoints, presence=presence or Presence(self._all_nodes))
         self._gather_bytes_max = 0
         self._nodes_known: tuple[Mapping[str, str], float] = {}, 0.0
-        self._catalog_known: tuple[bytes | None, list[TableInfo]] = None, []
-        """The last list of all tables, as it came and decoded: each statement of SQL asks for it."""
+        self._catalog_known: tuple[object, bytes | None, list[TableInfo]] = None, None, []
+        """The last list of all tables, by its mark, as it came, and decoded: each statement of SQL and each transaction of a task asks."""
         self._refreshed = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
@@ -212,14 +199,25 @@ class RemoteBackend:
         self._forked = False
         """Whether this is the copy in a child: the connections are the parent's."""
         _live.add(self)
-        self._own_calls = self._call_streams = CallStreams(self._client, self._start_watch)
-        self._call_places: dict[int, _CallPlace] = {}
+        self._own_calls = CallStreams(self._client, self._start_watch)
+        self._call_on(self._own_calls)
         refresh: Callable[[], None] | None = self._refresh
         if isinstance(self, RemotePartition):
             self._own_calls.close()  # Small calls name their group, which it knows by `share` alone.
             refresh = None  # It looks around only when none of its nodes can help.
         self._watchdog = StreamWatchdog(
             self._tracker, self._clients, self._closed, self._open_puts, refresh, self._own_calls.silent
+        )
+
+    def _call_on(self, streams: CallStreams) -> None:
+        self._call_streams = streams
+        self._small_reads = SmallReads(
+            self._group,
+            streams,
+            self._tracker,
+            lambda deadline: self._locate(deadline, False),
+            self._check_open,
+            self._options.timeout_s,
         )
 
     # -- writes ------------------------------------------------------------------------------------------------------
@@ -537,12 +535,17 @@ class RemoteBackend:
             self._closed.wait(min(left_s, RETRY_WAIT_MAX_S))
             return left_s == 0 and free_s <= timeout_s
 
+    @in_time
     def tables(self) -> Sequence[TableInfo]:
-        said = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
-        known = self._catalog_known
-        if said != known[0]:
-            known = self._catalog_known = said, decode_tables(said)
-        return [*known[1]]
+        token = self._options.credentials.token
+        # First: the list is then that of this mark, or the mark has changed for good.
+        mark = self._small_reads.catalog_mark(), token and token()
+        known_mark, known_text, tables = self._catalog_known
+        if mark[0] is None or mark != known_mark:
+            text = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
+            tables = tables if text == known_text else decode_tables(text)
+            self._catalog_known = mark, text, tables
+        return [*tables]
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         raise UsageError(
@@ -558,9 +561,10 @@ class RemoteBackend:
 
         return next((info for info in decode_tables(self._call(ask)) if info.name == name), None)
 
+    @in_time
     def find(self, name: str) -> TableInfo | None:
         self._start_watch()  # Who does nothing else must hear of new nodes, too.
-        return self._find(name, "linearizable")
+        return self._small_reads.find(name) or self._find(name, "linearizable")
 
     def status(self) -> dict[str, Any]:
         return as_object(
@@ -590,16 +594,7 @@ class RemoteBackend:
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
     ) -> dict[str, object] | Literal[False] | None:
         """See `marble.database.backend.InProcessBackend`."""
-        if consistency != "linearizable":
-            return False
-        place = self._call_place(table)
-        calls = self._calls(place)
-        if calls is None:
-            return False
-        row = calls.get_row(place.table, key, SILENT_S)
-        if row is False:
-            self._ask_elsewhere(place)
-        return False if row is NotImplemented else row
+        return self._small_reads.get_row(table, key, consistency)
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         """See `marble.database.backend.CountingBackend`."""
@@ -625,54 +620,11 @@ class RemoteBackend:
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
-        place = self._call_place(table)
-        # To find the leader, or to connect to it, would keep others waiting.
-        calls = self._calls(place, connected=True)
-        return None if calls is None else calls.get_async(place.table, key)
+        return self._small_reads.ask_row(table, key)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
         """See `marble.database.backend.FarBackend`."""
-        place = self._call_place(table)
-        calls = self._calls(place, connected=True)
-        asked = None if calls is None else calls.get_many_async(place.table, keys)
-        if asked is None:
-            return None
-        deadline = until(SILENT_S)
-
-        def wait() -> pa.RecordBatch | None:
-            with contextlib.suppress(TimeoutError):
-                if (rows := asked.result(max(0.0, deadline - time.monotonic()))) is not False:
-                    return rows
-            self._ask_elsewhere(place)
-            return None
-
-        return wait
-
-    def _calls(self, place: _CallPlace, connected: bool = False) -> CallStream | None:
-        """The stream for calls to the leader; None if it takes none, or is not known. `connected`: only if there is one already."""
-        self._check_open()
-        if is_telling() or (place.elsewhere_until and time.monotonic() < place.elsewhere_until):
-            return None
-        tracker = self._tracker
-        if tracker.leader is None and not connected:
-            try:
-                self._locate(until(self._options.timeout_s), False)
-            except MarbleError:
-                return None
-        leader = tracker.leader
-        return None if leader is None else self._call_streams.at(leader, connected)
-
-    def _ask_elsewhere(self, place: _CallPlace) -> None:
-        """The leader did not answer a call about this table; perhaps it leads no more."""
-        place.elsewhere_until = time.monotonic() + ELSEWHERE_S
-        self._tracker.leader = None
-
-    def _call_place(self, table: TableInfo) -> _CallPlace:
-        known = self._call_places.get(table.id)
-        if known is None:
-            known = _CallPlace(CallTable(self._group, table.id, table.key_schema, table.lookup_schema))
-            self._call_places[table.id] = known
-        return known
+        return self._small_reads.ask_rows(table, keys)
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
@@ -692,14 +644,8 @@ class RemoteBackend:
     def _look_up(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int | None]:
-        if at_index is None and consistency == "linearizable" and keys.num_rows <= CALL_KEYS_MAX:
-            place = self._call_place(table)
-            calls = self._calls(place)
-            if calls is not None:
-                found = calls.get_many(place.table, keys, SILENT_S)
-                if found is not None:
-                    return found
-                self._ask_elsewhere(place)
+        if at_index is None and (found := self._small_reads.get_many(table, keys, consistency)) is not None:
+            return found
         path = (table.name, GET, consistency) if at_index is None else (table.name, GET, consistency, str(at_index))
 
         def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int | None]:
@@ -719,29 +665,34 @@ class RemoteBackend:
 
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
-        # The filter runs here; the columns that it looks at must travel too, but only the rows that it leaves possible.
-        wanted, keys = request.columns, KeyRange(request.lower or b"", request.upper)
-        if request.filter is not None:
-            chosen = table.schema.names if wanted is None else wanted
-            wanted = tuple(columns_read(table.schema, chosen, request.filter))
-            keys &= push_down(table, request.filter).keys
-        entries = (
-            None if request.filter is None else next(iter(entries_for(request.filter, table, shapes_of(table))), None)
-        )
-        asked = dataclasses.replace(
-            request, columns=wanted, lower=keys.lower or None, upper=keys.upper, entries=entries
-        )
-        reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, asked)), request.consistency)
-        index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
-        schema = reader.schema.remove_metadata()
         if request.filter is None:
-            return Batches(schema, batches, index)
-        # What gRPC delivers begins anywhere in memory, and Arrow complains when it computes on that.
-        aligned = (decode_payload(encode_payload(batch), batch.schema) for batch in batches)
-        source = Batches(schema, aligned)
-        kept = filter_batches(source, request.columns, request.filter)
-        rows = kept if request.limit is None else first_rows(kept, request.limit, reader.cancel)
-        return Batches(kept.schema, rows, index)
+            return self._unfiltered(table, request)[0]
+        # The filter runs here; the columns that it looks at must travel too, but only the rows that it leaves possible.
+        chosen = table.schema.names if request.columns is None else request.columns
+        keys = KeyRange(request.lower or b"", request.upper) & push_down(table, request.filter).keys
+        asked = dataclasses.replace(
+            request,
+            columns=tuple(columns_read(table.schema, chosen, request.filter)),
+            filter=None,
+            limit=None,
+            lower=keys.lower or None,
+            upper=keys.upper,
+            entries=next(iter(entries_for(request.filter, table, shapes_of(table))), None),
+        )
+        source, cancel = self._unfiltered(table, asked)
+        # What comes in a message begins anywhere in memory, and Arrow complains when it computes on that.
+        aligned = (decode_payload(encode_payload(batch), batch.schema) for batch in source)
+        kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
+        rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
+        return Batches(kept.schema, rows, source.index)
+
+    def _unfiltered(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
+        """The rows as a node gives them, and what ends them early."""
+        if (few := self._small_reads.scan(table, request)) is not None:
+            return few, few.close
+        reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, request)), request.consistency)
+        index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
+        return Batches(reader.schema.remove_metadata(), batches, index), reader.cancel
 
     def _begin_scan(
         self, ticket: fl.Ticket, consistency: str
@@ -986,7 +937,8 @@ class RemotePartition(RemoteBackend):
 
     def share(self, streams: CallStreams, group: int) -> None:
         """Make small calls about `group`, of which this is the table, on `streams`. Without this it makes none."""
-        self._call_streams, self._group = streams, group
+        self._group = group
+        self._call_on(streams)
 
     def _refresh(self) -> None:
         self._tracker.learn_all(self._tracker.presence.nodes())

@@ -287,7 +287,9 @@ def addition(
 
 def absence(table: TableInfo, rows: pa.RecordBatch) -> TableCondition:
     """That there is no row yet with any of the keys of `rows`, which are of `table`."""
-    return TableCondition(ConditionKind.ABSENT, table, conform_keys(rows.select(list(table.key)), table))
+    return TableCondition(
+        ConditionKind.ABSENT, table, batch_of([rows.column(name) for name in table.key], table.key_schema)
+    )
 
 
 def check_index(index: object) -> int:

@@ -5,12 +5,13 @@ Thread safety: a `Database` may be used from many threads at once.
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import pyarrow as pa
 
@@ -30,6 +31,9 @@ from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options
 
+TABLES_KEPT_MAX: Final = 1024
+"""Of so many a `Table` is kept ready."""
+
 
 class Database:
     """Replicated Arrow tables by name. A context manager: leaving it closes it.
@@ -46,6 +50,7 @@ class Database:
         self.place = place
         self._backend = backend
         self._partitions = Partitions(backend)
+        self._kept: dict[str, Table] = {}
 
     def __repr__(self) -> str:
         return f"<marble.Database at {self.place}: see tables()>" if self.place else "<marble.Database: see tables()>"
@@ -203,7 +208,16 @@ class Database:
         info = self._backend.find(name)
         if info is None:
             raise UsageError(f"there is no table {name!r}{nearest(name, [each.name for each in self.tables()])}")
-        return Table(self._backend if info.partitioning is None else self._partitions, info)
+        return self._table_of(info)
+
+    def _table_of(self, info: TableInfo) -> Table:
+        """To make one takes longer than to ask a cluster for its definition. Each caller has his own, which `Table.alter` changes."""
+        kept = self._kept.get(info.name)
+        if kept is None or kept.info is not info:
+            if len(self._kept) >= TABLES_KEPT_MAX:
+                self._kept.clear()
+            kept = self._kept[info.name] = Table(self._backend if info.partitioning is None else self._partitions, info)
+        return copy.copy(kept)
 
     def tables(self) -> list[TableInfo]:
         """All tables, in order of their names."""
@@ -304,6 +318,7 @@ class Database:
 
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
+        Table._redefined += 1
         return self._partitions.drop_table(self.table(name).info)
 
     def transaction(self) -> Transaction:

@@ -42,7 +42,9 @@ def merged(
     nearest = -1 if reverse else 0
 
     def encoded(batches: Iterable[pa.RecordBatch]) -> KeyColumn:
-        return codec.encode(pa.concat_batches([batch.select(names).cast(wide) for batch in batches]))
+        keys = [batch.select(names) for batch in batches]
+        keys = [each if each.schema.equals(wide) else each.cast(wide) for each in keys]
+        return codec.encode(keys[0] if len(keys) == 1 else pa.concat_batches(keys))
 
     def fetch(number: int) -> int:
         batch = next((batch for batch in streams[number] if batch.num_rows), None)

@@ -786,7 +786,7 @@ class Partitions:
                     keys = codec.decode([lower])
                 except UsageError:
                     continue
-                return list(self._divided(table, keys)[1])
+                return [number for number in self._numbers(table, [keys]) if number is not None] or range(by.count)
         return range(by.count)
 
     @in_time

@@ -20,6 +20,7 @@ import pyarrow.compute as pc
 
 from marble._core.expression import key_bounds
 from marble._core.plain import free_table
+from marble._core.small_batches import first_row
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
@@ -85,6 +86,9 @@ def database_of(backend: object) -> object:
 
 class Table:
     """A replicated table: rows of one Arrow schema, at most one for each value of the primary key."""
+
+    _redefined = 0
+    """Grows when this process alters or drops a table: an open transaction then looks its names up anew."""
 
     def __init__(self, backend: Backend, info: TableInfo) -> None:
         self._backend = backend
@@ -216,6 +220,7 @@ class Table:
         UsageError
             That cannot be done so: the key stays as it is, and types never become narrower. It says what to do instead.
         """
+        Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
         present = self._present()
         remaining = left_to_do if exist_ok else not_added
@@ -317,8 +322,8 @@ class Table:
             return window.finish()
 
     def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
-        index, info, bytes_max = 0, self.info, self._entry_bytes_max
-        batches = (each for each in to_batches(rows_for(info, data)) if each.num_rows)
+        index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
+        batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
         fitting = (row_batch(info, part) for each in batches for part in parts(each, bytes_max))
         cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
         for number, rows in enumerate(cut, 1):
@@ -489,14 +494,14 @@ class Table:
                 if row is not False:
                     return row
         check_count(at_index, "at_index")
-        keys, index = key_batch(self.info, [key]), 0
+        keys, index = self._keys([key]), 0
         if with_index:
             rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
         else:
             rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
         if rows.num_rows != 1:
             raise InvariantError(f"table {self.name!r}: asked for one key, got {rows.num_rows} rows")
-        found: dict[str, Any] | None = rows.to_pylist()[0]
+        found: dict[str, Any] | None = first_row(rows) or rows.to_pylist()[0]
         if found is not None and found[self.key[0]] is None:
             found = None
         return (found, index) if with_index else found
@@ -524,7 +529,7 @@ class Table:
         """
         check_consistency(consistency)
         check_count(at_index, "at_index")
-        wanted = key_batch(self.info, keys)
+        wanted = self._keys(keys) if type(keys) is list else key_batch(self.info, keys)
         if wanted.num_rows == 0:
             return pa.RecordBatch.from_pylist([], self.info.lookup_schema)
         return self._backend.get_many(self.info, wanted, consistency, at_index)

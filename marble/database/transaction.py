@@ -27,7 +27,7 @@ from marble.database.window import outcome, outcome_if
 from marble.errors import UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, check_table_name
 from marble.runtime.uninterrupted import mended_by
 from marble.types import EntryKind
 
@@ -60,6 +60,7 @@ class Transaction:
         self._around: object = None
         self._latest: Table | None = None
         """The table that was named last."""
+        self._found: dict[tuple[str, int], Table] = {}
 
     def require(
         self,
@@ -183,10 +184,16 @@ class Transaction:
         self._add(delete_range(self._table(table)[0], prefix, between))
 
     def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable | None]:
-        self._latest = table if isinstance(table, Table) else self._find(table)
+        self._latest = table if isinstance(table, Table) else self._named(table)
         info, plain = self._latest.plain
         whole = self._latest.whole
         return (info if whole is self._latest.info else whole), plain
+
+    def _named(self, name: str) -> Table:
+        known = check_table_name(name), Table._redefined
+        if known not in self._found:
+            self._found[known] = self._find(name)
+        return self._found[known]
 
     def _add(self, operation: TableChange) -> None:
         self._check(operation.table).append(operation)

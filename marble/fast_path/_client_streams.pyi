@@ -2,12 +2,20 @@
 
 from typing import Any, Self, final
 
+import pyarrow as pa
 import pyarrow.flight as fl
+
+from marble._core.lsm import Reader
 
 REFUSED: int
 """In place of an index: nothing was done, nor will be."""
 UNKNOWN: int
 """The same: nobody here can tell."""
+
+def scan_small(
+    reader: Reader, columns: list[int], lower: bytes, upper: bytes | None, reverse: bool, limit: int
+) -> pa.RecordBatch | None:
+    """All rows of a scan; None if they are too many for a small call, take too long to find, or cannot be read."""
 
 @final
 class PartitionWrites:
@@ -36,8 +44,11 @@ class ClientCalls:
 
     - ``open(group, table)`` gives the `Replicator` of a group, or None if calls about that table are not answered here;
     - ``present(group, table, index)`` gives an index and the `marble._core.lsm.Reader` of the table as it was after that entry, which
-      does not come before `index`, or None in its place if ``find`` is to be asked; or None if the table is not to be read here;
+      does not come before `index`, or None in its place if the next two are to be asked; or None if the table is not to be read here;
     - ``find(group, table, keys, index)`` gives the rows of these encoded keys and the index of their state, or None;
+    - ``scan(group, table, asked, index)`` does the same for the arguments of `scan_small`, with None for rows that need a stream;
+    - ``definition(group, name, index)`` gives that of a table as JSON, without a name the catalog's mark, or None. ``open`` is asked about
+      table 0 for it;
     - ``open_changed(group, table, session, kind)`` is as ``open_line`` of `PartitionWrites`, for whatever else changes a table; one that
       is not plain has no `PlainTable`;
     - ``open_followed(group, tables)`` gives the `Replicator`, the entry up to which what follows is known, all ids that the tables have

@@ -18,6 +18,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 from marble._core.arrow_face cimport import_pyarrow, raise_status, unwrap_batch, wrap_batch
 from marble._core.lsm cimport CLsmReader, Reader
 from marble._core.plain_table cimport PlainTable
+from marble._core.scan_face cimport CScanOptions
 from marble.fast_path._replicator cimport (
     CBuffer, CCallAnswer, CClientTable, CReplicator, CStreamReader, CStreamWriter, MetadataWriterOf, Replicator, _CRecordBatchWriter,
     _MetadataRecordBatchReader, kDone, kFailed,
@@ -70,30 +71,40 @@ cdef extern from "client_calls.hpp" namespace "marble" nogil:
         uint64_t index
         shared_ptr[CLsmReader] reader
 
-    cdef cppclass CFoundRows "marble::FoundRows":
+    cdef cppclass CReadAnswer "marble::ReadAnswer":
+        uint32_t outcome
         uint64_t index
-        shared_ptr[CRecordBatch] rows
+        shared_ptr[CBuffer] payload
 
     cdef cppclass CCall "marble::Call":
         uint64_t number, session, sequence
         uint32_t group, table, kind
 
-    cdef cppclass CCallsCallbacks "marble::CallsCallbacks":
+    cdef cppclass CReadCallbacks "marble::ReadCallbacks":
         void* self
         CReplicator* (*open)(void* self, uint32_t group, uint32_t table) noexcept
         CPresentTable (*present)(void* self, uint32_t group, uint32_t table, uint64_t index) noexcept
-        CFoundRows (*find)(void* self, uint32_t group, uint32_t table, const shared_ptr[CBuffer]& keys, uint64_t index) noexcept
+        CReadAnswer (*read)(void* self, const CCall& call, const CBuffer& payload, uint64_t index) noexcept
+
+    cdef cppclass CCallsCallbacks "marble::CallsCallbacks":
+        void* self
         COpenedLine (*open_changed)(void* self, const CPartWrite& asked, uint32_t kind) noexcept
         COpenedTables (*open_followed)(void* self, uint32_t group, const vector[uint32_t]& tables) noexcept
         void (*take)(void* self, const vector[pair[CCall, shared_ptr[CBuffer]]]& calls) noexcept
 
     cdef cppclass CClientCalls "marble::ClientCalls":
-        CClientCalls(CCallsCallbacks callbacks, CLineCallbacks lines)
+        CClientCalls(CCallsCallbacks callbacks, CLineCallbacks lines, CReadCallbacks reads)
         CStatus Serve(CStreamReader* reader, CStreamWriter* writer)
         void Tell(const CCallAnswer& answer, string_view payload)
         void Stop()
 
+    const uint32_t kGet, kScan, kDefinition
+
     CStatus ReadKeys(const CBuffer& payload, vector[string]* keys)
+    cbool ReadScan(const CBuffer& payload, CScanOptions* options)
+    CStatus ScanSmall(const CLsmReader& reader, CScanOptions options, shared_ptr[CRecordBatch]* rows)
+    CReadAnswer AnswerWith(uint64_t index, const shared_ptr[CRecordBatch]& rows)
+    shared_ptr[CBuffer] BufferOf "arrow::Buffer::FromString"(string text)
 
 
 import_pyarrow()
@@ -191,19 +202,38 @@ cdef CPresentTable on_present(void* self, uint32_t group, uint32_t table, uint64
     return present
 
 
-cdef list keys_of(const CBuffer& payload):
-    """The encoded keys of a look-up; none if they are not sound."""
+cdef CReadAnswer on_read(void* self, const CCall& call, const CBuffer& payload, uint64_t index) noexcept with gil:
+    cdef CReadAnswer answer
     cdef vector[string] keys
-    return list(keys) if ReadKeys(payload, &keys).ok() else []
+    cdef CScanOptions scan
+    cdef shared_ptr[CRecordBatch] rows
+    owner, found = (<ClientCalls>self).owner, None
+    if call.kind == kDefinition:
+        if (found := owner.definition(call.group, payload.ToString().rstrip(b"\0"), index)) is not None:
+            answer.outcome, answer.index, answer.payload = kDone, index, BufferOf(found + bytes(-len(found) % 8))
+        return answer
+    if call.kind == kGet and ReadKeys(payload, &keys).ok():
+        found = owner.find(call.group, call.table, keys, index)
+    elif call.kind == kScan and ReadScan(payload, &scan):
+        asked = scan.columns, scan.lower, <bytes>scan.upper if scan.has_upper else None, scan.reverse, scan.limit
+        found = owner.scan(call.group, call.table, asked, index)
+    if found is None:
+        return answer
+    if found[0] is not None:
+        rows = unwrap_batch(found[0]).ValueOrDie()
+    return AnswerWith(found[1], rows)
 
 
-cdef CFoundRows on_find(void* self, uint32_t group, uint32_t table, const shared_ptr[CBuffer]& keys, uint64_t index) noexcept with gil:
-    cdef CFoundRows rows
-    found = (<ClientCalls>self).owner.find(group, table, keys_of(keys.get()[0]), index)
-    if found is not None:
-        rows.rows = unwrap_batch(found[0]).ValueOrDie()
-        rows.index = found[1]
-    return rows
+def scan_small(Reader reader not None, vector[int] columns, bytes lower not None, bytes upper, cbool reverse, uint64_t limit):
+    cdef CScanOptions options
+    cdef shared_ptr[CRecordBatch] rows
+    cdef CStatus status
+    options.columns, options.lower, options.reverse, options.limit = columns, lower, reverse, limit
+    if upper is not None:
+        options.has_upper, options.upper = True, upper
+    with nogil:
+        status = ScanSmall(reader.reader.get()[0], options, &rows)
+    return wrap_batch(rows) if status.ok() and rows.get() != NULL else None
 
 
 cdef void on_take(void* self, const vector[pair[CCall, shared_ptr[CBuffer]]]& calls) noexcept with gil:
@@ -224,12 +254,13 @@ cdef class ClientCalls(_ClientStream):
     def __cinit__(self, owner not None):
         cdef CCallsCallbacks callbacks
         cdef CLineCallbacks lines
-        callbacks.self = lines.self = <void*>self
+        cdef CReadCallbacks reads
+        callbacks.self = lines.self = reads.self = <void*>self
         lines.open, lines.write = on_open, on_write
-        callbacks.open, callbacks.present, callbacks.find, callbacks.take = on_open_table, on_present, on_find, on_take
-        callbacks.open_changed, callbacks.open_followed = on_open_changed, on_open_followed
+        reads.open, reads.present, reads.read = on_open_table, on_present, on_read
+        callbacks.open_changed, callbacks.open_followed, callbacks.take = on_open_changed, on_open_followed, on_take
         self.owner = owner
-        self.core.reset(new CClientCalls(callbacks, lines))
+        self.core.reset(new CClientCalls(callbacks, lines, reads))
 
     def serve(self, _MetadataRecordBatchReader reader not None, _CRecordBatchWriter writer not None):
         cdef CStatus status

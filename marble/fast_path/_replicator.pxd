@@ -17,7 +17,7 @@ from marble.logstore.frame_appender cimport CFrameAppender, FrameAppender
 
 cdef extern from "replicator.hpp" nogil:
     cdef cppclass CBuffer "arrow::Buffer":
-        pass
+        string ToString()
     cdef cppclass CStreamReader "arrow::flight::MetadataRecordBatchReader":
         pass
     cdef cppclass CRecordBatchWriter "arrow::ipc::RecordBatchWriter":
@@ -141,7 +141,9 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         void EndClients()
         void Watch(int by)
         uint64_t answered()
+        uint64_t LastWrite(uint64_t index, const vector[uint32_t]& slots)
 
+    vector[uint32_t] SlotsOfLookUp "marble::LastWrites::OfLookUp"(uint32_t table, const vector[string]& keys)
     vector[uint64_t] Confirm "marble::GroupTurns::Confirm"(const vector[CReplicator*]& groups, uint32_t patience_ms)
 
 

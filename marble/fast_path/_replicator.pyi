@@ -122,6 +122,9 @@ class Replicator:
     def answered(self) -> int:
         """Up to where writes were answered that may not have been applied here."""
 
+    def last_write(self, index: int, table: int, keys: Sequence[bytes]) -> int:
+        """An entry after which the rows with these encoded keys are as after entry `index`, or that one. Not for its holder."""
+
     def end_clients(self) -> None:
         """The node stops: writes of clients that are under way have no answer here."""
 

@@ -256,6 +256,11 @@ cdef class Replicator:
     def answered(self):
         return self.core.get().answered()
 
+    def last_write(self, uint64_t index, uint32_t table, vector[string] keys):
+        with nogil:
+            index = self.core.get().LastWrite(index, SlotsOfLookUp(table, keys))
+        return index
+
     def take_writes(self, PlainTable table not None, int64_t entry_bytes_max, uint64_t known_at, uint64_t session, uint64_t sequence,
                     uint64_t term, _MetadataRecordBatchReader reader not None, _CRecordBatchWriter writer not None):
         cdef CClientTable client

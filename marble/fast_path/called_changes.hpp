@@ -9,6 +9,8 @@
 //     again, under the same stamp.
 #pragma once
 
+#include <algorithm>
+#include <iterator>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -43,10 +45,12 @@ class CalledChanges {
     }
     bool early = call.begins == 1 && kind != kLease;
     uint64_t known_at = UINT64_MAX;
+    LastWrites::Slots slots;
     for (const ChangePart& part : parts) {
       const OpenedLine table = Find({call.group, part.table, call.session, call.kind});
       if (table.group == nullptr || payload->size() > table.table.entry_bytes_max) return nullptr;
       known_at = std::min(known_at, table.table.known_at);
+      if (!part.is_condition()) std::ranges::copy(LastWrites::OfTable(part.table), std::back_inserter(slots));
       early = early && (part.kind == kWrite || part.kind == kDelete) && table.table.table.schema != nullptr && RowsOf(part, table.table.table).ok();
     }
     ProposalData entry;
@@ -59,7 +63,7 @@ class CalledChanges {
     std::memcpy((*own)->mutable_data(), payload->data(), static_cast<size_t>(payload->size()));
     entry.payload = *std::move(own);
     UnderWay* under = under_.at({call.group, call.session}).get();
-    const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early);
+    const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early, slots);
     // What is known of the group may be old.
     if (taken != Replicator::Taken::kYes) std::erase_if(tables_, [&call](const auto& each) { return std::get<0>(each.first) == call.group; });
     return taken == Replicator::Taken::kNo ? nullptr : under->group;

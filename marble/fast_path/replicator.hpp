@@ -32,6 +32,7 @@
 #include "peer_streams.hpp"
 #include "../logstore/frame_appender.hpp"
 #include "fast_path.hpp"
+#include "last_writes.hpp"
 
 namespace marble {
 
@@ -93,6 +94,7 @@ class Replicator final : public GroupEnd {
     ++lend_;
     follows_ = 0;
     follower_.reset();
+    last_writes_ = {};
     sequences_.clear();
     other_ = held_ = last;
     awaited_.clear();
@@ -154,6 +156,8 @@ class Replicator final : public GroupEnd {
   void Rest(bool asleep) {
     asleep_ = asleep;
     if (!asleep) return;
+    last_writes_ = {};
+    is_read_ = false;
     if (follower_) follower_->log.Forget(follower_->log.last() + 1);
     if (leader_ && leader_->recent.kept()) leader_->recent.Skip(leader_->commit());
   }
@@ -351,6 +355,12 @@ class Replicator final : public GroupEnd {
     const std::lock_guard lock(mutex_);
     return leader_ && AddRead(bell, read);
   }
+  // The entry that must be applied for a read with these slots to find all up to entry `index`.
+  uint64_t LastWrite(uint64_t index, const LastWrites::Slots& slots) {
+    is_read_ = true;
+    const std::lock_guard lock(mutex_);
+    return leader_ ? last_writes_.Before(index, slots) : index;
+  }
   // Sends the questions that may go now, and the replies to those of followers.
   void Ask() {
     Outbox questions;
@@ -464,14 +474,15 @@ class Replicator final : public GroupEnd {
   bool WriteHere(const PlainTable& table, int64_t entry_bytes_max, uint64_t known_at, std::shared_ptr<RecordBatch> rows,
                  LocalWrite* write) {
     ProposalData entry;
-    if (!ProposalOf(table, entry_bytes_max, std::move(rows), &entry)) return false;
+    if (!ProposalOf(table, entry_bytes_max, rows, &entry)) return false;
+    const auto slots = SlotsOf(table, std::move(rows));
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
     SetChecksum(&entry);
     std::unique_lock lock(mutex_);
     if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
     write->term = leader_->term();
-    write->index = AppendCertain(std::move(entry), NowUs());
+    write->index = AppendCertain(std::move(entry), NowUs(), slots);
     local_.push_back(write);
     lock.unlock();
     Send();
@@ -700,13 +711,24 @@ class Replicator final : public GroupEnd {
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }
 
   // Takes in what is answered when it is committed.
-  uint64_t AppendCertain(ProposalData entry, uint64_t now_us) { return certain_.emplace_back(leader_->Append(std::move(entry), now_us, /*certain=*/true)); }
+  uint64_t AppendCertain(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots = {}) {
+    const uint64_t index = leader_->Append(std::move(entry), now_us, /*certain=*/true);
+    last_writes_.Note(index, slots);
+    return certain_.emplace_back(index);
+  }
+  // None while nobody asks for them.
+  LastWrites::Slots SlotsOf(const PlainTable& table, std::shared_ptr<RecordBatch> rows) const {
+    if (!is_read_) return {};
+    const auto aligned = AlignedBatch(std::move(rows));
+    return aligned.ok() ? LastWrites::OfWrite(table, **aligned) : LastWrites::Slots{};
+  }
 
   // `waits`: until the client is owed less, if that is too much.
   bool TakeRows(const ClientTable& table, ClientStream* client, uint64_t session, uint64_t sequence,
                 const std::shared_ptr<RecordBatch>& rows, bool waits) {
     ProposalData entry;
     if (!ProposalOf(table.table, table.entry_bytes_max, rows, &entry)) return false;
+    const auto slots = SlotsOf(table.table, rows);
     entry.session = session;
     entry.sequence = sequence;
     const auto came = std::chrono::steady_clock::now();
@@ -719,7 +741,7 @@ class Replicator final : public GroupEnd {
     client->sequence = sequences_[session] = sequence;
     client->last_us = now_us;
     client->taken_bytes = bytes;
-    Owe(client, {AppendCertain(std::move(entry), now_us), rows->num_rows(), bytes, came});
+    Owe(client, {AppendCertain(std::move(entry), now_us, slots), rows->num_rows(), bytes, came});
     return true;
   }
   // `client` is to be told when this is committed.
@@ -741,7 +763,7 @@ class Replicator final : public GroupEnd {
 
   // Takes in a change that came as call `number`. `early`: applying it cannot fail, and it comes for the first time. Then it is answered when it is
   // committed, if its session keeps what it gives: that is used, and later numbers have not made it forget this one.
-  Taken TakeChange(ClientStream* client, uint64_t number, uint64_t known_at, ProposalData entry, bool early) {
+  Taken TakeChange(ClientStream* client, uint64_t number, uint64_t known_at, ProposalData entry, bool early, const LastWrites::Slots& slots) {
     SetChecksum(&entry);
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
@@ -756,6 +778,7 @@ class Replicator final : public GroupEnd {
     if (used) client->last_us = now_us;
     early = early && same && used && sequence + kLateMax > latest;
     const uint64_t index = early ? AppendCertain(std::move(entry), now_us) : leader_->Append(std::move(entry), now_us);
+    if (is_read_) last_writes_.Note(index, slots);
     if (early) {
       Owe(client, {index, 0, bytes, came, number});
     } else {
@@ -977,6 +1000,8 @@ class Replicator final : public GroupEnd {
   std::vector<ClientStream*> clients_;                   // thousands, perhaps: one for each table of each client
   std::deque<std::pair<uint64_t, ClientStream*>> owed_;  // entries that are not committed yet, and who waits for that
   std::vector<Reader> readers_;
+  LastWrites last_writes_;  // of this lend
+  std::atomic<bool> is_read_ = false;
   std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last
   std::vector<Reply> replies_;                                  // that are still to be sent
   TableFollowers followers_;

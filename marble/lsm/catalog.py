@@ -33,7 +33,7 @@ TABLES_MAX: Final = 16_384
 """Each table costs memory on every replica, used or not; part of the state machine, so the same on all."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Catalog:
     """All tables at one index. See the head of this file for its invariants."""
 

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, TypeVar
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
+from marble._core.key_codec import KeyCodec
 from marble._core.sstable import BlockCache
 from marble.config import HttpConfig
 from marble.config.values import check_int, check_seconds
@@ -56,6 +57,7 @@ from marble.replica.looking import is_backup, looked_into
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles
 from marble.runtime.memory_shares import LOG_CACHE_BYTES_MAX, MEMORY_BYTES_MIN, MemoryShares
+from marble.runtime.settling import is_completing
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind, Role
 from marble.web.monitoring import Monitoring
@@ -324,12 +326,22 @@ class LocalBackend:
             view = self.view(table, consistency)
             return view.get_row(names, key) if view.info.id == table.id else False
         if consistency == "linearizable" and not self.replica.alone:
-            self.confirm()
+            index = self._read_index(self.group)
         else:
-            self._catch_up()
+            index = 0 if self._replicator is None else self._replicator.answered
+        if index > self.machine.applied_index:
+            self.node.catch_up(self.group, self._last_write(table, key, index))
         view = self.machine.read(table.id)
         # `names` are those of the columns as the caller knows them.
         return view.get_row(names, key) if view.info.id == table.id and not view.info.held else False
+
+    def _last_write(self, table: TableInfo, key: tuple[object, ...], index: int) -> int:
+        """An entry after which this row is as after entry `index`. Any entry moves the time on, by which rows expire."""
+        self.node.decides_alone(self.group)  # Raises in a forked child, where the fast path may be locked for ever.
+        if self._replicator is None or table.options.ttl_column is not None or is_completing():
+            return index
+        encoded = KeyCodec(table.key_schema).encode_values(key)
+        return index if encoded is None else self._replicator.last_write(index, table.id, [encoded])
 
     def is_prompt(self, table: TableInfo, consistency: str) -> bool:
         if table.local:
@@ -509,13 +521,17 @@ class LocalBackend:
     def confirm(self, group: int | None = None) -> None:
         """Wait until this node has applied what was committed anywhere when the call came."""
         group = self.group if group is None else group
+        if index := self._read_index(group):
+            self.node.catch_up(group, index)
+
+    def _read_index(self, group: int) -> int:
+        """The entry that must be applied for that."""
         if self.node.decides_alone(group):
-            self.node.catch_up(group)
-            return
-        if self.node.confirm_quickly(group, self.lease_reads):
-            return
+            return self.node.answered(group)
+        if index := self.node.confirm_each([group], self.lease_reads).get(group):
+            return index
         try:
-            self.node.read_index(group, lease=self.lease_reads).result(
+            return self.node.read_index(group, lease=self.lease_reads).result(
                 self.node.options.read_timeout_s + ANSWER_MARGIN_S
             )
         except TimeoutError:

@@ -8,7 +8,6 @@ step may be behind it.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import defaultdict
@@ -18,22 +17,19 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
-from marble._core.lsm import Reader
 from marble._core.plain import plain_keys, plain_table
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
 from marble.fast_path._client_streams import REFUSED, UNKNOWN, ClientCalls, PartitionWrites
 from marble.fast_path._replicator import Replicator
 from marble.lsm.machine import TableMachine
-from marble.lsm.view import TableView
 from marble.model.features import LEVEL_OF
 from marble.model.leases import LEASES
-from marble.node.held_reads import holding
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed, OfferStream
 from marble.server.call_changes import CallChanges
+from marble.server.call_reads import CallReads, or_elsewhere
 from marble.transport.port.authentication import demand
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Stamp
@@ -45,8 +41,6 @@ SLOW_S: Final = 0.5
 Line = tuple[Replicator, PlainTable | None, int, int, int, int, int]
 """Of a partition: its replicator, and its table, if that is plain; the most bytes of an entry; the entry up to which all this is known; of
 the session the last number and when it was used, by the log's time; and the term in which this node leads."""
-
-_log = logging.getLogger("marble.server")
 
 
 class ClientStreams:
@@ -111,22 +105,13 @@ class _Lines:
         opened = self.open_changed(group, table, session, kind)
         return None if opened is None or opened[1] is None else opened
 
+    @or_elsewhere
     def open_changed(self, group: int, table: int, session: int, kind: int) -> Line | None:
-        try:
-            return self._open(group, table, session, EntryKind(kind))
-        except MarbleError:
-            return None
-        except Exception:
-            # The fault is ours, and costs speed at most: there is the other way.
-            _log.exception("group %d cannot be written to in a stream for many", group)
-            return None
-
-    def _open(self, group: int, table: int, session: int, kind: EntryKind) -> Line | None:
         node = self._node
         machine, replicator = node.machines.get(group), node.replicator(group)
         if not isinstance(machine, TableMachine) or replicator is None:
             return None
-        if machine.feature_level < LEVEL_OF.get(kind, 0):
+        if machine.feature_level < LEVEL_OF.get(EntryKind(kind), 0):
             return None  # Whether all nodes know such entries is looked at elsewhere, until there is one.
         term, known_at = node.requests(group).leading_term, machine.applied_index
         used_us, sequence = machine.session_used_us(session), machine.last_sequence(session)
@@ -134,7 +119,7 @@ class _Lines:
         demand(self._context, Access.WRITE, ANYWHERE if info is LEASES else info.name)
         if not term or used_us is None or info.id != table:
             return None
-        plain = plain_keys(info) if kind is EntryKind.DELETE else plain_table(info)
+        plain = plain_keys(info) if kind == EntryKind.DELETE else plain_table(info)
         plain = None if info is LEASES else plain  # Conditions name it; nobody writes into it.
         return replicator, plain, node.options.entry_bytes_max, known_at, sequence, used_us, term
 
@@ -172,92 +157,29 @@ class _Lines:
             return error
 
 
-class _Tables(_Lines):
+class _Tables(_Lines, CallReads):
     """What one stream of calls asks about tables."""
 
     def __init__(self, backend: LocalBackend, context: Any) -> None:
-        super().__init__(backend, context)
+        _Lines.__init__(self, backend, context)
+        CallReads.__init__(self, backend, context)
         self.take = CallChanges(backend, context).take
 
-    def open(self, group: int, table: int) -> Replicator | None:
-        try:
-            machine = self._node.machines.get(group)
-            if not isinstance(machine, TableMachine) or self._backend.only_read:
-                return None
-            demand(self._context, Access.READ, machine.table(table).name)
-            return self._node.replicator(group)
-        except MarbleError:
-            return None
-        except Exception:
-            _log.exception("table %d of group %d cannot be read in a stream of calls", table, group)
-            return None
-
+    @or_elsewhere
     def open_followed(self, group: int, tables: Sequence[int]) -> tuple[Replicator, int, list[int], bool, int] | None:
-        try:
-            machine, replicator = self._node.machines.get(group), self._node.replicator(group)
-            if (
-                not isinstance(machine, TableMachine)
-                or replicator is None
-                or not self._node.requests(group).leading_term
-            ):
-                return None
-            known_at = machine.applied_index
-            infos = [machine.table(table) for table in tables]
-            for info in infos:
-                demand(self._context, Access.READ, info.name)
-            # What comes before a range of keys opens are copies, and no changes.
-            plain = (
-                len(infos) == 1
-                and infos[0].id == tables[0]
-                and infos[0].span is None
-                and plain_table(infos[0]) is not None
-            )
-            altered = max(info.lineage.since if info.lineage else 0 for info in infos)
-            return replicator, known_at, [each.id for info in infos for each in info.definitions], plain, altered
-        except MarbleError:
+        machine, replicator = self._node.machines.get(group), self._node.replicator(group)
+        if not isinstance(machine, TableMachine) or replicator is None or not self._node.requests(group).leading_term:
             return None
-        except Exception:
-            _log.exception("tables %s of group %d cannot be followed in a stream of calls", tables, group)
-            return None
-
-    def present(self, group: int, table: int, index: int) -> tuple[int, Reader | None] | None:
-        view = self._view(group, table, index)
-        if view is None:
-            return None
-        info = view.info
-        if (
-            view.expired_until is not None
-            or info.span is not None
-            or info.held
-            or not isinstance(view.snapshot, Reader)
-        ):
-            return view.index, None
-        return view.index, view.snapshot
-
-    def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch, int] | None:
-        view = self._view(group, table, index)
-        try:
-            if view is None:
-                return None
-            wanted = KeyCodec(view.info.key_schema).decode(keys)
-            # Who has to wait for a transaction is answered elsewhere.
-            return None if holding(view.info, wanted) else (view.get_many(wanted), view.index)
-        except MarbleError:
-            return None
-
-    def _view(self, group: int, table: int, index: int) -> TableView | None:
-        """The table after entry `index`, or later; None if it is another by then, or not to be had."""
-        try:
-            machine = self._node.machines[group]
-            assert isinstance(machine, TableMachine)
-            self._node.catch_up(group, index)
-            view = machine.read(table)
-            return view if view.info.id == table else None
-        except (MarbleError, KeyError):
-            return None
-        except Exception:
-            _log.exception("table %d of group %d cannot be read in a stream of calls", table, group)
-            return None
+        known_at = machine.applied_index
+        infos = [machine.table(table) for table in tables]
+        for info in infos:
+            demand(self._context, Access.READ, info.name)
+        # What comes before a range of keys opens are copies, and no changes.
+        plain = (
+            len(infos) == 1 and infos[0].id == tables[0] and infos[0].span is None and plain_table(infos[0]) is not None
+        )
+        altered = max(info.lineage.since if info.lineage else 0 for info in infos)
+        return replicator, known_at, [each.id for info in infos for each in info.definitions], plain, altered
 
 
 def _index(begun: Future[Committed] | MarbleError, deadline: float) -> int:

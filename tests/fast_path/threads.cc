@@ -407,14 +407,16 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   };
   CallsCallbacks callbacks{};
   callbacks.self = &server;
-  callbacks.open = [](void* self, uint32_t group, uint32_t) { return static_cast<Server*>(self)->groups[group].get(); };
-  callbacks.present = [](void*, uint32_t, uint32_t, uint64_t index) { return PresentTable{true, index, nullptr}; };
-  callbacks.find = [](void* self, uint32_t, uint32_t, const std::shared_ptr<Buffer>& payload, uint64_t index) {
+  ReadCallbacks reads{};
+  reads.self = &server;
+  reads.open = [](void* self, uint32_t group, uint32_t) { return static_cast<Server*>(self)->groups[group].get(); };
+  reads.present = [](void*, uint32_t, uint32_t, uint64_t index) { return PresentTable{true, index, nullptr}; };
+  reads.read = [](void* self, const Call&, const Buffer& payload, uint64_t index) {
     std::vector<std::string> keys;
-    FoundRows found{index, nullptr};
-    Check(ReadKeys(*payload, &keys).ok(), "no keys");
-    Check(KeyDecoder::DecodeBatch(*static_cast<Server*>(self)->codec, keys, &found.rows).ok(), "no rows");
-    return found;
+    std::shared_ptr<RecordBatch> rows;
+    Check(ReadKeys(payload, &keys).ok(), "no keys");
+    Check(KeyDecoder::DecodeBatch(*static_cast<Server*>(self)->codec, keys, &rows).ok(), "no rows");
+    return AnswerWith(index, rows);
   };
   callbacks.take = [](void* self, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>& calls) {
     for (const auto& [call, payload] : calls) {
@@ -424,7 +426,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   callbacks.open_followed = [](void* self, uint32_t group, const std::vector<uint32_t>& tables) {
     return OpenedTables{static_cast<Server*>(self)->groups[group].get(), kIndexMax, tables, true};
   };
-  ClientCalls calls(callbacks, {&server, open_line, nullptr});
+  ClientCalls calls(callbacks, {&server, open_line, nullptr}, reads);
   server.calls = &calls;
   std::atomic<bool> ended = false;
   std::thread engine([&] {
@@ -455,7 +457,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     while (!stream.Read().empty()) continue;
   });
   std::atomic<int> found = 0, refused = 0, changes = 0;
-  const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+  const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}, .codec = server.codec};
   std::thread writing([&] {
     for (int64_t key = 0; !ended; ++key) {
       LocalWrite write;
@@ -493,13 +495,15 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
           change.kind = kTransaction;
           change.group = group;
           change.sequence = static_cast<uint64_t>(i);
-          const auto asked = kept[caller].emplace_back(stream.Change(change, *Buffer::FromString(std::string(64, 'x')), waiter));
+          const auto asked = kept[caller].emplace_back(stream.Ask(change, std::string(64, 'x'), waiter));
           Await(waiter, &stream);
           Check(static_cast<uint64_t>(asked->answer.value) == change.sequence, "an answer to somebody else's change");
           continue;
         }
         auto table = std::make_shared<CallTable>();
         table->group = group;
+        table->id = plain.id;
+        table->local = caller == 0;
         table->codec = server.codec;
         table->rows = Row(0)->schema();
         const int64_t key = i * kWriters + caller;
@@ -511,7 +515,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
         Await(waiter, &stream);
         if (asked->state == Asked::kAnswered) {
           Check(asked->rows->column_data(0)->GetValues<int64_t>(1)[row] == key, "the row of somebody else");
-          ++found;
+          found += !table->local;
         } else {
           ++refused;
         }
@@ -545,7 +549,7 @@ void PlayEnded(const std::shared_ptr<FrameAppender>& segment) {
   callbacks.self = &group;
   callbacks.open_changed = open;
   callbacks.take = [](void*, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>&) {};
-  auto calls = std::make_unique<ClientCalls>(callbacks, LineCallbacks{&group, open, nullptr});
+  auto calls = std::make_unique<ClientCalls>(callbacks, LineCallbacks{&group, open, nullptr}, ReadCallbacks{});
   Line there, back;
   LineReader incoming(&there);
   LineWriter outgoing(&back);

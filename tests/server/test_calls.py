@@ -23,7 +23,8 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.call_streams import CallStreams
-from marble.client.client import RemoteBackend, _CallPlace
+from marble.client.client import RemoteBackend
+from marble.client.small_reads import _Place
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
 from marble.node.node import Node
@@ -312,8 +313,18 @@ def test_rights_count_for_look_ups(tmp_path: Any) -> None:
                 stolen = type(yours)(db._backend, yours.info)
                 with pytest.raises(ForbiddenError):
                     stolen.get(1)
-                with pytest.raises(ForbiddenError):
-                    stolen.delete(1)
+                for forbidden in (
+                    lambda: stolen.delete(1),
+                    lambda: stolen.get(1, consistency="local"),
+                    lambda: stolen.scan(limit=1).to_table(),
+                ):
+                    assert db.table("mine").get(1) is not None
+                    db._backend._small_reads._places.clear()  # Else the last refusal keeps it from asking by a call.
+                    with pytest.raises(ForbiddenError):
+                        forbidden()
+                assert db.table("mine").get(1) is not None
+                with pytest.raises(UsageError, match="there is no table 'yours'"):
+                    db.table("yours")
                 assert yours.get(1) is not None
 
 
@@ -399,18 +410,18 @@ print(sockets())
 """
 
 
-def after_a_look_up(db: marble.Database, table: str) -> tuple[RemoteBackend, _CallPlace]:
+def after_a_look_up(db: marble.Database, table: str) -> tuple[RemoteBackend, _Place]:
     found, backend = db.table(table), db._backend
     assert found.get(1) is None
     assert isinstance(backend, RemoteBackend)
-    return backend, backend._call_place(found.info)
+    return backend, _Place(0, found.info, local=False)
 
 
 def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table: str) -> None:
     with connect(shared) as db:
         backend, place = after_a_look_up(db, table)
         for _ in range(20):
-            stream = eventually(lambda: backend._calls(place), "a stream")
+            stream = eventually(lambda: backend._small_reads._to_leader(WAIT_S), "a stream")
             asked = [stream.get_async(place.table, (1,))]
             stream.cancel()
             while not stream.ended:
@@ -424,7 +435,7 @@ def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table:
     """Python 3.11 collects where an object is made, in Cython too, and other threads may run then."""
     with connect(shared) as db:
         backend, place = after_a_look_up(db, table)
-        stream = eventually(lambda: backend._calls(place), "a stream")
+        stream = eventually(lambda: backend._small_reads._to_leader(WAIT_S), "a stream")
         asker, key, left = threading.get_ident(), (1,), collection
 
         def end_in_time(phase: str, _: object) -> None:
@@ -452,12 +463,28 @@ def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table:
 class Leaving(fl.FlightServerBase):
     """Takes a stream of calls, and says at its first message that it takes no more. The end is left to the client."""
 
+    def heard(self, message: bytes) -> None:
+        pass
+
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
         writer.write_metadata(ANSWER.pack(0, 0, 0, 0, 0))
-        reader.read_chunk()
+        self.heard(reader.read_chunk().app_metadata.to_pybytes())
         writer.write_metadata(ANSWER.pack(0, 0, 1, 0, 0))
         with contextlib.suppress(fl.FlightError, pa.ArrowException):
             reader.read_all()
+
+
+def test_a_change_has_zeros_in_the_fields_that_it_does_not_use() -> None:
+    heads = []
+
+    class Listening(Leaving):
+        def heard(self, message: bytes) -> None:
+            heads.append(message[: CALL.size])
+
+    with Listening("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
+        with contextlib.closing(CallStreams(lambda _: client)) as streams, pytest.raises(OutcomeUnknownError):
+            streams.at("node").change(9, 2, 3, 4, pa.py_buffer(bytes(64)), True, WAIT_S)
+    assert heads == [CALL.pack(1, 3, 4, 2, 0, 9, 64, 1)]
 
 
 def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -> None:

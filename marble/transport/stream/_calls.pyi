@@ -11,9 +11,14 @@ from marble.transport.stream._pipeline import Pipeline
 
 @final
 class CallTable:
-    """A table as its look-ups know it: the group that it is in, its id there, and the schemas of its keys and of what is found."""
+    """A table as its reads know it: the group that it is in, its id there, and the schemas of its keys and of what is found.
 
-    def __new__(cls, group: int, table: int, key_schema: pa.Schema, lookup_schema: pa.Schema) -> Self: ...
+    `local`: it is read as the node has it, whoever leads.
+    """
+
+    def __new__(
+        cls, group: int, table: int, key_schema: pa.Schema, lookup_schema: pa.Schema, local: bool = False
+    ) -> Self: ...
 
 @final
 class Followed:
@@ -50,6 +55,14 @@ class CallStream:
 
     def get_many(self, table: CallTable, keys: pa.RecordBatch, patience_s: float) -> tuple[pa.RecordBatch, int] | None:
         """A row for each of these keys, all null where there is none, and the index of their state. None as False of `get_row`."""
+
+    def scan(
+        self, table: CallTable, payload: bytes, schema: pa.Schema, patience_s: float
+    ) -> tuple[pa.RecordBatch | None, int] | None:
+        """The rows of `schema` that `payload` asks for, or None if they need a stream, and the index of their state. None as `get_many`."""
+
+    def definition(self, group: int, name: bytes, local: bool, patience_s: float) -> bytes | None:
+        """The table of this name, as the action ``tables`` tells it, or without a name the catalog's mark. None as `get_many`."""
 
     def change(
         self, kind: int, group: int, session: int, sequence: int, payload: pa.Buffer, first: bool, patience_s: float

@@ -44,19 +44,23 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
     cdef cppclass CCallTable "marble::CallTable":
         uint32_t group, id
+        cbool local
         shared_ptr[CKeyCodec] codec
         shared_ptr[CSchema] rows
 
     cdef cppclass CCall "marble::Call":
-        uint64_t session, sequence, begins
-        uint32_t group, kind
+        uint64_t session, sequence, begins, local
+        uint32_t group, table, kind
 
     cdef cppclass CCallAnswer "marble::CallAnswer":
         uint64_t index
         int64_t value
         uint32_t outcome
 
-    const uint32_t kFailed, kAllRows
+    const uint32_t kDone, kFailed, kAllRows, kScan, kDefinition
+
+    CCall NoCall "marble::Call"()
+    CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
 
     cdef cppclass CAsked "marble::Asked":
         vector[pair[uint64_t, uint32_t]] tickets
@@ -95,7 +99,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
     cdef cppclass CCallStream "marble::CallStream":
         shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint64_t ticket, uint32_t* row)
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
-        shared_ptr[CAsked] Change(const CCall& head, const CBuffer& payload, shared_ptr[CCaller] caller)
+        shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
         void Leave(const shared_ptr[CFollowed]& followed)
@@ -125,10 +129,10 @@ cdef class CallTable:
     cdef tuple names
     cdef int key  # A column that is null where there is no row.
 
-    def __cinit__(self, uint32_t group, uint32_t table, key_schema, lookup_schema):
+    def __cinit__(self, uint32_t group, uint32_t table, key_schema, lookup_schema, cbool local=False):
         cdef shared_ptr[CSchema] keys
         self.core = make_shared[CCallTable]()
-        self.core.get().group, self.core.get().id = group, table
+        self.core.get().group, self.core.get().id, self.core.get().local = group, table, local
         schema_of(key_schema, &keys)
         schema_of(lookup_schema, &self.core.get().rows)
         raise_status(make_codec(keys, &self.core.get().codec))
@@ -248,16 +252,41 @@ cdef class CallStream:
                 with nogil:
                     self.core.get().Send()
 
-    def change(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload, cbool first, double patience_s):
-        cdef CCall head
+    cdef shared_ptr[CAsked] _ask(self, const CCall& head, const string& payload, double patience_s) except *:
+        """Null: it has no answer in time."""
         cdef shared_ptr[CAsked] asked
-        cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
-        head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, first
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().Change(head, data.get()[0], caller)
+            asked = self.core.get().Ask(head, payload, caller)
             caller.get().Wait()
-        cdef int state = asked.get().state if self._wait(caller.get(), patience_s) else 0
+        return asked if self._wait(caller.get(), patience_s) else shared_ptr[CAsked]()
+
+    def scan(self, CallTable table not None, bytes payload not None, schema, double patience_s):
+        cdef CCall head = NoCall()
+        cdef shared_ptr[CSchema] columns
+        head.kind, head.group, head.table, head.local = kScan, table.core.get().group, table.core.get().id, table.core.get().local
+        cdef shared_ptr[CAsked] asked = self._ask(head, payload, patience_s)
+        if asked.get() == NULL or asked.get().state < 0:
+            return None
+        if asked.get().answer.outcome != kDone:
+            return None, 0
+        schema_of(schema, &columns)
+        cdef CResult[shared_ptr[CRecordBatch]] rows = DecodePayload(asked.get().said, columns)
+        return (wrap_batch(rows.ValueOrDie()), asked.get().answer.index) if rows.status().ok() else None
+
+    def definition(self, uint32_t group, bytes name not None, cbool local, double patience_s):
+        cdef CCall head = NoCall()
+        head.kind, head.group, head.local = kDefinition, group, local
+        cdef shared_ptr[CAsked] asked = self._ask(head, name, patience_s)
+        if asked.get() == NULL or asked.get().state < 0 or asked.get().answer.outcome != kDone:
+            return None
+        return asked.get().said.get().ToString().rstrip(b"\0")
+
+    def change(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload, cbool first, double patience_s):
+        cdef CCall head = NoCall()
+        head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, first
+        cdef shared_ptr[CAsked] asked = self._ask(head, unwrap_buffer(payload).ValueOrDie().get().ToString(), patience_s)
+        cdef int state = 0 if asked.get() == NULL else asked.get().state
         if state == -1:
             return None
         if state != 1:

@@ -44,11 +44,12 @@ namespace marble {
 // A table as its look-ups know it.
 struct CallTable {
   uint32_t group = 0, id = 0;
+  bool local = false;  // See `Call::local`.
   std::shared_ptr<const KeyCodec> codec;
   std::shared_ptr<arrow::Schema> rows;  // of answers
 };
 
-// One call under way: keys that are looked up together, or a change.
+// One call under way: keys that are looked up together, another read, or a change.
 struct Asked {
   // kNotHere: nothing was done, nor will be; kLost: nobody knows what came of it.
   enum State { kWaits = 0, kAnswered = 1, kNotHere = -1, kLost = -2 };
@@ -94,7 +95,7 @@ class CallStream final : public LineStream {
     std::unique_lock lock(mutex_);
     AskedRef asked;
     for (const AskedRef& each : waiting_) {
-      const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group;
+      const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group && each->table->local == table->local;
       if (same && each->joins && each->keys < kTogetherMax && each->payload.size() < kBytesMax) asked = each;
     }
     if (asked == nullptr) {
@@ -126,12 +127,12 @@ class CallStream final : public LineStream {
     if (asked->tickets.empty() || holders_ == 0) SendAll(&lock);
     return asked;
   }
-  // What changes something in a group, under a stamp.
-  AskedRef Change(const Call& head, const arrow::Buffer& payload, CallerRef caller) {
+  // A call whose answer is its caller's alone.
+  AskedRef Ask(const Call& head, std::string payload, CallerRef caller) {
     auto asked = std::make_shared<Asked>();
     asked->callers.push_back(std::move(caller));
     asked->head = head;
-    asked->payload = payload.ToString();
+    asked->payload = std::move(payload);
     std::unique_lock lock(mutex_);
     waiting_.push_back(asked);
     SendAll(&lock);
@@ -293,6 +294,7 @@ class CallStream final : public LineStream {
     asked->head.group = table->group;
     asked->head.table = table->id;
     asked->head.kind = kGet;
+    asked->head.local = table->local;
     asked->table = table;
     return asked;
   }
@@ -306,8 +308,10 @@ class CallStream final : public LineStream {
   void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : followed_.empty() ? Owed::kNothing : Owed::kNews; }
 
   // What a group is asked in each of these goes out together.
-  enum Line : uint64_t { kLookUps, kChanges, kSteps, kLines };
-  static uint64_t LineOf(const Call& head) { return uint64_t{head.group} * kLines + (head.kind == kGet ? kLookUps : head.kind == kJoint ? kSteps : kChanges); }
+  enum Line : uint64_t { kReads, kLocalReads, kChanges, kSteps, kLines };
+  static uint64_t LineOf(const Call& head) {
+    return uint64_t{head.group} * kLines + (head.local ? kLocalReads : IsRead(head) ? kReads : head.kind == kJoint ? kSteps : kChanges);
+  }
   static size_t CallsOf(const Asked& asked) { return asked.callers.size() + asked.tickets.size(); }
 
   // Takes what may go now out of `waiting_`.
@@ -318,7 +322,7 @@ class CallStream final : public LineStream {
       const auto owed = owed_.find(each.first);
       if (owed == owed_.end() || each.first % kLines == kSteps) return false;
       // While one message with changes waits for the disk, another one is on its way, if that has as many.
-      return each.first % kLines == kLookUps || owed->second.messages >= kChangesMax || each.second < owed->second.calls;
+      return each.first % kLines != kChanges || owed->second.messages >= kChangesMax || each.second < owed->second.calls;
     });
     int64_t ready = 0;
     for (const auto& [line, count] : calls) ready += static_cast<int64_t>(count);

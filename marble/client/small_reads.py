@@ -1,0 +1,234 @@
+"""A client's reads that are small calls: rows by their keys, scans of few rows, and the definition of a table.
+
+Rule 1: what gets no answer here is asked for by a call of Flight, which any node answers, and which has the errors.
+Rule 2: a local read goes to the node that such a call would ask first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import struct
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Final, Literal
+
+import pyarrow as pa
+
+from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
+from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
+from marble.errors import MarbleError
+from marble.model.batches import Batches
+from marble.model.requests import ScanRequest
+from marble.model.schema import TableInfo
+from marble.runtime.deadlines import left_s, until
+from marble.runtime.settling import is_telling
+from marble.transport.stream._calls import CallStream, CallTable
+from marble.transport.wire.tables import decode_tables
+
+KEYS_MAX: Final = 16_384
+"""More are looked up in a stream of their own, where their rows need not be in one message."""
+
+BOUNDS_BYTES_MAX: Final = 16 * 1024
+"""Of the two ends of a scan's keys."""
+
+ELSEWHERE_S: Final = 0.2
+"""For how long a table is read in another way when a node has refused that."""
+
+LARGE_S: Final = 10.0
+"""For how long it is believed that all rows of a table are too many for a call."""
+
+_SCAN: Final = struct.Struct("<QIIII")
+_NO_LIMIT: Final = 2**64 - 1
+
+
+class _Place:
+    """One definition of a table, as calls know it. Times are those of ``time.monotonic()``."""
+
+    def __init__(self, group: int, info: TableInfo, local: bool) -> None:
+        self.info = info
+        self.local = local
+        self.table = CallTable(group, info.id, info.key_schema, info.lookup_schema, local)
+        self.schema = info.schema.remove_metadata()
+        self.elsewhere_until = 0.0
+        """0: nothing was refused since its definition was known to be the present one."""
+        self.large_until = 0.0
+
+
+class SmallReads:
+    """Those of the tables of one group. Thread-safe.
+
+    Parameters
+    ----------
+    group, streams, tracker
+        The group, the client's streams of calls, and what it knows of the group's nodes.
+    locate
+        Lets `tracker` know the leader, until the given moment; raises if it cannot.
+    check_open
+        Raises if the connection is closed, or another process's.
+    timeout_s
+        How long a call may take.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        streams: CallStreams,
+        tracker: EndpointTracker,
+        locate: Callable[[float], object],
+        check_open: Callable[[], None],
+        timeout_s: float,
+    ) -> None:
+        self._group = group
+        self._streams = streams
+        self._tracker = tracker
+        self._locate = locate
+        self._check_open = check_open
+        self._timeout_s = timeout_s
+        self._places: dict[tuple[int, str], _Place] = {}
+        """By the id that a caller knows, which may be a former one, and the consistency."""
+        self._leaderless_until = 0.0
+
+    def get_row(
+        self, table: TableInfo, key: tuple[object, ...], consistency: str
+    ) -> dict[str, object] | Literal[False] | None:
+        """See `marble.database.backend.InProcessBackend`."""
+        place, calls = self._way(table, consistency, self._timeout_s)
+        if calls is None:
+            return False
+        row = calls.get_row(place.table, key, SILENT_S)
+        if row is False:
+            self._refused(place)
+        return False if row is NotImplemented else row
+
+    def get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> tuple[pa.RecordBatch, int] | None:
+        """A row for each key, and the index of their state."""
+        if keys.num_rows > KEYS_MAX:
+            return None
+        place, calls = self._way(table, consistency, self._timeout_s)
+        if calls is None:
+            return None
+        found = calls.get_many(place.table, keys, SILENT_S)
+        if found is None:
+            self._refused(place)
+        return found
+
+    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`."""
+        place, calls = self._way(table, "linearizable", None)
+        return None if calls is None else calls.get_async(place.table, key)
+
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
+        """See `marble.database.backend.FarBackend`."""
+        place, calls = self._way(table, "linearizable", None)
+        asked = None if calls is None else calls.get_many_async(place.table, keys)
+        if asked is None:
+            return None
+        deadline = until(SILENT_S)
+
+        def wait() -> pa.RecordBatch | None:
+            with contextlib.suppress(TimeoutError):
+                if (rows := asked.result(max(0.0, deadline - time.monotonic()))) is not False:
+                    return rows
+            self._refused(place)
+            return None
+
+        return wait
+
+    def scan(self, table: TableInfo, request: ScanRequest) -> Batches | None:
+        """The rows that a `request` without a filter asks for, if they are few."""
+        lower, upper = request.lower or b"", request.upper or b""
+        special = request.at_index is not None or request.moment is not None or request.entries is not None
+        if special or len(lower) + len(upper) > BOUNDS_BYTES_MAX:
+            return None
+        limit = _NO_LIMIT if request.limit is None else min(request.limit, _NO_LIMIT)
+        whole, now = not lower and request.upper is None and limit == _NO_LIMIT, time.monotonic()
+        # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
+        seeks = not whole and now >= self._leaderless_until
+        place, calls = self._way(
+            table, request.consistency, min(PROBE_TIMEOUT_S, self._timeout_s / 4) if seeks else 0.0
+        )
+        if calls is None or (whole and now < place.large_until):
+            return None
+        schema, columns = place.schema, [*range(len(place.schema))]
+        if request.columns is not None:
+            columns = [schema.get_field_index(name) for name in request.columns]
+            if min(columns, default=-1) < 0:
+                return None
+            schema = pa.schema([schema.field(column) for column in columns])
+        head = _SCAN.pack(
+            limit, request.reverse | (request.upper is not None) << 1, len(columns), len(lower), len(upper)
+        )
+        payload = head + struct.pack(f"<{len(columns)}I", *columns) + lower + upper
+        found = calls.scan(place.table, payload, schema, self._patience_s())
+        if found is None:
+            self._refused(place)
+            return None
+        rows, index = found
+        if rows is None and whole:
+            place.large_until = now + LARGE_S
+        return None if rows is None else Batches(schema, [rows] if rows.num_rows else [], index)
+
+    def find(self, name: str) -> TableInfo | None:
+        """The table of this name as it is now."""
+        return _table_in(self._definition(name)) if name else None
+
+    def catalog_mark(self) -> bytes | None:
+        """Changes with any definition, and with this client's rights, and never comes back."""
+        return self._definition("")
+
+    def _definition(self, name: str) -> bytes | None:
+        self._check_open()
+        calls = None if is_telling() else self._to_leader(None)  # This alone is worth no stream.
+        return None if calls is None else calls.definition(self._group, name.encode(), False, self._patience_s())
+
+    def _patience_s(self) -> float:
+        """Leaves time for the other way."""
+        return min(SILENT_S, left_s(self._timeout_s) / 2)
+
+    def _way(self, table: TableInfo, consistency: str, seek_s: float | None) -> tuple[_Place, CallStream | None]:
+        """How `table` is read, and on which stream, if on any. `seek_s`: how long to look for a leader; None: nothing may wait."""
+        self._check_open()
+        known = table.id, consistency
+        place = self._places.get(known)
+        if place is None:
+            place = self._places[known] = _Place(self._group, table, consistency == "local")
+        if is_telling() or (place.elsewhere_until and (seek_s is None or time.monotonic() < place.elsewhere_until)):
+            return place, None
+        calls = self._to_replica() if place.local else self._to_leader(seek_s)
+        if calls is None or not place.elsewhere_until:
+            return place, calls
+        # Somebody else may have altered the table. Its caller goes on with the former id, and gets the present columns.
+        now = _table_in(calls.definition(self._group, table.name.encode(), place.local, self._patience_s()))
+        if now is None or now.origin != table.origin or not now.key_schema.equals(table.key_schema):
+            self._refused(place)
+            return place, None
+        place = self._places[known] = _Place(self._group, now, place.local)
+        return place, calls
+
+    def _to_leader(self, seek_s: float | None) -> CallStream | None:
+        if seek_s and self._tracker.leader is None:
+            try:
+                self._locate(until(seek_s))
+            except MarbleError:
+                self._leaderless_until = time.monotonic() + WITHOUT_S
+        leader = self._tracker.leader
+        return None if leader is None else self._streams.at(leader, connected=seek_s is None)
+
+    def _to_replica(self) -> CallStream | None:
+        tracker = self._tracker
+        endpoint = tracker.willing_first(tracker.given)[0]
+        # The other way finds out sooner whether it is there.
+        return self._streams.at(endpoint, connected=not tracker.node_is_fresh(endpoint))
+
+    def _refused(self, place: _Place) -> None:
+        """A call about this table got no answer; perhaps who was asked leads no more."""
+        place.elsewhere_until = time.monotonic() + ELSEWHERE_S
+        if not place.local:
+            self._tracker.leader = None
+
+
+@functools.lru_cache(maxsize=256)
+def _table_in(said: bytes | None) -> TableInfo | None:
+    return None if said is None else next(iter(decode_tables(said)), None)

@@ -1,0 +1,153 @@
+"""What small calls read: Python's part of ``marble/fast_path/called_reads.hpp``.
+
+Rule 1: who may not, asks for what is not here, or has to wait for a transaction, is sent another way, which has all answers.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import secrets
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, ParamSpec, TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from marble._core.key_codec import KeyCodec
+from marble._core.lsm import Reader
+from marble.errors import MarbleError, UnavailableError
+from marble.fast_path._client_streams import scan_small
+from marble.fast_path._replicator import Replicator
+from marble.lsm.catalog import Catalog
+from marble.lsm.keyrange import KeyRange
+from marble.lsm.machine import TableMachine
+from marble.lsm.view import TableView, expired_rows, here
+from marble.model.schema import TableInfo
+from marble.node.held_reads import holding
+from marble.node.local import LocalBackend
+from marble.transport.port.authentication import demand
+from marble.transport.security.tokens import ANYWHERE, Access
+from marble.transport.wire.tables import encode_tables
+from marble.types import INDEX_MAX
+
+DEFINITIONS_MAX: Final = 64
+"""That are kept as one client was told them."""
+
+Scan = tuple[list[int], bytes, bytes | None, bool, int]
+"""Columns by their places, the two ends of the keys, whether from the last one down, and how many rows at most."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_log = logging.getLogger("marble.server")
+
+
+def or_elsewhere(method: Callable[P, T]) -> Callable[P, T | None]:
+    """Give None in the place of an error, which sends the caller another way."""
+
+    @functools.wraps(method)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        try:
+            return method(*args, **kwargs)
+        except MarbleError:
+            return None
+        except Exception:
+            # The fault is ours, and costs speed at most.
+            _log.exception("%s failed in a stream of calls", method.__name__)
+            return None
+
+    return call
+
+
+class CallReads:
+    """Those of one client's stream, whose `context` this is: see `marble.fast_path._client_streams.ClientCalls`."""
+
+    def __init__(self, backend: LocalBackend, context: Any) -> None:
+        self._backend = backend
+        self._node = backend.node
+        self._context = context
+        self._told: dict[bytes, tuple[TableInfo, bytes]] = {}
+        self._mark: tuple[Callable[[], Catalog | None], bytes] = lambda: None, b""
+
+    @or_elsewhere
+    def open(self, group: int, table: int) -> Replicator | None:
+        machine = self._machine(group)
+        demand(self._context, Access.READ, machine.table(table).name if table else ANYWHERE)
+        return None if self._backend.only_read else self._node.replicator(group)
+
+    @or_elsewhere
+    def present(self, group: int, table: int, index: int) -> tuple[int, Reader | None]:
+        view = self._view(group, table, index)
+        plain = view.expired_until is None and view.info.span is None and not view.info.held
+        return view.index, _reader_of(view) if plain else None
+
+    @or_elsewhere
+    def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch, int] | None:
+        view = self._view(group, table, index)
+        wanted = KeyCodec(view.info.key_schema).decode(keys)
+        return None if holding(view.info, wanted) else (view.get_many(wanted), view.index)
+
+    @or_elsewhere
+    def scan(self, group: int, table: int, asked: Scan, index: int) -> tuple[pa.RecordBatch | None, int]:
+        view = self._view(group, table, index)
+        return None if view.info.held else _scan(view, *asked), view.index
+
+    @or_elsewhere
+    def definition(self, group: int, name: bytes, index: int) -> bytes | None:
+        catalog = self._machine(group, index).catalog
+        if not name:
+            if self._mark[0]() is not catalog:
+                self._mark = weakref.ref(catalog), secrets.token_hex(16).encode()
+            return self._mark[1]
+        info = catalog.by_name.get(name.decode(errors="replace"))
+        if info is None:
+            return None
+        demand(self._context, Access.READ, info.name)
+        told = self._told.get(name)
+        # Tables that are equal may have other indexes.
+        if told is None or told[0] is not info:
+            if len(self._told) >= DEFINITIONS_MAX:
+                self._told.clear()
+            told = self._told[name] = info, encode_tables([info])
+        return told[1]
+
+    def _machine(self, group: int, index: int = 0) -> TableMachine:
+        """When it has applied entry `index`."""
+        machine = self._node.machines.get(group)
+        if not isinstance(machine, TableMachine):
+            raise UnavailableError(f"group {group} has no tables here")
+        self._node.catch_up(group, index)
+        return machine
+
+    def _view(self, group: int, table: int, index: int) -> TableView:
+        view = self._machine(group, index).read(table)
+        if view.info.id != table:
+            raise UnavailableError(f"table {view.info.name!r} has other columns by now")
+        return view
+
+
+def _reader_of(view: TableView) -> Reader:
+    return view.snapshot if isinstance(view.snapshot, Reader) else Reader([view.snapshot])
+
+
+def _scan(
+    view: TableView, columns: list[int], lower: bytes, upper: bytes | None, reverse: bool, limit: int
+) -> pa.RecordBatch | None:
+    """As `scan_small`, of a table whose rows expire, or of which only some keys are here."""
+    info, keys = view.info, KeyRange(lower, upper)
+    if info.span is not None:
+        keys = here(info.name, info.span, keys)
+    if view.expired_until is None:
+        return scan_small(_reader_of(view), columns, keys.lower, keys.upper, reverse, limit)
+    read = [*dict.fromkeys([*columns, info.schema.get_field_index(info.options.ttl_column)])]
+    # Rows that have expired do not count for the limit.
+    for most in (limit, INDEX_MAX):
+        rows = scan_small(_reader_of(view), read, keys.lower, keys.upper, reverse, most)
+        if rows is None:
+            break
+        living = rows.filter(pc.invert(expired_rows(rows, info, view.expired_until)))
+        if rows.num_rows < most or living.num_rows >= limit:
+            return living.select(range(len(columns))).slice(0, min(limit, living.num_rows))
+    return None

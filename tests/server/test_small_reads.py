@@ -1,0 +1,270 @@
+"""Scans of few rows, local reads and definitions as small calls: they find what the calls of Flight find."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import random
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.flight as fl
+import pytest
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.test_calls import ANSWER, CALL, connect
+
+import marble.aio
+from marble.client.client import RemoteBackend
+from marble.client.small_reads import SmallReads
+from marble.errors import UnavailableError, UsageError
+from marble.runtime.deadlines import within
+from marble.transport.wire.tables import CALLS
+
+T = TypeVar("T")
+
+EVENTS = pa.schema(
+    [
+        pa.field("user", pa.string(), nullable=False),
+        pa.field("number", pa.int32()),
+        pa.field("tags", pa.list_(pa.string()), metadata={"about": "any"}),
+        pa.field("at", pa.timestamp("us", "UTC")),
+    ]
+)
+SCAN = struct.Struct("<QIIII")
+
+
+class OtherWayError(Exception):
+    pass
+
+
+def by_call(read: Callable[[], T]) -> T:
+    """What `read` gives, as soon as it needs no call of Flight."""
+
+    def refuse(*_: object) -> None:
+        raise OtherWayError
+
+    def attempt() -> list[T]:
+        with pytest.MonkeyPatch.context() as patch, contextlib.suppress(OtherWayError):
+            patch.setattr(RemoteBackend, "_call", refuse)
+            return [read()]
+        read()
+        return []
+
+    return eventually(attempt, "a read by a small call")[0]
+
+
+def by_stream(scan: marble.database.Scan) -> pa.Table:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SmallReads, "scan", lambda *_: None)
+        return scan.to_table()
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("small_reads"), range_bytes_max=2048, **PATIENT)
+    yield cluster
+    cluster.stop()
+
+
+def some_scan(table: marble.Table, chance: random.Random) -> marble.database.Scan:
+    user, number = f"u{chance.randrange(12)}", chance.randrange(20)
+    where = [{}, {"prefix": user}, {"prefix": user, "between": (number, 12)}, {"between": (None, (user, number))}]
+    return table.scan(
+        chance.choice([None, chance.sample(EVENTS.names, chance.randint(1, 4))]),
+        chance.choice([None, None, pc.field("number") > number, pc.field("user") == user]),
+        reverse=chance.random() < 0.5,
+        limit=chance.choice([None, None, 0, 1, 7, 10**9]),
+        **chance.choice(where),
+    )
+
+
+KINDS: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "expiring": {"ttl": datetime.timedelta(hours=1), "ttl_column": "at"},
+    "hashed": {"partitions": 3},
+    "ranged": {"partitions": 3, "partition_by": "range"},
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> None:
+    chance, now = random.Random(kind), datetime.datetime.now(datetime.UTC)
+    times, seen = [None, now, now - datetime.timedelta(days=1)], 0
+    with connect(shared) as db:
+        table = db.create_table(kind, EVENTS, ["user", "number"], **KINDS[kind])
+        for _ in range(3):
+            keys = [(f"u{chance.randrange(10)}", chance.randrange(20)) for _ in range(100)]
+            table.write([{"user": u, "number": n, "tags": [u] * (n % 3), "at": chance.choice(times)} for u, n in keys])
+            table.delete(keys[:20])
+            for _ in range(30):
+                scan = some_scan(table, chance)
+                # A scan of everything looks for no leader.
+                found = by_call(lambda scan=scan: (table.scan(limit=1).to_table(), scan.to_table())[1])
+                assert found.equals(by_stream(scan), check_metadata=True), scan
+                seen += found.num_rows
+            for server in shared.servers.values():
+                server.take_snapshot()
+    assert seen > 500
+
+
+def test_a_small_scan_says_which_state_it_has_read(shared: Cluster, table: str) -> None:
+    with connect(shared) as db:
+        found = db.table(table)
+        index, scan = found.write(rows(0, 3)), found.scan(limit=5)
+        assert by_call(scan.to_table).num_rows == 3
+        assert index <= scan.index < found.write(rows(3, 4))
+
+
+@pytest.mark.parametrize("why", ["many rows", "a long row", "many deleted rows"])
+def test_what_would_hold_other_calls_up_comes_whole_by_a_stream(
+    shared: Cluster, table: str, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with connect(shared) as db:
+        found = db.table(table)
+        expected = rows(0, 1, "x" * 300_000) if why == "a long row" else rows(0, 100_000)
+        found.write(expected)
+        if why == "many deleted rows":
+            shared.servers[shared.leader()].take_snapshot()
+            found.delete(list(range(99_999)))
+            expected = expected.slice(99_999)
+        by_call(found.scan(between=(-9, -1)).to_table)
+        streams, begin = [], RemoteBackend._begin_scan
+        monkeypatch.setattr(RemoteBackend, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
+        assert found.scan(between=(0, None)).to_table().to_pydict() == expected.to_pydict()
+        assert len(streams) == 1
+
+
+def test_local_reads_follow_their_replica_and_need_no_other(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster()
+    follower = cluster.follower()
+    with connect(cluster) as db, marble.connect(f"grpc://{cluster.config.endpoints[follower]}") as near:
+        written = db.create_table("t", SCHEMA, ["id"])
+        table = near.table("t")
+        for name in "abc":
+            written.write({"id": 1, "name": name})
+            cluster.servers[follower].backend.confirm()
+            assert by_call(lambda: table.get(1, consistency="local")) == {"id": 1, "name": name}
+        for node in cluster.servers.keys() - {follower}:
+            cluster.stop_node(node)
+        assert by_call(lambda: table.get_many([2, 1], consistency="local"))["name"].to_pylist() == [None, "c"]
+        assert by_call(table.scan(consistency="local").to_table).num_rows == 1
+
+
+@pytest.mark.parametrize("read", ["scan", "table", "tables"])
+def test_a_leader_without_the_others_answers_no_read(make_cluster: Callable[..., Cluster], read: str) -> None:
+    cluster = make_cluster(**PATIENT)
+    cluster.create_table("t")
+    with connect(cluster) as db:
+        table = db.table("t")
+        asked = {"scan": table.scan(limit=1).to_table, "table": lambda: db.table("t"), "tables": db.tables}[read]
+        by_call(lambda: (table.get(1), asked()))
+        for node in cluster.servers.keys() - {cluster.leader()}:
+            cluster.stop_node(node)
+        with pytest.raises(UnavailableError), within(1.0):
+            asked()
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "local"])
+def test_who_knew_former_columns_comes_back_to_small_calls(shared: Cluster, table: str, consistency: Any) -> None:
+    with connect(shared) as db, connect(shared) as other:
+        old = db.table(table)
+        old.write(rows(1, 2))
+        by_call(lambda: old.get(1, consistency=consistency))
+        other.table(table).alter(add={"more": pa.int8()}, drop=["name"])
+        for server in shared.servers.values():
+            server.backend.confirm()
+        assert by_call(lambda: old.get(1, consistency=consistency)) == {"id": 1, "more": None}
+        assert by_call(old.scan(limit=1, consistency=consistency).to_table).to_pylist() == [{"id": 1, "more": None}]
+        with pytest.raises(UsageError, match="name"):
+            old.scan(["name"], limit=1, consistency=consistency).to_table()
+
+
+def test_a_name_means_the_table_as_it_is_now(shared: Cluster, table: str) -> None:
+    with connect(shared) as db, connect(shared) as other:
+        busy = db.create_table("busy", SCHEMA, ["id"])
+        for change in (
+            lambda: other.create_index(table, ["name"]),
+            lambda: other.table(table).alter(add={"more": pa.int8()}),
+            lambda: (other.drop_table(table), other.create_table(table, SCHEMA, ["name"])),
+        ):
+            by_call(lambda: (busy.get(0), db.table(table), db.tables()))
+            change()
+            busy.write(rows(0, 1))
+            found = [db.table(table).info, next(each for each in db.tables() if each.name == table)]
+            now = shared.servers[1].database.table(table).info
+            assert [(each, each.indexes) for each in found] == [(now, now.indexes)] * 2
+        other.drop_table(table)
+        with pytest.raises(UsageError, match="there is no table"):
+            db.table(table)
+
+
+def test_a_transaction_asks_for_a_name_once_unless_it_changes_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        asked, find = [], db.table
+        monkeypatch.setattr(db, "table", lambda name: asked.append(name) or find(name))
+        with db.transaction() as t:
+            t.write("t", rows(0, 1))
+            t.write("t", rows(1, 2))
+            assert asked == ["t"]
+            table.alter(add={"more": pa.int8()})
+            t.write("t", {"id": 2, "name": "c", "more": 1})
+        assert table.scan().to_table()["more"].to_pylist() == [None, None, 1]
+
+
+def test_transactions_of_tasks_neither_fetch_nor_open_all_tables(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared.create_table("beside_the_one_of_tasks")
+    opened, make = set(), marble.Table.__init__
+    monkeypatch.setattr(marble.Table, "__init__", lambda *args: opened.add(args[2].name) or make(*args))
+
+    async def write(db: marble.aio.Database) -> int | None:
+        async with db.transaction() as t:
+            t.write(table, rows(0, 1))
+        return t.index
+
+    async def main() -> int | None:
+        loop = asyncio.get_running_loop()
+        async with marble.aio.connect("grpc://" + ",".join(shared.config.endpoints.values())) as db:
+            return await asyncio.to_thread(by_call, lambda: asyncio.run_coroutine_threadsafe(write(db), loop).result())
+
+    assert asyncio.run(main())
+    assert opened == {table}
+
+
+@pytest.mark.parametrize("kind", ["plain", "expiring"])
+def test_any_payload_gets_an_answer(shared: Cluster, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Sound scans with bytes changed or cut off, as any kind of read."""
+    chance = random.Random(kind)
+    with connect(shared) as db:
+        table = db.create_table(f"fuzzed_{kind}", EVENTS, ["user", "number"], **KINDS[kind])
+        table.write([{"user": f"u{number}", "number": number, "tags": [], "at": None} for number in range(50)])
+        shared.servers[shared.leader()].take_snapshot()
+        table.delete(("u1", 1))
+    calls, numbers = [], range(1, 4001)
+    for number in numbers:
+        payload = bytearray(SCAN.pack(9, 2, 3, 2, 2) + struct.pack("<3I", 2, 0, 1) + b"u1u4")
+        for _ in range(chance.randrange(4)):
+            payload[chance.randrange(len(payload))] = chance.choice([0, 1, 3, 4, 127, 128, 255])
+        payload = payload[: chance.choice([40, 40, 40, 32, 24, 8, 0])]
+        read, id_ = chance.choice([128, 130, 130, 130, 131]), chance.choice([*[table.info.id] * 4, 0, 10**6])
+        calls.append(CALL.pack(number, 0, 0, 0, id_, read, len(payload), 0) + payload)
+    outcomes = {}
+    with fl.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as client:
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), fl.FlightCallOptions(timeout=WAIT_S))
+        writer.begin(pa.schema([]))
+        reader.read_chunk()
+        writer.write_metadata(b"".join(calls))
+        while len(outcomes) < len(numbers):
+            said = reader.read_chunk().app_metadata.to_pybytes()
+            while said:
+                number, _, outcome, size, _ = ANSWER.unpack_from(said)
+                outcomes[number], said = outcome, said[ANSWER.size + size :]
+        writer.close()
+    assert {0, 1} <= set(outcomes.values()) <= {0, 1, 5}
+    assert "failed in a stream of calls" not in caplog.text
