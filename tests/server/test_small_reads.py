@@ -86,7 +86,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "expiring": {"ttl": datetime.timedelta(hours=1), "ttl_column": "at"},
     "hashed": {"partitions": 3},
-    "ranged": {"partitions": 3, "partition_by": "range"},
+    "ranged": {"partitions": 3, "partition_by": marble.ranges},
 }
 
 

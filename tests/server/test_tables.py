@@ -15,6 +15,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused
 import marble
 from marble._core.key_codec import KeyCodec
 from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.small_reads import SmallReads
 from marble.database import Database
 from marble.errors import UsageError
 from marble.lsm import payload
@@ -62,13 +63,16 @@ def test_only_rows_that_a_filter_leaves_possible_travel(
 ) -> None:
     made = database.table(table)
     made.write(rows(0, 1000))
-    sent = []
+    called, sent = [], []
     ticket = flight.Ticket
+    # A small call that gets no answer, so that the stream is asked, too.
+    monkeypatch.setattr(SmallReads, "scan", lambda _, __, request: called.append(request))
     monkeypatch.setattr("marble.client.client.fl.Ticket", lambda data: sent.append(data) or ticket(data))
     assert ids(made.scan(["id"], (pc.field("id") >= 10) & (pc.field("id") < 13), limit=2)) == [10, 11]
     lower, upper = encoded(10, 13)
     # The filter is a range of keys and nothing else, so that the server knows which rows are the first.
     assert sent == [encode_ticket(table, ScanRequest(("id",), None, lower, upper, limit=2))]
+    assert [encode_ticket(table, request) for request in called] == sent
 
 
 @pytest.mark.long(sample=1)
