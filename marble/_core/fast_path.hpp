@@ -23,6 +23,7 @@
 
 #include "entry_batch.hpp"
 #include "frame.hpp"
+#include "last_writes.hpp"
 #include "questions.hpp"
 #include "recent_entries.hpp"
 
@@ -162,6 +163,7 @@ class FastPathLeader {
   FastPathLog log;
   Questions questions;   // to the other voters
   RecentEntries recent;  // kept while somebody follows tables
+  LastWrites last_writes;
 
   // `node` is to get what comes from now on; all before has been sent to it. `votes`: it counts for the majority.
   void AddPeer(uint64_t node, bool votes, uint64_t match) {
@@ -178,8 +180,10 @@ class FastPathLeader {
     }
   }
 
-  // Takes an entry in, at the index that is returned. `certain`: nothing can keep it from taking effect, once it is committed.
-  uint64_t Append(ProposalData entry, uint64_t time_us, bool certain = false) {
+  // Takes an entry in, at the index that is returned. `certain`: nothing can keep it from taking effect, once it is committed. `slots`: all that it
+  // changes; none: that is not known.
+  uint64_t Append(ProposalData entry, uint64_t time_us, bool certain = false, const LastWrites::Slots& slots = {}) {
+    last_writes.Note(last_ + 1, slots);
     if (!certain) uncertain_.push_back(last_ + 1);
     fresh_.push_back(std::move(entry));
     time_us_ = std::max(time_us_, time_us);

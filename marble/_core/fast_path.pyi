@@ -6,6 +6,13 @@ from typing import Self, final
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
+from marble._core.plain_table import PlainTable
+
+def slots_of_change(table: PlainTable, rows: pa.RecordBatch | None = None) -> list[int]:
+    """What a write of `rows`, which are right for `table`, shares with the reads that depend on it. None: any rows may change."""
+
+def slots_of_read(table: int, keys: Sequence[bytes] | None = None) -> list[int]:
+    """The same of a look-up of encoded `keys`. None: of a scan."""
 
 @final
 class FastPathLeader:
@@ -23,8 +30,14 @@ class FastPathLeader:
     def drop_peer(self, node: int) -> None:
         """`node` gets nothing from here any more: the core looks after it."""
 
-    def append(self, proposal: Proposal, time_us: int, certain: bool = False) -> int:
-        """Take an entry in; its index. `certain`: nothing can keep it from taking effect, once it is committed."""
+    def append(self, proposal: Proposal, time_us: int, certain: bool = False, slots: Sequence[int] = ()) -> int:
+        """Take an entry in; its index. `certain`: nothing can keep it from taking effect, once it is committed.
+
+        `slots`: all that it changes; none: that is not known.
+        """
+
+    def last_write(self, index: int, slots: Sequence[int]) -> int:
+        """The entry that must be applied for a read with these slots to find all up to entry `index`."""
 
     def keep_recent(self) -> None:
         """Keep what is committed from now on, as far as it is not much, for `recent`."""

@@ -8,6 +8,7 @@ from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr, unique_ptr
+from libcpp.string cimport string
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
@@ -15,6 +16,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 
 from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, wrap_batch
 from marble._core.entry_batch cimport Proposal, ProposalData
+from marble._core.plain_table cimport CPlainTable, PlainTable
 
 
 cdef extern from "fast_path.hpp" namespace "marble" nogil:
@@ -41,6 +43,14 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         void Begin(uint64_t commit)
         CResult[CFoundEntries] After(uint64_t since, const vector[uint32_t]& tables)
 
+    cdef cppclass CLastWrites "marble::LastWrites":
+        uint64_t Before(uint64_t index, const vector[uint32_t]& slots)
+
+    vector[uint32_t] OfWrite "marble::LastWrites::OfWrite"(const CPlainTable& table, const CRecordBatch& rows)
+    vector[uint32_t] OfTable "marble::LastWrites::OfTable"(uint32_t table)
+    vector[uint32_t] OfLookUp "marble::LastWrites::OfLookUp"(uint32_t table, const vector[string]& keys)
+    vector[uint32_t] OfScan "marble::LastWrites::OfScan"(uint32_t table)
+
     cdef cppclass CQuestions "marble::Questions":
         uint64_t AddRead()
         void GiveUp()
@@ -61,9 +71,10 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         CFastPathLog log
         CQuestions questions
         CRecentEntries recent
+        CLastWrites last_writes
         void AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)
-        uint64_t Append(ProposalData entry, uint64_t time_us, cbool certain)
+        uint64_t Append(ProposalData entry, uint64_t time_us, cbool certain, const vector[uint32_t]& slots)
         CStatus Cut()
         CResult[CEntryRun] NextAppend(uint64_t node)
         void Matched(uint64_t node, cbool votes, uint64_t index)
@@ -100,6 +111,18 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
 
 
 import_pyarrow()
+
+
+def slots_of_change(PlainTable table not None, rows=None):
+    cdef shared_ptr[CRecordBatch] batch
+    if rows is None:
+        return OfTable(table.core.id)
+    batch_of(rows, &batch)
+    return OfWrite(table.core, batch.get()[0])
+
+
+def slots_of_read(uint32_t table, keys=None):
+    return OfScan(table) if keys is None else OfLookUp(table, keys)
 
 
 cdef list batches_of(vector[CEntryRun]& runs):
@@ -173,8 +196,11 @@ cdef class FastPathLeader(_Log):
     def drop_peer(self, uint64_t node):
         self.core.get().DropPeer(node)
 
-    def append(self, Proposal proposal not None, uint64_t time_us, cbool certain=False):
-        return self.core.get().Append(proposal.value, time_us, certain)
+    def append(self, Proposal proposal not None, uint64_t time_us, cbool certain=False, slots=()):
+        return self.core.get().Append(proposal.value, time_us, certain, slots)
+
+    def last_write(self, uint64_t index, vector[uint32_t] slots):
+        return self.core.get().last_writes.Before(index, slots)
 
     def keep_recent(self):
         self.core.get().recent.Begin(self.core.get().commit())

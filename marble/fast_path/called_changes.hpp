@@ -63,7 +63,7 @@ class CalledChanges {
     std::memcpy((*own)->mutable_data(), payload->data(), static_cast<size_t>(payload->size()));
     entry.payload = *std::move(own);
     UnderWay* under = under_.at({call.group, call.session}).get();
-    const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early, slots);
+    const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early, std::move(slots));
     // What is known of the group may be old.
     if (taken != Replicator::Taken::kYes) std::erase_if(tables_, [&call](const auto& each) { return std::get<0>(each.first) == call.group; });
     return taken == Replicator::Taken::kNo ? nullptr : under->group;

@@ -32,7 +32,6 @@
 #include "peer_streams.hpp"
 #include "../logstore/frame_appender.hpp"
 #include "fast_path.hpp"
-#include "last_writes.hpp"
 
 namespace marble {
 
@@ -94,7 +93,6 @@ class Replicator final : public GroupEnd {
     ++lend_;
     follows_ = 0;
     follower_.reset();
-    last_writes_ = {};
     sequences_.clear();
     other_ = held_ = last;
     awaited_.clear();
@@ -156,8 +154,8 @@ class Replicator final : public GroupEnd {
   void Rest(bool asleep) {
     asleep_ = asleep;
     if (!asleep) return;
-    last_writes_ = {};
     is_read_ = false;
+    if (leader_) leader_->last_writes = {};
     if (follower_) follower_->log.Forget(follower_->log.last() + 1);
     if (leader_ && leader_->recent.kept()) leader_->recent.Skip(leader_->commit());
   }
@@ -359,7 +357,7 @@ class Replicator final : public GroupEnd {
   uint64_t LastWrite(uint64_t index, const LastWrites::Slots& slots) {
     is_read_ = true;
     const std::lock_guard lock(mutex_);
-    return leader_ ? last_writes_.Before(index, slots) : index;
+    return leader_ ? leader_->last_writes.Before(index, slots) : index;
   }
   // Sends the questions that may go now, and the replies to those of followers.
   void Ask() {
@@ -711,10 +709,8 @@ class Replicator final : public GroupEnd {
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }
 
   // Takes in what is answered when it is committed.
-  uint64_t AppendCertain(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots = {}) {
-    const uint64_t index = leader_->Append(std::move(entry), now_us, /*certain=*/true);
-    last_writes_.Note(index, slots);
-    return certain_.emplace_back(index);
+  uint64_t AppendCertain(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots) {
+    return certain_.emplace_back(leader_->Append(std::move(entry), now_us, /*certain=*/true, slots));
   }
   // None while nobody asks for them.
   LastWrites::Slots SlotsOf(const PlainTable& table, std::shared_ptr<RecordBatch> rows) const {
@@ -763,7 +759,8 @@ class Replicator final : public GroupEnd {
 
   // Takes in a change that came as call `number`. `early`: applying it cannot fail, and it comes for the first time. Then it is answered when it is
   // committed, if its session keeps what it gives: that is used, and later numbers have not made it forget this one.
-  Taken TakeChange(ClientStream* client, uint64_t number, uint64_t known_at, ProposalData entry, bool early, const LastWrites::Slots& slots) {
+  Taken TakeChange(ClientStream* client, uint64_t number, uint64_t known_at, ProposalData entry, bool early, LastWrites::Slots slots) {
+    if (!is_read_) slots.clear();
     SetChecksum(&entry);
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
@@ -777,8 +774,7 @@ class Replicator final : public GroupEnd {
     const bool used = now_us < client->last_us + kSessionIdleUs;
     if (used) client->last_us = now_us;
     early = early && same && used && sequence + kLateMax > latest;
-    const uint64_t index = early ? AppendCertain(std::move(entry), now_us) : leader_->Append(std::move(entry), now_us);
-    if (is_read_) last_writes_.Note(index, slots);
+    const uint64_t index = early ? AppendCertain(std::move(entry), now_us, slots) : leader_->Append(std::move(entry), now_us, /*certain=*/false, slots);
     if (early) {
       Owe(client, {index, 0, bytes, came, number});
     } else {
@@ -1000,8 +996,7 @@ class Replicator final : public GroupEnd {
   std::vector<ClientStream*> clients_;                   // thousands, perhaps: one for each table of each client
   std::deque<std::pair<uint64_t, ClientStream*>> owed_;  // entries that are not committed yet, and who waits for that
   std::vector<Reader> readers_;
-  LastWrites last_writes_;  // of this lend
-  std::atomic<bool> is_read_ = false;
+  std::atomic<bool> is_read_ = false;  // Else nobody needs to know what was written last.
   std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last
   std::vector<Reply> replies_;                                  // that are still to be sent
   TableFollowers followers_;

@@ -17,6 +17,8 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
+from marble._core.fast_path import slots_of_read
+from marble._core.key_codec import KeyCodec
 from marble.errors import (
     ConditionError,
     CorruptionError,
@@ -201,11 +203,18 @@ class Client:
         elif operation.kind == "read":
             found: Future[int] = promise()
             found.add_done_callback(partial(self._heard, self._read, operation, number))
-            node.read_index(operation.group, found, self._loop.chance(0.5))
+            node.read_index(operation.group, found, self._loop.chance(0.5), self._slots(operation))
         else:
             done: Future[Committed] = promise()
             done.add_done_callback(partial(self._heard, self._written, operation, number))
             node.propose(operation.group, self._proposal(operation), done)
+
+    def _slots(self, read: Operation) -> list[int]:
+        """Which writes it waits for; none: all. Every fourth one is a scan, of which the client looks at one row."""
+        if not self._context.plan.row_reads:
+            return []
+        keys = KeyCodec(KEY_SCHEMA).encode(self._key(read.key)).to_pylist()
+        return slots_of_read(self._workload.tables[read.group], keys if read.number % 4 else None)
 
     def _proposal(self, operation: Operation) -> Proposal:
         if operation.kind == "create":

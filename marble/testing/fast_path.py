@@ -239,17 +239,24 @@ class SimulatedReplicator:
     # -- what its threads do -------------------------------------------------------------------------------------------
 
     def write(
-        self, proposal: Proposal, future: Future[Committed], known_at: int = INDEX_MAX, *, until_applied: bool = False
+        self,
+        proposal: Proposal,
+        future: Future[Committed],
+        known_at: int = INDEX_MAX,
+        *,
+        until_applied: bool = False,
+        slots: Sequence[int] = (),
     ) -> bool:
         """Take in a write, and answer it when it is committed, as nothing can go wrong; or else `until_applied`.
 
-        `known_at`: its table was looked at when this entry had been applied. False: others are to take it.
+        `known_at`: its table was looked at when this entry had been applied. `slots`: as for `FastPathLeader.append`. False: others are
+        to take it.
         """
         check(not self._held, "a borrower acts while somebody holds it")
         if not isinstance(self._kernel, FastPathLeader) or self._other > known_at:
             return False
         writes = self._unapplied if until_applied else self._writes
-        writes[self._kernel.append(proposal, self._time_us, not until_applied)] = future
+        writes[self._kernel.append(proposal, self._time_us, not until_applied, slots)] = future
         self._changed()  # The witness compares what peers say with the leader's core.
         self.send()
         self._after(self.sync)
@@ -277,6 +284,10 @@ class SimulatedReplicator:
         self._ask(kernel)
         self._tell_readers(kernel)
         return True
+
+    def last_write(self, index: int, slots: Sequence[int]) -> int:
+        """See `FastPathLeader.last_write`."""
+        return self._kernel.last_write(index, slots) if isinstance(self._kernel, FastPathLeader) else index
 
     def _ask(self, kernel: FastPathLeader) -> None:
         """Send the questions that may go now."""

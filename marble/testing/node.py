@@ -240,10 +240,10 @@ class SimulatedNode:
         assert self._process is not None
         self._when_awake(self._process.propose, group, proposal, future)
 
-    def read_index(self, group: int, future: Future[int], lease: bool) -> None:
+    def read_index(self, group: int, future: Future[int], lease: bool, slots: Sequence[int] = ()) -> None:
         """Take a client's read."""
         assert self._process is not None
-        self._when_awake(self._process.read_index, group, future, lease)
+        self._when_awake(self._process.read_index, group, future, lease, slots)
 
     def act(self, group: int, action: Callable[[Driver], object]) -> None:
         """Let an operator do something with the driver of `group`, if the node can hear."""

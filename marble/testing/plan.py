@@ -163,6 +163,7 @@ class Plan:
     tables: TableFiles | None = None
     """None: tables are in memory, and in snapshots."""
     tick_us: int = 100 * MILLISECOND
+    apply_us: int = MILLISECOND
     election_ticks: int = 10
     heartbeat_ticks: int = 2
     election_spread_ticks: int = 0
@@ -185,6 +186,8 @@ class Plan:
     follower_reads: bool = False
     """Followers, too, have reads confirmed by who borrows their logs. That changes all that follows in a history, so only one plan has
     it: planted bugs and former faults need the others' histories as they are."""
+    row_reads: bool = False
+    """A read at such a leader waits only until the writes of its row are applied. One plan has it, for the same reason."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0
@@ -301,6 +304,20 @@ PLANS: Final[dict[str, Plan]] = {
             company=0.8,
             follower_reads=True,
         ),
+        # Reads come while writes are answered and not applied yet, of their rows and of others.
+        replace(
+            _CALM,
+            name="row-reads",
+            network=NetworkFaults(500, cuts=0.3, cut_us=2_000_000),
+            disk=DiskFaults(sync_us=5_000, slow=0.1, slow_us=100_000),
+            process=ProcessFaults(0.05, 0.05, 500_000, elections=0.2),
+            operations=Operations(transfers=0.3),
+            load=Load(clients=12, think_us=10_000, timeout_us=500_000, keys=8, reads=0.6, exact=0.1, stray=0.02),
+            apply_us=30 * MILLISECOND,
+            lending=0.9,
+            older=0.0,
+            row_reads=True,
+        ),
         # Tables in files, and all that may befall a disk between two of its operations.
         replace(
             _CALM,
@@ -400,7 +417,9 @@ SCENARIOS: Final[dict[str, Plan]] = {
 
 SWARM: Final = "swarm"
 SWARM_FILES: Final = "swarm-files"
-_IN_MEMORY: Final = [name for name, plan in PLANS.items() if plan.tables is None and not plan.follower_reads]
+_IN_MEMORY: Final = [
+    name for name, plan in PLANS.items() if plan.tables is None and not (plan.follower_reads or plan.row_reads)
+]
 
 
 def plan_for(name: str, seed: int, nodes: int = 0) -> Plan:

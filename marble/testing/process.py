@@ -14,10 +14,13 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
+from marble._core.fast_path import slots_of_change
+from marble._core.plain import plain_table
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshots import SnapshotStore
+from marble.lsm import payload
 from marble.model.features import GATED, LEVEL_OF, FeatureLevel
 from marble.model.machine import FeatureMachine
 from marble.raft.core import Raft
@@ -229,11 +232,26 @@ class SimulatedProcess:
         called = proposal.kind in CALLED and self._knows(group, proposal.kind)
         if borrower is not None and (plain or called) and self._loop.chance(0.5):
             self._groups.settle()
-            if borrower.write(proposal, future, until_applied=not plain):
+            if borrower.write(proposal, future, until_applied=not plain, slots=self._slots(group, proposal)):
                 self._context.injected["writes taken by borrowers"] += 1
                 return
         self.replicas[group].offers.append((proposal, future))
         self._pump_soon()
+
+    def _slots(self, group: int, proposal: Proposal) -> list[int]:
+        """All that it changes, if that is known and anybody asks."""
+        if not self._context.plan.row_reads or proposal.kind is EntryKind.LEASE:
+            return []
+        assert proposal.payload is not None
+        infos = self.replicas[group].machine.catalog.by_id
+        written = proposal.kind is EntryKind.WRITE
+        operations = [] if written else payload.operations_done(proposal.kind, proposal.payload)
+        slots: list[int] = []
+        for table in [proposal.table] if written else [each.table for each in operations]:
+            if table not in infos or (plain := plain_table(infos[table])) is None:
+                return []
+            slots += slots_of_change(plain, payload.decode_rows(proposal.payload, infos[table]) if written else None)
+        return slots
 
     def changes_at_commit(
         self, group: int, since: int, tables: Sequence[int]
@@ -259,13 +277,13 @@ class SimulatedProcess:
         self._check(self.replicas[group])
         self._pump_soon()
 
-    def read_index(self, group: int, future: Future[int], lease: bool) -> None:
-        """Take a client's read."""
+    def read_index(self, group: int, future: Future[int], lease: bool, slots: Sequence[int] = ()) -> None:
+        """Take a client's read. With `slots` it waits only for the writes that share one."""
         borrower = self._borrowers.get(group)
         if borrower is not None and self._loop.chance(0.5):
             self._groups.settle()
             confirmed: Future[int] = promise()
-            confirmed.add_done_callback(partial(self._confirmed, group, future))
+            confirmed.add_done_callback(partial(self._confirmed, group, future, slots))
             if borrower.read(confirmed):
                 self._context.injected["reads taken by borrowers"] += 1
                 return
@@ -273,11 +291,16 @@ class SimulatedProcess:
         self.replicas[group].pending.add_read(future, self.clock.monotonic(), lease)
         self._pump_soon()
 
-    def _confirmed(self, group: int, future: Future[int], confirmed: Future[int]) -> None:
+    def _confirmed(self, group: int, future: Future[int], slots: Sequence[int], confirmed: Future[int]) -> None:
         """A read that a borrower took may be answered when that entry is applied."""
         error = confirmed.exception()
         if error is not None:
             future.set_exception(error)
+            return
+        applied = self.replicas[group].machine.applied_index
+        if slots and self._borrowers[group].last_write(confirmed.result(), slots) <= applied:
+            self._context.injected["reads that passed writes"] += applied < confirmed.result()
+            future.set_result(confirmed.result())
             return
         self.replicas[group].pending.add_applied(future, confirmed.result(), self.clock.monotonic())
         self._loop.after(0, self._if_alive, self._life, self._pump_soon)
@@ -332,7 +355,8 @@ class SimulatedProcess:
             self._unsynced.extend(writes)
             self._purge |= groups.take_purged()
             for job in groups.take_applies():
-                self._loop.after(self._loop.between(20, 1000), self._if_alive, self._life, self._applied, job)
+                takes_us = self._loop.between(20, self._context.plan.apply_us)
+                self._loop.after(takes_us, self._if_alive, self._life, self._applied, job)
             for file_job in groups.take_snapshots():
                 self._loop.after(self._loop.between(100, 200_000), self._if_alive, self._life, self._filed, file_job)
             for compact_job in groups.take_compactions():
