@@ -158,7 +158,7 @@ class Table:
         if self._asking is not None and consistency == "linearizable" and at_index is None and not with_index:
             self._calls.check_open()
             asked = self._asking.ask_row(self.info, key if isinstance(key, tuple) else (key,))
-            row = False if asked is None else await self._calls.wait(asked)
+            row = False if asked is None else await self._calls.here.wait(asked)
             if row is not False:
                 return row
         return await self._calls.run(read, key, consistency=consistency, at_index=at_index, with_index=with_index)

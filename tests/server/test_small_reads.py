@@ -7,7 +7,9 @@ import contextlib
 import datetime
 import random
 import struct
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import pyarrow as pa
@@ -200,6 +202,24 @@ def test_a_name_means_the_table_as_it_is_now(shared: Cluster, table: str) -> Non
         other.drop_table(table)
         with pytest.raises(UsageError, match="there is no table"):
             db.table(table)
+
+
+def test_threads_that_share_questions_for_names_each_find_what_they_did_before(shared: Cluster) -> None:
+    names = ["shared_by_some", "shared_by_others"]
+    with connect(shared) as db, ThreadPoolExecutor(8) as threads:
+        for name in names:
+            db.create_table(name, SCHEMA, ["id"]).get(0)
+        turns = {name: threading.Lock() for name in names}
+
+        def alter_and_ask(number: int) -> None:
+            name, column = names[number % 2], f"c{number}"
+            with turns[name]:
+                db.table(name).alter(add={column: pa.int8()})
+            for _ in range(20):
+                found = db.table(name)
+                assert (found.name, column in found.schema.names) == (name, True)
+
+        list(threads.map(alter_and_ask, range(40)))
 
 
 def test_a_transaction_asks_for_a_name_once_unless_it_changes_the_table(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,6 +98,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
     cdef cppclass CCallStream "marble::CallStream":
         shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint64_t ticket, uint32_t* row)
+        cbool Gather(const shared_ptr[CCallTable]& table, const string& key, uint64_t ticket)
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
@@ -311,8 +312,9 @@ cdef class CallStream:
         cdef uint64_t ticket = self._ticket(future, table)
         if ticket == 0:
             return None
-        with nogil:
-            self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
+        if not self.core.get().Gather(table.core, encoded, ticket):
+            with nogil:
+                self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
         return future
 
     def get_many_async(self, CallTable table not None, keys):

@@ -93,18 +93,8 @@ class CallStream final : public LineStream {
   // Looks an encoded key up, whose row will be `*row` of the answer. Either `caller` waits for it, or somebody has a `ticket`.
   AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint64_t ticket, uint32_t* row) {
     std::unique_lock lock(mutex_);
-    AskedRef asked;
-    for (const AskedRef& each : waiting_) {
-      const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group && each->table->local == table->local;
-      if (same && each->joins && each->keys < kTogetherMax && each->payload.size() < kBytesMax) asked = each;
-    }
-    if (asked == nullptr) {
-      asked = NewLookUp(table);
-      asked->joins = true;
-      waiting_.push_back(asked);
-    }
-    *row = asked->keys;
-    AddKey(key.data(), key.size(), asked.get());
+    const AskedRef asked = JoinLookUp(table, key);
+    *row = asked->keys - 1;
     if (caller == nullptr) {
       asked->tickets.emplace_back(ticket, *row);
     } else {
@@ -112,6 +102,15 @@ class CallStream final : public LineStream {
     }
     SendAll(&lock);
     return asked;
+  }
+  // The same with a ticket, if it can go out when an answer comes that is owed. Waits for nobody, so its caller keeps Python's lock: to give that up for
+  // each of a thousand tasks would wake who hears answers each time. False: nothing was done.
+  bool Gather(const std::shared_ptr<const CallTable>& table, const std::string& key, uint64_t ticket) {
+    const std::unique_lock lock(mutex_, std::try_to_lock);
+    if (!lock || ended_ || !owed_.contains(LineOf(HeadOfLookUp(*table)))) return false;
+    const AskedRef asked = JoinLookUp(table, key);
+    asked->tickets.emplace_back(ticket, asked->keys - 1);
+    return true;
   }
   // The same of many keys, which share their answer with nobody. Those of a ticket wait for the next `Release`, if one is to come.
   AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller, uint64_t ticket) {
@@ -127,14 +126,13 @@ class CallStream final : public LineStream {
     if (asked->tickets.empty() || holders_ == 0) SendAll(&lock);
     return asked;
   }
-  // A call whose answer is its caller's alone.
+  // Any other call. Who asks for a definition shares the same question, if that has not left yet.
   AskedRef Ask(const Call& head, std::string payload, CallerRef caller) {
-    auto asked = std::make_shared<Asked>();
-    asked->callers.push_back(std::move(caller));
-    asked->head = head;
-    asked->payload = std::move(payload);
+    const auto same = [&](const AskedRef& each) { return each->head.kind == kDefinition && LineOf(each->head) == LineOf(head) && each->payload == payload; };
     std::unique_lock lock(mutex_);
-    waiting_.push_back(asked);
+    const auto found = head.kind == kDefinition ? std::ranges::find_if(waiting_, same) : waiting_.end();
+    const AskedRef asked = found != waiting_.end() ? *found : waiting_.emplace_back(std::make_shared<Asked>(Asked{head, std::move(payload)}));
+    asked->callers.push_back(std::move(caller));
     SendAll(&lock);
     return asked;
   }
@@ -289,13 +287,25 @@ class CallStream final : public LineStream {
   static constexpr double kBeatsLateS = 2;        // a node says something each second to who follows tables
   static constexpr size_t kChangesMax = 2;        // messages with changes under way
 
+  static Call HeadOfLookUp(const CallTable& table) { return {0, 0, 0, table.group, table.id, kGet, 0, 0, table.local, 0}; }
   static AskedRef NewLookUp(const std::shared_ptr<const CallTable>& table) {
     auto asked = std::make_shared<Asked>();
-    asked->head.group = table->group;
-    asked->head.table = table->id;
-    asked->head.kind = kGet;
-    asked->head.local = table->local;
+    asked->head = HeadOfLookUp(*table);
     asked->table = table;
+    return asked;
+  }
+  // The look-up that has `key` as its last one from now on, and has not left yet.
+  AskedRef JoinLookUp(const std::shared_ptr<const CallTable>& table, const std::string& key) {
+    AskedRef asked;
+    for (const AskedRef& each : waiting_) {
+      const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group && each->table->local == table->local;
+      if (same && each->joins && each->keys < kTogetherMax && each->payload.size() < kBytesMax) asked = each;
+    }
+    if (asked == nullptr) {
+      asked = waiting_.emplace_back(NewLookUp(table));
+      asked->joins = true;
+    }
+    AddKey(key.data(), key.size(), asked.get());
     return asked;
   }
   static void AddKey(const char* key, size_t size, Asked* asked) {
