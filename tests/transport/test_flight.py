@@ -390,7 +390,9 @@ def test_silent_strangers_are_bounded() -> None:
     assert "too many streams" in Stream(port).error()
     reader.cancel()
     assert port.transport.stop(5.0)
-    del writer
+    # Else Arrow prints it, when the writer is collected.
+    with contextlib.suppress(fl.FlightError):
+        writer.close()
 
 
 def test_an_endpoint_belongs_to_one() -> None:
