@@ -96,6 +96,7 @@ from marble.transport.wire.tables import (
     GET,
     INDEX_KEY,
     UPSERT,
+    CatalogDecoder,
     decode_index,
     decode_table_info,
     decode_tables,
@@ -182,8 +183,9 @@ class RemoteBackend:
         self._tracker = EndpointTracker(endpoints, presence=presence or Presence(self._all_nodes))
         self._gather_bytes_max = 0
         self._nodes_known: tuple[Mapping[str, str], float] = {}, 0.0
-        self._catalog_known: tuple[object, bytes | None, list[TableInfo]] = None, None, []
-        """The last list of all tables, by its mark, as it came, and decoded: each statement of SQL and each transaction of a task asks."""
+        self._catalog_known: tuple[object, list[TableInfo]] = None, []
+        """The last list of all tables, with its mark: each statement of SQL and each transaction of a task asks."""
+        self._catalog_decoder = CatalogDecoder()
         self._refreshed = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
@@ -540,11 +542,11 @@ class RemoteBackend:
         token = self._options.credentials.token
         # First: the list is then that of this mark, or the mark has changed for good.
         mark = self._small_reads.catalog_mark(), token and token()
-        known_mark, known_text, tables = self._catalog_known
+        known_mark, tables = self._catalog_known
         if mark[0] is None or mark != known_mark:
             text = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
-            tables = tables if text == known_text else decode_tables(text)
-            self._catalog_known = mark, text, tables
+            tables = self._catalog_decoder.decode(text)
+            self._catalog_known = mark, tables
         return [*tables]
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:

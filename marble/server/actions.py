@@ -9,7 +9,6 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 from __future__ import annotations
 
 import contextlib
-import operator
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -174,8 +173,7 @@ class Actions:
         self._confirm = confirm
         self._watch = watch
         self._timeout_s = backend.node.options.propose_timeout_s
-        self._catalog_told: tuple[list[TableInfo], bytes] = [], wire.encode_tables([])
-        """The last list of all tables, and its JSON: each statement of SQL asks for it."""
+        self._catalog_encoder = wire.CatalogEncoder()
         self._actions: dict[str, Callable[[Any, bytes | pa.Buffer], bytes]] = {
             "alter_table": self._alter_table,
             "announce_moment": self._announce_moment,
@@ -412,13 +410,7 @@ class Actions:
         if json_values.check_consistency(asked.get("consistency", "linearizable")) == "linearizable":
             self._confirm()
         tables = [info for info in self._named(asked.get("name")) if may(context, Access.READ, info.name)]
-        if "name" in asked:
-            return wire.encode_tables(tables)
-        told = self._catalog_told
-        # Tables that are equal may have other indexes.
-        if len(told[0]) != len(tables) or any(map(operator.is_not, told[0], tables)):
-            told = self._catalog_told = tables, wire.encode_tables(tables)
-        return told[1]
+        return wire.encode_tables(tables) if "name" in asked else self._catalog_encoder.encode(tables)
 
     def _named(self, name: object) -> list[TableInfo]:
         """The table with that name, if there is one; None: all."""

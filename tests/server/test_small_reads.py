@@ -24,7 +24,7 @@ from marble.client.client import RemoteBackend
 from marble.client.small_reads import SmallReads
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.deadlines import within
-from marble.transport.wire.tables import CALLS
+from marble.transport.wire import tables as wire
 
 T = TypeVar("T")
 
@@ -204,6 +204,25 @@ def test_a_name_means_the_table_as_it_is_now(shared: Cluster, table: str) -> Non
             db.table(table)
 
 
+def test_a_changed_catalog_costs_only_the_tables_that_have_changed(
+    shared: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with connect(shared) as db:
+        for name in ("stays", "gets_an_index", "goes"):
+            db.create_table(name, SCHEMA, ["id"])
+        db.tables()
+        db.create_index("gets_an_index", ["name"])
+        db.drop_table("goes")
+        encoded, decoded, encode, decode = [], [], wire.table_to_json, wire.table_from_json
+        monkeypatch.setattr(wire, "table_to_json", lambda info: encoded.append(info.name) or encode(info))
+        monkeypatch.setattr(wire, "table_from_json", lambda said: decoded.append(said["name"]) or decode(said))
+        found = {info.name: info for info in db.tables()}
+    assert found.keys() & {"stays", "goes"} == {"stays"}
+    assert len(found["gets_an_index"].indexes) == 1
+    assert "gets_an_index" in {*encoded} & {*decoded}
+    assert "stays" not in encoded + decoded
+
+
 def test_threads_that_share_questions_for_names_each_find_what_they_did_before(shared: Cluster) -> None:
     names = ["shared_by_some", "shared_by_others"]
     with connect(shared) as db, ThreadPoolExecutor(8) as threads:
@@ -276,7 +295,9 @@ def test_any_payload_gets_an_answer(shared: Cluster, kind: str, caplog: pytest.L
         calls.append(CALL.pack(number, 0, 0, 0, id_, read, len(payload), 0) + payload)
     outcomes = {}
     with fl.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as client:
-        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), fl.FlightCallOptions(timeout=WAIT_S))
+        writer, reader = client.do_exchange(
+            fl.FlightDescriptor.for_path(*wire.CALLS), fl.FlightCallOptions(timeout=WAIT_S)
+        )
         writer.begin(pa.schema([]))
         reader.read_chunk()
         writer.write_metadata(b"".join(calls))

@@ -315,12 +315,43 @@ def decode_table_info(data: bytes | pa.Buffer) -> TableInfo:
 
 def encode_tables(tables: Iterable[TableInfo]) -> bytes:
     """A catalog as JSON: a list of tables."""
-    return encode_json([table_to_json(table) for table in tables])
+    return CatalogEncoder().encode([*tables])
 
 
 def decode_tables(data: bytes | pa.Buffer) -> list[TableInfo]:
     """The inverse of `encode_tables`; raises ProtocolError."""
-    value = decode_from_server(data, "a list of tables", TABLES_BYTES_MAX)
-    if not isinstance(value, list):
-        raise ProtocolError("a list of tables must be a list")
-    return [table_from_json(each) for each in value]
+    return CatalogDecoder().decode(bytes(data))
+
+
+class CatalogEncoder:
+    """`encode_tables` for lists of which each is mostly as the one before: only what has changed is encoded. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[TableInfo, bytes]] = {}
+        """By the identity of the objects, which live on in here: tables that are equal may have other indexes."""
+
+    def encode(self, tables: Sequence[TableInfo]) -> bytes:
+        """A catalog as JSON: a list of tables."""
+        known = self._known
+        self._known = now = {id(table): known.get(id(table)) or (table, encode_table_info(table)) for table in tables}
+        return b"[%b]" % b",".join(now[id(table)][1] for table in tables)
+
+
+class CatalogDecoder:
+    """The inverse of `CatalogEncoder`: a table that has not changed is the same object as before. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._last: tuple[bytes | None, list[str], list[TableInfo]] = None, [], []
+        """The last list as it came, what it says of each table, and the tables."""
+
+    def decode(self, data: bytes) -> list[TableInfo]:
+        """Raises ProtocolError."""
+        last, said, tables = self._last
+        if data != last:
+            value = decode_from_server(data, "a list of tables", TABLES_BYTES_MAX)
+            if not isinstance(value, list):
+                raise ProtocolError("a list of tables must be a list")
+            known, said = dict(zip(said, tables, strict=True)), [*map(repr, value)]
+            tables = [known.get(text) or table_from_json(each) for text, each in zip(said, value, strict=True)]
+            self._last = data, said, tables
+        return [*tables]
