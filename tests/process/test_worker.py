@@ -20,7 +20,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 from process.test_kill import DEADLINE_S, SEED, wait_for
 
 import marble
@@ -246,6 +246,20 @@ def test_totals_of_a_table_are_exact_whatever_happens_to_the_workers(tmp_path: P
                 del there[gone]
 
             check(workers, sell, lambda: in_a_loop(table.scan().to_table().to_pylist()))
+
+
+def test_a_worker_ends_in_order_while_kafka_assigns_it_partitions() -> None:
+    """A signal's handler runs in that callback, if no other Python runs before."""
+    kafka = Producer({"test.mock.num.brokers": 1})
+    [broker] = kafka.list_topics(timeout=DEADLINE_S).brokers.values()
+    kafka.produce("sales", "{}")
+    assert kafka.flush(DEADLINE_S) == 0
+    settings = {"bootstrap.servers": f"{broker.host}:{broker.port}", "group.id": "totals"}
+    with contextlib.closing(Consumer(settings)) as consumer:
+        consumer.subscribe(["sales"], on_assign=EXAMPLE.stop)
+        with pytest.raises(SystemExit) as ended:
+            wait_for(lambda: consumer.consume(1, timeout=0.1))
+    assert not ended.value.code
 
 
 def test_the_first_worker_begins_with_all_sales_that_there_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

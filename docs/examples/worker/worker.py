@@ -158,9 +158,13 @@ def follow_table(totals: Totals, name: str) -> None:
                 time.sleep(1)
 
 
+def stop(*_: object) -> None:
+    raise SystemExit  # within a callback of Kafka's client, sys.exit() becomes a SystemError
+
+
 def main(config: str, node: str, source: str, *brokers: str) -> None:
     """Run a node of the cluster, and work."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    signal.signal(signal.SIGTERM, stop)
     settings = tomllib.loads(Path(config).read_text())["cluster"]
     cluster = marble.RaftClusterConfig.from_mapping(settings)
     with marble.serve(cluster, node=int(node), first=1) as db:  # the others join node 1
