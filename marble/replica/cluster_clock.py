@@ -39,8 +39,8 @@ class ClusterClock:
         self._now_us = 0
         self._heard: dict[int, tuple[int, int]] = {}
         """By node: its clock, and `tick`'s at the first tick after that was heard."""
-        self._reached: tuple[int, int] | None = None
-        """What a majority had reached when this was last known, and `tick`'s clock then."""
+        self._known: Sequence[int] = ()
+        """The last voters of whom a majority had told their clocks."""
         self._new: set[int] = set()
         """Heard since the last tick. This process may have stood still since that one, and their clocks tell how long already."""
 
@@ -67,18 +67,19 @@ class ClusterClock:
     def time_us(self, voters: Sequence[int]) -> int:
         """What time it is, for entries that this node takes in as the leader of `voters`."""
         own = self._wall_us()
+        if (reached := self._reached(voters, own)) is not None:
+            self._known = voters
+        # Members that have just come have told nothing yet: time goes on from what those before them said.
+        elif (reached := self._reached(self._known, own)) is None:
+            return own
+        return min(max(own, reached - SLACK_US), reached + SLACK_US)
+
+    def _reached(self, voters: Sequence[int], own: int) -> int | None:
+        """What the clocks of a majority of `voters` have reached, if so many are known."""
         clocks = [own] if self._node in voters else []
         for voter in voters:
             if voter != self._node and voter in self._heard:
                 told, at = self._heard[voter]
                 clocks.append(told + self._now_us - at if told else own)
         majority = len(voters) // 2 + 1
-        if len(clocks) >= majority:
-            reached = sorted(clocks, reverse=True)[majority - 1]
-            self._reached = reached, self._now_us
-        elif self._reached is not None:
-            # Members that have just come have told nothing yet: time goes on from what those before them said.
-            reached = self._reached[0] + self._now_us - self._reached[1]
-        else:
-            return own
-        return min(max(own, reached - SLACK_US), reached + SLACK_US)
+        return sorted(clocks, reverse=True)[majority - 1] if len(clocks) >= majority else None

@@ -62,6 +62,14 @@ def test_members_that_have_just_come_leave_time_as_it_was() -> None:
     assert made.time_us((1, 4, 5)) == NOW + 5 * SECOND + SLACK_US
 
 
+def test_nor_do_they_make_a_pause_count_twice() -> None:
+    """The process stood still for an hour since its last tick, and the clocks that it has heard since tell that already."""
+    made = clock(NOW + YEAR, NOW, NOW)
+    assert made.time_us((1, 2, 3)) == NOW + SLACK_US
+    made.tick(3600 * SECOND)
+    assert made.time_us((1, 4, 5)) == NOW + SLACK_US
+
+
 def test_time_is_never_far_from_what_a_majority_has_reached() -> None:
     dice = random.Random(9)
     for _ in range(2000):

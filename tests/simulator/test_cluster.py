@@ -62,6 +62,11 @@ def test_a_refused_write_keeps_no_files() -> None:
     assert simulate(SWARM_FILES, 2514048142, 10_000).injected["conditions that did not hold"] > 0
 
 
+def test_time_stays_with_the_majority_while_voters_change() -> None:
+    """In this history they do so just after a tick, before which a clock was heard."""
+    assert simulate(SWARM, 1604208271, 10_000).acknowledged > 10
+
+
 FAULTS = {
     "blackouts", "clock jumps", "cuts", "cut packets", "elections out of turn", "failed disk operations", "flapping cuts",
     "full disks", "kills", "late packets", "lost answers", "lost packets", "lost requests", "one-way cuts", "pauses",
