@@ -42,8 +42,10 @@ class Server(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type 
         super().__init__(location, middleware={"headers": _Factory()})
         self.begun: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.go_on = threading.Event()
+        self.had_a_stream = False
 
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
+        self.had_a_stream = True
         if descriptor.command == b"headers":
             headers = context.get_middleware("headers").headers
             writer.write_metadata(str([headers.get("x-one"), headers.get("x-two")]).encode())
@@ -105,8 +107,9 @@ def server(way: str) -> Iterator[Server]:
     with Server(limits.location("127.0.0.1:0", tls=False)) as made:
         assert [bool(place) for place in limits.sockets] == [sockets != "off", sockets == "auto"]
         yield made
-        # Not "grpc": an earlier server, which had no sockets, may have had this port.
-        assert way != "ucx" or way_to("127.0.0.1", made.port)[0] not in ("unix", "tcp")
+        # Without one, what is told is of whoever had this port before.
+        if way == "ucx" and made.had_a_stream:
+            assert way_to("127.0.0.1", made.port)[0] == "ucx"
         made.go_on.set()
     limits.close()
 
@@ -163,7 +166,7 @@ def test_who_waits_for_room_goes_on_when_the_server_changes_its_settings(scheme:
         connection, _ = listener.accept()
         begin = connection.recv(1 << 16)
         if b"DoAction" in begin:
-            # It asks for plain sockets first, unless it remembers a node that had this port and none.
+            # Marble's client asks for plain sockets first.
             connection.close()
             connection, _ = listener.accept()
             begin = b""

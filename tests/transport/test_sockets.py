@@ -101,6 +101,18 @@ def test_a_node_that_was_started_anew_is_found_again(node: Node) -> None:
     assert node.way() == quick == {"tcp": "tcp", "auto": "unix", "ucx": "ucx"}[node.sockets]
 
 
+def test_a_node_that_comes_back_with_sockets_gets_its_streams_there() -> None:
+    """As in an upgrade: a stream that began over gRPC would stay there, between nodes for good."""
+    node = Node("off")
+    endpoint = f"127.0.0.1:{node.port}"
+    assert (echo(endpoint, b"1"), node.way()) == (b"1", "grpc")
+    node.stop()
+    node.sockets = "auto"
+    node.start()
+    assert (echo(endpoint, b"2"), node.way()) == (b"2", "unix")
+    node.stop()
+
+
 SERVER = """
 import sys
 import pyarrow.flight as fl

@@ -70,6 +70,7 @@ class SocketPlaces {
     SocketOffer offer{};
     Clock::time_point ask_again{};
     std::chrono::milliseconds pause = kPauseMin;
+    bool has_none = false;  // by its own word
     Way way{};
     Clock::time_point kept{};
   };
@@ -77,7 +78,9 @@ class SocketPlaces {
   arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request) {
     const auto begun = Clock::now(), end = begun + std::chrono::milliseconds(place.connect_ms);
     Known known = Find(place);
-    if (known.offer.empty() && begun < known.ask_again) return nullptr;
+    // An exchange may stay for days where it begins, and who had none may be back with some, as in an upgrade.
+    const bool worth_asking = known.has_none && request.method == SocketCall::kExchange;
+    if (known.offer.empty() && begun < known.ask_again && !worth_asking) return nullptr;
     if (!known.offer.empty() && begun < known.ask_again) {
       // Perhaps only the way to them is closed: then there must be time to ask.
       const auto half = begun + (end - begun) / 2;
@@ -90,6 +93,7 @@ class SocketPlaces {
     const auto asked = Clock::now();
     bool says = false;
     ARROW_ASSIGN_OR_RAISE(known.offer, ask(place, request.headers, Left(end), &says));
+    known.has_none = says && known.offer.empty();
     known.way = {"grpc", known.offer.why};
     const auto took = Clock::now() - asked;
     std::shared_ptr<MessageLink> link;
@@ -100,7 +104,7 @@ class SocketPlaces {
     } else {
       if (!known.offer.empty()) known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, is not reached: a firewall?"};
       // That there are none seldom changes. That none is reached may: the node was busy.
-      known.pause = says && known.offer.empty() ? kPauseMax : std::min(2 * known.pause, kPauseMax);
+      known.pause = known.has_none ? kPauseMax : std::min(2 * known.pause, kPauseMax);
       known.offer = {};
       known.ask_again = Clock::now() + known.pause;
     }
