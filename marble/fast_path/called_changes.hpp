@@ -3,7 +3,7 @@
 // Ownership: what is known of tables and sessions is this object's, and the group's until `End`. Groups outlive all streams.
 // Thread safety: `Take` belongs to the thread that reads the stream, `TakeAnswers` to the one that answers; the bell is rung for that.
 // Invariants:
-//  1. A change is answered when it is committed only if applying it cannot fail and it comes for the first time. Any other one is answered when it has
+//  1. A change is answered when it is committed only if applying it cannot fail and no repeat of it can be in the log. Any other one is answered when it has
 //     been applied.
 //  2. What has no answer when a lend ends may take effect, and its client is told so. What met rows that a transaction holds has done nothing. Both are sent
 //     again, under the same stamp.

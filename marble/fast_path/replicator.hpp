@@ -94,6 +94,7 @@ class Replicator final : public GroupEnd {
     follows_ = 0;
     follower_.reset();
     sequences_.clear();
+    doubtful_.clear();
     other_ = held_ = last;
     awaited_.clear();
     certain_.clear();
@@ -166,8 +167,7 @@ class Replicator final : public GroupEnd {
       if (ChangesTables(entry->kind)) other_ = index;
       if (entry->kind == kJoint) held_ = index;
       if (entry->session != 0) {
-        uint64_t& latest = sequences_[entry->session];
-        latest = std::max(latest, entry->sequence);
+        for (uint64_t* latest : {&sequences_[entry->session], &doubtful_[entry->session]}) *latest = std::max(*latest, entry->sequence);
       }
       awaited_.push_back(index);
     }
@@ -773,7 +773,10 @@ class Replicator final : public GroupEnd {
     const uint64_t now_us = NowUs();
     const bool used = now_us < client->last_us + kSessionIdleUs;
     if (used) client->last_us = now_us;
-    early = early && same && used && sequence + kLateMax > latest;
+    // First attempts overtake each other. One may also come behind its own repeat: then it does nothing, and who follows tables must not be sent it.
+    uint64_t& doubtful = doubtful_[entry.session];
+    early = early && same && used && sequence + kLateMax > latest && sequence > std::max(doubtful, client->sequence);
+    if (!early) doubtful = std::max(doubtful, sequence);
     const uint64_t index = early ? AppendCertain(std::move(entry), now_us, slots) : leader_->Append(std::move(entry), now_us, /*certain=*/false, slots);
     if (early) {
       Owe(client, {index, 0, bytes, came, number});
@@ -1008,6 +1011,7 @@ class Replicator final : public GroupEnd {
   Counts counts_;
   std::condition_variable local_changed_;
   std::unordered_map<uint64_t, uint64_t> sequences_;  // the last number of each session in this lend
+  std::unordered_map<uint64_t, uint64_t> doubtful_;   // the same of what may have been a repeat
   std::deque<uint64_t> awaited_;                      // entries whose outcome somebody waits for until they are applied
   std::map<uint64_t, Unanswered> unapplied_;          // those of them that came as calls, by index
   std::deque<uint64_t> certain_;                      // entries that are answered before, until they are applied

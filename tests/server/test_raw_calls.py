@@ -5,6 +5,8 @@ A node that finds otherwise stops.
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 from collections.abc import Callable
 from random import Random
@@ -12,13 +14,16 @@ from time import monotonic
 
 import pyarrow as pa
 import pyarrow.flight as fl
-from server.cluster import PATIENT, WAIT_S, Cluster
+import pytest
+from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 from server.test_calls import ANSWER, CALL
+from server.test_followed_calls import Follower, waits_by_call
 
 import marble
-from marble.client.leader_client import open_session
+from marble.client.leader_client import act, open_session
 from marble.lsm import payload
 from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.wire.acks import Stamp
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind
 
@@ -111,3 +116,52 @@ def test_what_is_acknowledged_takes_effect(make_cluster: Callable[..., Cluster])
         db.table(info.name).count_rows()  # All has been applied then.
     assert server.failure is None
     assert taken > STEPS / 10
+
+
+@pytest.mark.parametrize("repeated_by", ["call", "action", "another stream"])
+def test_a_first_attempt_that_its_repeat_has_overtaken_is_no_change(
+    make_cluster: Callable[..., Cluster], repeated_by: str
+) -> None:
+    """It waits in the client while a disk stalls, its caller loses patience, and then it leaves all the same."""
+    server = make_cluster(1, **PATIENT).servers[1]
+    url = f"grpc://{server.endpoint}"
+    with marble.connect(url) as db, fl.connect(url) as client, contextlib.ExitStack() as stack:
+        table = db.create_table("t", SCHEMA, ["id"])
+        session = open_session(client, monotonic() + WAIT_S)
+
+        def body(value: int) -> bytes:
+            rows = payload.encode_rows(pa.record_batch([[1], [value]], SCHEMA))
+            return encode_parts([payload.Operation(EntryKind.WRITE, table.info.id, rows)])
+
+        def stream() -> Callable[[int, bool], int]:
+            options = fl.FlightCallOptions(timeout=WAIT_S)
+            writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), options)
+            stack.callback(writer.close)
+            writer.begin(pa.schema([]))
+            reader.read_chunk()
+
+            def send(value: int, first: bool) -> int:
+                head = CALL.pack(value, session, value, 0, 0, EntryKind.TRANSACTION, len(body(value)), first)
+                writer.write_metadata(head + body(value))
+                return answer_to(value, reader)[0]
+
+            return send
+
+        send = stream()
+        follower = Follower(stack.enter_context(table.changes()))
+
+        def followed(index: int) -> None:
+            eventually(lambda: follower.last == index and waits_by_call(follower.changes), "a call that waits")
+
+        followed(send(1, True))
+        if repeated_by == "action":
+            index = json.loads(act(client, "transaction", body(2), WAIT_S, Stamp(session, 2)))["index"]
+        else:
+            index = (send if repeated_by == "call" else stream())(2, False)
+        followed(send(3, True))
+        again = send(2, True)
+        followed(send(4, True))
+        assert ([value for batch in follower.found for value in batch["value"].to_pylist()], again) == (
+            [1, 2, 3, 4],
+            index,
+        )
