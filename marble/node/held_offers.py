@@ -69,6 +69,7 @@ class HeldOffers:
         """Which of `offers`, and of those that wait, may be proposed; and which may wait no longer. `steps`: some may hold something."""
         seen = self._seen = self._now()
         machine = self._machine
+        steps = steps and any(offer.proposal.kind == EntryKind.JOINT for offer in offers)
         self.looked = machine is not None and bool(self._term) and (steps or bool(self.waiting) or seen is not None)
         if self.waiting:
             offers, self.waiting = [*self.waiting, *offers], []
