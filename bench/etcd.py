@@ -80,6 +80,7 @@ WORK: Final = {
     "write_of_64": Work("as write, into 64 partitions", {1: 0, 16: 0}, beside="write"),
     "scan_of_64": Work("all rows in the order of their keys, out of 64 partitions", {1: 0}, beside="scan"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),
+    "aio_txn": Work("as txn, by marble.aio, a task each", {1: 0, 16: 0, 64: 0}),
     "txn_by_name": Work("as txn, with the name of the table", {1: 0, 16: 0}, beside="txn"),
     "order": Work("ten items leave their stock for an order, a tenth of them with one from elsewhere", {1: 0, 16: 0}),
     "lease": Work("taken and given back", {1: 1, 16: 2}),

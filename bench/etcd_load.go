@@ -258,7 +258,7 @@ func begin(etcd *clientv3.Client, work string, caller int) step {
 		}
 	case "batch":
 		return func() error { return putBatch(etcd, atomic.AddInt64(&count, 1)*batchRows) }
-	case "txn":
+	case "txn", "aio_txn":
 		return transact(etcd, caller)
 	case "order":
 		return order(etcd, caller)

@@ -143,6 +143,8 @@ class Calls:
 
         return step
 
+    aio_txn = txn
+
     def order(self, caller: int) -> Step:
         house, number = caller % HOUSES, 0
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import functools
 import itertools
 import json
 import os
@@ -282,10 +283,27 @@ async def run_aio(url: str, callers: int, seconds: float, rows: int) -> None:
         await run_tasks([step] * callers, seconds)
 
 
+async def run_aio_txn(url: str, callers: int, seconds: float, rows: int) -> None:
+    """As `Calls.txn`, of tasks."""
+    async with marble.aio.connect(url) as db:
+        schema = pa.schema([("id", pa.int64()), ("value", pa.int64())])
+        table = await db.create_table("conditions", schema, key=["id"], exist_ok=True)
+        values = [0] * callers
+        await table.write(pa.record_batch([range(callers), values], schema=schema))
+
+        async def step(caller: int) -> None:
+            async with db.transaction() as t:
+                t.require(table, caller, equals={"value": values[caller]})
+                t.write(table, {"id": caller, "value": values[caller] + 1})
+            values[caller] += 1
+
+        await run_tasks([functools.partial(step, caller) for caller in range(callers)], seconds)
+
+
 def main() -> None:
     url, work, callers, seconds, rows = sys.argv[1], sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5])
-    if work == "aio":
-        asyncio.run(run_aio(url, callers, seconds, rows))
+    if work in ("aio", "aio_txn"):
+        asyncio.run((run_aio if work == "aio" else run_aio_txn)(url, callers, seconds, rows))
         return
     embedded = not url.startswith("grpc")
     work, _, partitions = work.partition("_of_")

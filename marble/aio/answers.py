@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 from marble.aio.window import Window
 from marble.database.window import ANSWER_TIMEOUT_S
 from marble.errors import OutcomeUnknownError, UsageError
+from marble.model.sessions import CONDITIONS_TOLD_MAX
 
 T = TypeVar("T")
 
@@ -30,6 +31,8 @@ class Answers:
         Whose they are.
     window
         Room for writes that this loop has under way.
+    transactions
+        The same for transactions that have no thread.
     alone
         So many writes in a row had no other beside them.
     """
@@ -37,6 +40,7 @@ class Answers:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop: Final = loop
         self.window: Final = Window()
+        self.transactions: Final = asyncio.Semaphore(CONDITIONS_TOLD_MAX)
         self.alone = 0
         self._done: deque[tuple[asyncio.Future[Any], Future[Any], int | None]] = deque()
         self._woken = False

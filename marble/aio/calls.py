@@ -12,12 +12,17 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from marble.aio.answers import Answers, closed
-from marble.errors import MarbleError, UsageError
+from marble.aio.finishing import Finishing
+from marble.database.backend import Backend, Begun
+from marble.database.window import told
+from marble.database.write_gathering import size_of
+from marble.errors import ConditionError, MarbleError, UsageError
+from marble.model.requests import TableChange, TableCondition
 from marble.runtime.pool import Pool
 
 P = ParamSpec("P")
@@ -54,6 +59,7 @@ class Calls:
         self._lanes: weakref.WeakSet[Pool] = weakref.WeakSet()
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
+        self._not_begun: dict[object, Future[Any]] = {}
         self._closing: tuple[Pool, Future[None]] | None = None
 
     @property
@@ -96,6 +102,20 @@ class Calls:
         except asyncio.CancelledError:
             source.cancel()
             raise
+
+    async def run_for_all(self, read: Callable[[], T]) -> T:
+        """As `run`. Who comes before a call of `read` has begun shares its result."""
+        self.check_open()
+        source: Future[T] | None = self._not_begun.get(read)
+        if source is None:
+            with self._lock:
+                source = self._not_begun[read] = self.submit(self._read_for_all, read)
+        return await self.wait(source)
+
+    def _read_for_all(self, read: Callable[[], T]) -> T:
+        with self._lock:
+            self._not_begun.pop(read, None)
+        return read()
 
     def submit_long(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """As `submit`, for what may read for long."""
@@ -142,6 +162,40 @@ class Calls:
         except asyncio.CancelledError:
             self._abandoned.add(sent)
             raise
+
+    async def transact(
+        self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
+    ) -> int:
+        """The index of `Backend.change`, without a thread where that can be. Errors come out as `told` says."""
+        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
+        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
+        try:
+            if begin is not None and size <= AT_ONCE_BYTES_MAX:
+                index = await self._begun(functools.partial(begin, changes, conditions))
+                if index is not None:
+                    return index
+            return await self.outcome(await self.change(backend.change, changes, conditions))
+        except (ConditionError, UsageError) as failed:
+            raise told(failed, conditions) from None
+
+    async def _begun(self, begin: Callable[[], Begun | None]) -> int | None:
+        """The index of what `begin` sends from the loop's thread, when there is room; None if it sends nothing."""
+        await self.settle()
+        here = self.here
+        async with here.transactions:
+            self.check_open()
+            begun = begin()
+            if begun is None:
+                return None
+            if begun.finish is None:
+                return await self.outcome(begun.answer)
+            finishing = Finishing(begun.answer, begun.finish, self.submit)
+            late = None if begun.patience_s is None else here.loop.call_later(begun.patience_s, finishing.go_on)
+            try:
+                return await self.outcome(finishing.outcome)
+            finally:
+                if late is not None and finishing.outcome.done():
+                    late.cancel()
 
     async def settle(self) -> None:
         """Wait until no change is at work of which nobody waits for the end."""

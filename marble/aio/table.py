@@ -13,12 +13,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble import database
-from marble.aio.calls import Calls, changed_elsewhere, elsewhere
+from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, elsewhere
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import rows_for
+from marble.database.arguments import absence, row_batch, rows_for
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
@@ -26,8 +26,9 @@ from marble.database.table import delete_range, warn_beside
 from marble.database.write_gathering import size_of
 from marble.errors import UnavailableError, UsageError
 from marble.model.batches import Batches
-from marble.model.requests import ScanRequest
+from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo
+from marble.types import EntryKind
 
 if TYPE_CHECKING:
     import pandas
@@ -95,6 +96,13 @@ class Table:
             info, plain = self._plain.plain
             data = rows_for(info, data, plain)
         batch = _only_batch(data)
+        if if_absent and batch is not None and size_of(batch) <= AT_ONCE_BYTES_MAX:
+            info = self.info
+            rows = row_batch(info, batch)
+            # Its keys are in the entry once more.
+            if fits(rows, self._plain._entry_bytes_max, size_of(rows)):
+                change = TableChange(EntryKind.WRITE, info, rows)
+                return await self._calls.transact(self._backend, [change], [absence(info, rows)])
         if if_absent or batch is None or not fits(batch, self._plain._entry_bytes_max):
             return await self._send_many(functools.partial(self._plain._write_stream, data, if_absent))
         alone = None if self._prompt is None else functools.partial(self._plain.write, batch)
@@ -122,8 +130,7 @@ class Table:
     async def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; see `marble.database.Table.delete_range`."""
         warn_beside(self._backend, "delete_range")
-        change = delete_range(self.info, prefix, between)
-        return await self._calls.outcome(await self._calls.change(self._backend.change, [change]))
+        return await self._calls.transact(self._backend, [delete_range(self.info, prefix, between)])
 
     @overload
     async def get(
@@ -155,9 +162,14 @@ class Table:
         read: Callable[..., Any] = self._plain.get
         if self._prompt is not None and self._prompt.is_prompt(self.info, consistency):
             return read(key, consistency=consistency, at_index=at_index, with_index=with_index)
-        if self._asking is not None and consistency == "linearizable" and at_index is None and not with_index:
+        if (
+            self._asking is not None
+            and consistency in ("linearizable", "local")
+            and at_index is None
+            and not with_index
+        ):
             self._calls.check_open()
-            asked = self._asking.ask_row(self.info, key if isinstance(key, tuple) else (key,))
+            asked = self._asking.ask_row(self.info, key if isinstance(key, tuple) else (key,), consistency)
             row = False if asked is None else await self._calls.here.wait(asked)
             if row is not False:
                 return row

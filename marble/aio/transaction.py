@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from functools import partial
+from operator import attrgetter
 from types import TracebackType
 
 from marble import database
@@ -13,20 +14,17 @@ from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
 from marble.database import Backend
-from marble.database.window import told
-from marble.errors import ConditionError, MarbleError, UsageError
+from marble.errors import UsageError
+from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 
 
 class _Collected(database.Transaction):
     """What a block has collected, to be sent without waiting for it."""
 
-    def send(self) -> Future[int] | None:
+    def take(self) -> tuple[Sequence[TableChange], Sequence[TableCondition]]:
         changes, self._operations = self._operations or [], None
-        return self._backend.change(changes, self._conditions) if changes or self._conditions else None
-
-    def explain(self, error: ConditionError | UsageError) -> MarbleError:
-        return told(error, self._conditions)
+        return changes, self._conditions
 
 
 class Transaction(AsyncOnly):
@@ -88,14 +86,14 @@ class Transaction(AsyncOnly):
         self._collected.delete_range(_plain(table), prefix=prefix, between=between)
 
     def _find(self, name: str) -> database.Table:
-        for info in self._tables:
-            if info.name == name:
-                return self._table_of(info)
+        place = bisect_left(self._tables, name, key=attrgetter("name"))
+        if place < len(self._tables) and self._tables[place].name == name:
+            return self._table_of(self._tables[place])
         raise UsageError(f"there is no table {name!r}{nearest(str(name), [info.name for info in self._tables])}")
 
     async def __aenter__(self) -> Transaction:
         """Names mean the tables that there are now: looking them up later would make the loop wait."""
-        self._tables = await self._calls.run(self._backend.tables)
+        self._tables = await self._calls.run_for_all(self._backend.tables)
         self._collected.__enter__()
         return self
 
@@ -103,13 +101,9 @@ class Transaction(AsyncOnly):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._collected._leave()
-        if error is not None:
-            return
-        try:
-            sent = await self._calls.change(self._collected.send)
-            self.index = None if sent is None else await self._calls.outcome(sent)
-        except (ConditionError, UsageError) as failed:
-            raise self._collected.explain(failed) from None
+        changes, conditions = self._collected.take()
+        if error is None and (changes or conditions):
+            self.index = await self._calls.transact(self._backend, changes, conditions)
 
 
 def _plain(table: Table | str) -> database.Table | str:

@@ -17,7 +17,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeVar
@@ -38,6 +38,7 @@ from marble.client.leader_client import (
     RETRY_WAIT_MIN_S,
     Backoff,
     LeaderClient,
+    Tried,
     act,
     as_object,
     no_leader,
@@ -48,6 +49,7 @@ from marble.client.table_writer import RemoteWriter
 from marble.client.watchdog import REFRESH_S, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
+from marble.database.backend import RETRIED, Begun
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.errors import (
     CorruptionError,
@@ -56,6 +58,7 @@ from marble.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     ProtocolError,
+    SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
     UsageError,
@@ -86,6 +89,7 @@ from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.stream._calls import Followed
+from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import call_options
@@ -259,11 +263,17 @@ class RemoteBackend:
 
     def _settle(self, *tables: TableInfo, verbs: Sequence[str] = (UPSERT, DELETE)) -> None:
         """What goes another way into these tables comes after what has no answer yet."""
-        for table in tables:
-            for each in (table,) if table.lineage is None else table.definitions:
-                for verb in verbs:
-                    if (stream := self._puts.get((each.id, verb))) is not None:
-                        stream.settle(self._options.timeout_s)
+        for stream in self._puts_into(tables, verbs):
+            stream.settle(self._options.timeout_s)
+
+    def _puts_into(self, tables: Iterable[TableInfo], verbs: Sequence[str] = (UPSERT, DELETE)) -> list[WriteStream]:
+        return [
+            stream
+            for table in tables
+            for each in ((table,) if table.lineage is None else table.definitions)
+            for verb in verbs
+            if (stream := self._puts.get((each.id, verb))) is not None
+        ]
 
     def _stream(self, table: TableInfo, verb: str, schema: pa.Schema) -> WriteStream:
         with self._lock:
@@ -481,6 +491,32 @@ class RemoteBackend:
             answer.set_exception(error)
         return answer
 
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        """See `marble.database.backend.BeginningBackend`."""
+        self._check_open(begins=True)
+        leader = self._tracker.leader
+        calls = None if leader is None else self._call_streams.at(leader, connected=True)
+        tables = {part.table.id: part.table for parts in (changes, conditions) for part in parts}.values()
+        if calls is None or not all(stream.is_settled for stream in self._puts_into(tables)):
+            return None
+        kind, body = payload.encode_together(changes, conditions)
+        stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
+        answer = None if stamp is None else calls.change_async(kind, self._group, stamp.session, stamp.sequence, body)
+        if stamp is None or answer is None:
+            return None
+        deadline = until(self._options.timeout_s)
+
+        def finish() -> int:
+            error = answer.exception() if answer.done() else OutcomeUnknownError("no answer in time")
+            if not isinstance(error, RETRIED):
+                return answer.result()
+            # A session that has ended leaves earlier attempts open, and there were none.
+            unresolved = isinstance(error, OutcomeUnknownError) and not isinstance(error, SessionExpiredError)
+            with within(deadline - time.monotonic()):
+                return self._order(kind, body, tried=Tried(stamp, unresolved))[0]
+
+        return Begun(answer, finish, min(FIRST_ATTEMPT_S, self._options.timeout_s))
+
     @in_time
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
@@ -488,7 +524,9 @@ class RemoteBackend:
         self._check_open()
         return self._order(*payload.encode_together(changes, conditions, step))
 
-    def _order(self, kind: EntryKind, body: pa.Buffer, timeout_s: float | None = None) -> tuple[int, int]:
+    def _order(
+        self, kind: EntryKind, body: pa.Buffer, timeout_s: float | None = None, tried: Tried | None = None
+    ) -> tuple[int, int]:
         """The index of an entry that takes effect once, and what it gave."""
         name = ACTIONS_OF[kind]
         # Others would wait for what is long, and if a proxy on the way refuses it, only an action of its own says so.
@@ -500,7 +538,7 @@ class RemoteBackend:
             nonlocal last
             first, last = stamp is not last, stamp
             leader = self._tracker.leader
-            calls = None if leader is None or long or is_telling() else self._call_streams.at(leader)
+            calls = None if leader is None or long or tried or is_telling() else self._call_streams.at(leader)
             if calls is not None:
                 done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, first, left_s)
                 if done is not None:
@@ -509,7 +547,7 @@ class RemoteBackend:
                 answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
             return int(answer["index"]), int(answer["value"])
 
-        done = self._leader_client.send(name, send, timeout_s, body.size)
+        done = self._leader_client.send(name, send, timeout_s, body.size, tried)
         leader = self._tracker.leader
         if leader is not None:
             self._tracker.answered(leader)
@@ -620,9 +658,9 @@ class RemoteBackend:
             raise
         return True
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
-        return self._small_reads.ask_row(table, key)
+        return self._small_reads.ask_row(table, key, consistency)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
         """See `marble.database.backend.FarBackend`."""

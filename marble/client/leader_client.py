@@ -7,11 +7,12 @@ Rule 2: what cannot be stamped is sent again only after a refusal.
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import pyarrow.flight as fl
 
@@ -26,6 +27,7 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
+from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.uninterrupted import acquired
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, SLOW_BYTES_PER_S
@@ -82,6 +84,13 @@ class Backoff:
             raise why
 
 
+class Tried(NamedTuple):
+    """An attempt that came to nothing: under which stamp, and whether it may take effect all the same."""
+
+    stamp: Stamp
+    unresolved: bool
+
+
 class LeaderClient:
     """Sends actions to the leader. Thread-safe.
 
@@ -104,6 +113,8 @@ class LeaderClient:
         self._lock = threading.Lock()
         self._session = 0
         self._sequence = 0
+        self._sequence_max = math.inf
+        """Behind this number a new session begins."""
 
     @property
     def session(self) -> int:
@@ -141,11 +152,12 @@ class LeaderClient:
         send: Callable[[fl.FlightClient, Stamp, float], T],
         timeout_s: float | None = None,
         nbytes: int = 0,
+        tried: Tried | None = None,
     ) -> T:
         """What `send` answers, which asks the leader, under a stamp and within so many seconds, for what changes something.
 
         It takes effect once, however often it has to be sent. `timeout_s`: how long this one may take, if not as long as any. `nbytes`:
-        about how many are sent.
+        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`.
 
         Raises
         ------
@@ -159,9 +171,11 @@ class LeaderClient:
         deadline = until(self._timeout_s if timeout_s is None else timeout_s)
         backoff: Backoff | None = None  # Mostly there is nothing to wait for.
         attempt_s = min(FIRST_ATTEMPT_S + nbytes / SLOW_BYTES_PER_S, ATTEMPT_TIMEOUT_S)
-        stamp: Stamp | None = None
-        failed = unresolved = too_long = False
+        stamp, unresolved = tried or (None, False)
+        failed, too_long = unresolved, False
         why: MarbleError
+        if unresolved:
+            self._keep_answer(stamp)
         while True:
             client = None
             try:
@@ -186,20 +200,38 @@ class LeaderClient:
                         f"{name} was sent, has no answer, and cannot be repeated: {error}"
                     ) from error
                 raise
+            if unresolved:
+                self._keep_answer(stamp)
             failed, attempt_s = True, ATTEMPT_TIMEOUT_S
             backoff = backoff or Backoff(deadline, self._closed)
             backoff.wait(why)
+
+    def stamp_at_once(self) -> Stamp | None:
+        """A new one, if that needs no waiting."""
+        with acquired(self._lock, 0) as held:
+            if not held or not self._has_room():
+                return None
+            self._sequence += 1
+            return Stamp(self._session, self._sequence)
 
     def _next_stamp(self, client: fl.FlightClient, deadline: float, attempt_s: float) -> Stamp:
         # Held while a session is opened, which all who wait are to share.
         with acquired(self._lock, _left(deadline)) as held:
             if not held:
                 raise UnavailableError("the leader did not open a session in time: nothing was sent")
-            if not self._session:
+            if not self._has_room():
                 until_s = min(deadline, time.monotonic() + attempt_s)
-                self._session, self._sequence = open_session(client, until_s), 0
+                self._session, self._sequence, self._sequence_max = open_session(client, until_s), 0, math.inf
             self._sequence += 1
             return Stamp(self._session, self._sequence)
+
+    def _has_room(self) -> bool:
+        return self._session != 0 and self._sequence < self._sequence_max
+
+    def _keep_answer(self, stamp: Stamp | None) -> None:
+        """`stamp` is to be sent again after a pause, in which others must not fill its session until that forgets the answer."""
+        if stamp is not None and stamp.session == self._session:
+            self._sequence_max = min(self._sequence_max, stamp.sequence + SESSION_ANSWERS_MAX // 2)
 
     def _end_session(self, stamp: Stamp | None) -> None:
         if stamp is None or stamp.session != self._session:

@@ -114,9 +114,9 @@ class SmallReads:
             self._refused(place)
         return found
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
-        place, calls = self._way(table, "linearizable", None)
+        place, calls = self._way(table, consistency, None)
         return None if calls is None else calls.get_async(place.table, key)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
@@ -196,7 +196,7 @@ class SmallReads:
             place = self._places[known] = _Place(self._group, table, consistency == "local")
         if is_telling() or (place.elsewhere_until and (seek_s is None or time.monotonic() < place.elsewhere_until)):
             return place, None
-        calls = self._to_replica() if place.local else self._to_leader(seek_s)
+        calls = self._to_replica(seek_s) if place.local else self._to_leader(seek_s)
         if calls is None or not place.elsewhere_until:
             return place, calls
         # Somebody else may have altered the table. Its caller goes on with the former id, and gets the present columns.
@@ -216,11 +216,11 @@ class SmallReads:
         leader = self._tracker.leader
         return None if leader is None else self._streams.at(leader, connected=seek_s is None)
 
-    def _to_replica(self) -> CallStream | None:
+    def _to_replica(self, seek_s: float | None) -> CallStream | None:
         tracker = self._tracker
         endpoint = tracker.willing_first(tracker.given)[0]
         # The other way finds out sooner whether it is there.
-        return self._streams.at(endpoint, connected=not tracker.node_is_fresh(endpoint))
+        return self._streams.at(endpoint, connected=seek_s is None or not tracker.node_is_fresh(endpoint))
 
     def _refused(self, place: _Place) -> None:
         """A call about this table got no answer; perhaps who was asked leads no more."""

@@ -9,13 +9,13 @@ import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from typing import Any, Final, Literal, Protocol, Self, get_args, runtime_checkable
+from typing import Any, Final, Literal, NamedTuple, Protocol, Self, get_args, runtime_checkable
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import expression_type
-from marble.errors import UsageError
+from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.batches import Batches
 from marble.model.joint_changes import JointStep
@@ -167,8 +167,38 @@ class InProcessBackend(Protocol):
 class AskingBackend(Protocol):
     """A `Backend` that can be asked for a row without anybody waiting for it."""
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
-        """What `InProcessBackend.get_row` gives (linearizable), later. None: this key must go through `Backend.get_many`."""
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
+        """What `InProcessBackend.get_row` gives, later. None: this key must go through `Backend.get_many`."""
+        ...
+
+
+RETRIED: Final = NotLeaderError, UnavailableError, OutcomeUnknownError
+"""Errors of an attempt that say nothing against the change itself."""
+
+
+class Begun(NamedTuple):
+    """The first attempt at a change.
+
+    Attributes
+    ----------
+    answer
+        Its index, or its error.
+    finish
+        Called on a thread that may wait, if the error is one of `RETRIED` or there is no answer after `patience_s` seconds: it sees
+        that the change takes effect once, and returns the index. None: `answer` is the last word.
+    """
+
+    answer: Future[int]
+    finish: Callable[[], int] | None = None
+    patience_s: float | None = None
+
+
+@runtime_checkable
+class BeginningBackend(Protocol):
+    """A `Backend` that can be given a transaction without anybody waiting for it."""
+
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        """As `Backend.change`. None: that must be called, and nothing was done."""
         ...
 
 

@@ -27,6 +27,8 @@ from marble._core.key_codec import KeyCodec, prefix_end
 from marble.database.backend import (
     AnnouncedBackend,
     Backend,
+    BeginningBackend,
+    Begun,
     Consistency,
     CountingBackend,
     HoldingBackend,
@@ -130,6 +132,7 @@ class Partitions:
 
     def __init__(self, catalog: Backend, ready_s: float | None = None) -> None:
         self._catalog = catalog
+        self._beginning = catalog if isinstance(catalog, BeginningBackend) else None
         self._ready_s = READY_TIMEOUT_S if ready_s is None else ready_s
         self._lock = threading.Lock()
         self._parts: dict[tuple[int, int], dict[int, Part]] = {}
@@ -318,10 +321,10 @@ class Partitions:
         rows = self.writer(table)
         return False if rows is None else rows.get_row(names, key, consistency)
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
         rows = self.writer(table)
-        return None if rows is None else rows.ask_row(key)
+        return None if rows is None else rows.ask_row(key, consistency)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -442,13 +445,14 @@ class Partitions:
         return answer
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
-        for change in changes:
-            if change.table.partitioning is not None:
-                return self._change_parts(changes, conditions)
-        for condition in conditions:
-            if condition.table.partitioning is not None or condition.place is not None:
-                return self._change_parts(changes, conditions)
-        return self._catalog.change(changes, conditions)
+        change = self._change_parts if _in_parts(changes, conditions) else self._catalog.change
+        return change(changes, conditions)
+
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        """See `marble.database.backend.BeginningBackend`."""
+        if self._beginning is None or _in_parts(changes, conditions):
+            return None
+        return self._beginning.begin_change(changes, conditions)
 
     @in_time
     def _change_parts(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
@@ -998,6 +1002,14 @@ def _known_there(backend: Backend, table: TableInfo) -> TableInfo | None:
 def _part_of(backend: Backend) -> GroupPart:
     # To ask a protocol what it has takes longer than all else here.
     return GroupPart(cast(JointBackend, backend))
+
+
+def _in_parts(changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> bool:
+    """Whether a partition has a part in this transaction."""
+    for change in changes:
+        if change.table.partitioning is not None:
+            return True
+    return any(each.table.partitioning is not None or each.place is not None for each in conditions)
 
 
 def _is_ranged(table: TableInfo) -> bool:

@@ -101,10 +101,10 @@ class SingleRows:
             return False
         return ways.near.get_row(ways.part.info, names, key, consistency)
 
-    def ask_row(self, key: tuple[object, ...]) -> Future[Any] | None:
+    def ask_row(self, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""
         ways = self._ways_to(key)
-        return None if ways is None or ways.asking is None else ways.asking.ask_row(ways.part.info, key)
+        return None if ways is None or ways.asking is None else ways.asking.ask_row(ways.part.info, key, consistency)
 
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
         """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""

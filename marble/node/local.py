@@ -23,6 +23,7 @@ from marble._core.sstable import BlockCache
 from marble.config import HttpConfig
 from marble.config.values import check_int, check_seconds
 from marble.database import Backend, Database, check_scan
+from marble.database.backend import Begun
 from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
@@ -171,6 +172,8 @@ class LocalBackend:
         self.at_end: Callable[[], object] | None = None
         """Called when the database has been closed."""
         self._replicator = node.replicator(group)
+        self._listed: tuple[object, object, list[TableInfo]] = None, None, []
+        """The last list of all tables, behind the catalogs that it was made of: each transaction of a task asks."""
         self._closed = False
 
     def propose(
@@ -238,6 +241,10 @@ class LocalBackend:
         local = (conditions[0] if conditions else changes[0]).table.local
         return self.propose(kind, table, body, local=local, future=IndexFuture())
 
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        """See `marble.database.backend.BeginningBackend`."""
+        return Begun(self.change(changes, conditions))
+
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
     ) -> tuple[int, int]:
@@ -287,10 +294,15 @@ class LocalBackend:
     def tables(self) -> Sequence[TableInfo]:
         self._check_open()
         self.confirm()
-        own = [] if self.own is None else [_placed(info, True) for info in self.own.tables()]
-        # A name that both have, because it was given to both at once, means the replicated table.
-        known = {info.name: info for info in (*own, *self.machine.tables())}
-        return [known[name] for name in sorted(known)]
+        replicated, own = self.machine.catalog, None if self.own is None else self.own.catalog
+        of_replicated, of_own, tables = self._listed
+        if of_replicated is not replicated or of_own is not own:
+            placed = {} if own is None else {name: _placed(info, True) for name, info in own.by_name.items()}
+            # A name that both have, because it was given to both at once, means the replicated table.
+            known = placed | replicated.by_name
+            tables = [known[name] for name in sorted(known)]
+            self._listed = replicated, own, tables
+        return [*tables]
 
     def find(self, name: str) -> TableInfo | None:
         # A table of this node is found without asking others, who may not be there.

@@ -23,6 +23,7 @@ from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
 from marble.client.leader_client import Backoff
+from marble.database.backend import Begun
 from marble.errors import (
     CorruptionError,
     MarbleError,
@@ -239,6 +240,22 @@ class NodeClient(RemoteBackend):
             answer.set_exception(error)
         return answer
 
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        if not self.is_settled:
+            return None
+        if (leader := self._leader()) is None:
+            return super().begin_change(changes, conditions)
+        try:
+            answer = leader.change(changes, conditions)
+        except (NotLeaderError, UnavailableError):
+            return None
+
+        def finish() -> int:
+            refused = isinstance(answer.exception(), NotLeaderError | UnavailableError)
+            return (self.change(changes, conditions) if refused else answer).result()
+
+        return Begun(answer, finish)
+
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
     ) -> tuple[int, int]:
@@ -285,9 +302,9 @@ class NodeClient(RemoteBackend):
             "linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us)
         )
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> Future[Any] | None:
-        # Where this node leads, the rows are here.
-        return None if self._leader() is not None else super().ask_row(table, key)
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
+        here = self._leader() if consistency == "linearizable" else self._here()
+        return super().ask_row(table, key, consistency) if here is None else None
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None

@@ -52,7 +52,7 @@ class NodePartition(NodeClient, RemotePartition):
         client = super().drop_table
         return self._change(lambda leader: leader.drop_table(table), lambda: client(table))
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...]) -> None:
+    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> None:
         """The rows may be here."""
 
     # -- its end -------------------------------------------------------------------------------------------------------

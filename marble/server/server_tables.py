@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from marble.client.client import known_to_leader
 from marble.database import Backend
-from marble.database.backend import TableWriter
+from marble.database.backend import Begun, TableWriter
 from marble.errors import MarbleError, NotLeaderError
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import JointStep
@@ -110,6 +110,11 @@ class ServerTables(LeaderTables):
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         here = self.changes_here((conditions[0] if conditions else changes[0]).table)
         return super().change(changes, conditions) if here else self._anywhere.change(changes, conditions)
+
+    def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
+        if self.changes_here((conditions[0] if conditions else changes[0]).table):
+            return Begun(super().change(changes, conditions))
+        return self._anywhere.begin_change(changes, conditions)
 
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()

@@ -8,16 +8,18 @@ import sys
 import threading
 from concurrent.futures import Future
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
 from aio.running import own_threads, run
-from server.cluster import SCHEMA, rows
+from server.cluster import SCHEMA, Cluster, rows
 
 import marble.aio
 from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
+from marble.database import Consistency
 from marble.errors import OutcomeUnknownError, UsageError
 
 
@@ -58,6 +60,22 @@ def test_a_look_up_that_needs_no_waiting_answers_at_once(tmp_path: Path) -> None
             with pytest.raises(StopIteration) as answered:
                 table.get(0).send(None)
             assert answered.value.value == {"id": 0, "name": "x0"}
+
+    run(main)
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "local"])
+def test_look_ups_from_afar_need_no_thread(cluster: Cluster, consistency: Consistency) -> None:
+    async def main() -> None:
+        async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
+            table = await db.create_table(f"afar_{consistency}", SCHEMA, ["id"])
+            await table.write(rows(0, 2))
+            while True:  # The first finds the way.
+                with mock.patch.object(db._calls, "submit", wraps=db._calls.submit) as submit:
+                    found = await asyncio.gather(*(table.get(id_, consistency=consistency) for id_ in range(3)))
+                if not submit.called:
+                    break
+            assert found == [*rows(0, 2).to_pylist(), None]
 
     run(main)
 

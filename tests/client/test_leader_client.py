@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from typing import Any
@@ -17,10 +18,14 @@ from marble.errors import (
     ForbiddenError,
     MarbleError,
     OutcomeUnknownError,
+    SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
     UsageError,
 )
+from marble.model.machine import Result
+from marble.model.sessions import SESSION_ANSWERS_MAX, Sessions
+from marble.transport.wire.acks import Stamp
 
 WAIT_S = 30.0
 
@@ -80,6 +85,40 @@ def test_a_repeat_that_is_turned_away_says_nothing_of_the_first_attempt(
 
     with pytest.raises(told):
         LeaderClient(locate, WAIT_S, threading.Event()).send("transaction", send)
+
+
+def test_a_repeat_is_not_left_so_far_behind_that_its_answer_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an election some go on at once, thousands a second, while others still pause before their repeat."""
+    numbers = itertools.count(1)
+    sessions = Sessions()
+    done: list[str] = []
+
+    def open_session(client: object, deadline: float) -> int:
+        sessions.open(session := next(numbers), 0)
+        return session
+
+    def order(name: str, stamp: Stamp) -> int:
+        known = sessions.recall(stamp.session, stamp.sequence, 0)
+        if known is not None and known.error_code is not None:
+            raise SessionExpiredError(known.message)
+        if known is None:
+            done.append(name)
+            sessions.remember(stamp.session, stamp.sequence, len(done), Result(0))
+        return len(done) if known is None else known.index
+
+    def unlucky(client: object, stamp: Stamp, left_s: float) -> int:
+        if not done:
+            order("unlucky", stamp)
+            raise OutcomeUnknownError("its answer is lost")
+        for _ in range(2 * SESSION_ANSWERS_MAX):
+            leader.send("other", lambda client, stamp, left_s: order("other", stamp))
+        return order("unlucky", stamp)
+
+    monkeypatch.setattr(leader_client, "open_session", open_session)
+    nobody: Any = None
+    leader = LeaderClient(lambda deadline, failed: nobody, WAIT_S, threading.Event())
+    assert leader.send("unlucky", unlucky) == 1
+    assert (done.count("unlucky"), len(sessions)) == (1, 2)
 
 
 def test_a_last_attempt_without_an_answer_does_not_hide_the_refusal_before(monkeypatch: pytest.MonkeyPatch) -> None:

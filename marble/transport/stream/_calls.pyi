@@ -74,6 +74,11 @@ class CallStream:
         Raises what it answers, and OutcomeUnknownError if that does not come for so long.
         """
 
+    def change_async(
+        self, kind: int, group: int, session: int, sequence: int, payload: pa.Buffer
+    ) -> Future[int] | None:
+        """The index that `change` gives for a new stamp, later, or its error; UnavailableError for its None. None if this has ended."""
+
     def follow(self, group: int, tables: Sequence[int], wanted: int, since: int) -> Followed:
         """Have entries behind `since` come that change one of `tables`. `wanted`: the only one of these; 0: only word of them comes."""
 

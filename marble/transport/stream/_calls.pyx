@@ -25,7 +25,7 @@ from marble.transport.stream._pipeline cimport (
     _MetadataRecordBatchReader, wait_for,
 )
 
-from marble.errors import OutcomeUnknownError
+from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.lazy_future import ClientFuture, LazyFuture
 from marble.transport.wire.acks import decode_ack
 
@@ -101,6 +101,8 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         cbool Gather(const shared_ptr[CCallTable]& table, const string& key, uint64_t ticket)
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
+        cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
+        void Change(const CCall& head, const string& payload, uint64_t ticket)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
         void Leave(const shared_ptr[CFollowed]& followed)
@@ -207,6 +209,31 @@ cdef class Followed:
                 self.stream.get().Leave(self.core)
 
 
+cdef object _changed(const CAsked* asked):
+    """The index and the value of a change; None if it is to be sent in another way. Null: it has no answer."""
+    cdef int state = 0 if asked == NULL else asked.state
+    if state == -1:
+        return None
+    if state != 1:
+        raise OutcomeUnknownError("the connection broke, or the node does not answer")
+    if asked.answer.outcome == kFailed:
+        raise decode_ack(asked.said.get().ToString().rstrip(b"\0")).error()
+    return asked.answer.index, asked.answer.value
+
+
+cdef int _tell_changed(future, const CAsked* asked) except -1:
+    try:
+        done = _changed(asked)
+    except MarbleError as error:
+        future.set_exception(error)
+        return 0
+    if done is None:
+        future.set_exception(UnavailableError("the node takes this change only by a call of its own"))
+    else:
+        future.set_result(done[0])
+    return 0
+
+
 @cython.final
 cdef class CallStream:
     """One stream to a node. One thread calls `hear` until that returns False."""
@@ -287,14 +314,20 @@ cdef class CallStream:
         cdef CCall head = NoCall()
         head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, first
         cdef shared_ptr[CAsked] asked = self._ask(head, unwrap_buffer(payload).ValueOrDie().get().ToString(), patience_s)
-        cdef int state = 0 if asked.get() == NULL else asked.get().state
-        if state == -1:
+        return _changed(asked.get())
+
+    def change_async(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload):
+        cdef CCall head = NoCall()
+        head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, True
+        cdef string body = unwrap_buffer(payload).ValueOrDie().get().ToString()
+        future = ClientFuture()
+        cdef uint64_t ticket = self._ticket(future, None)
+        if ticket == 0:
             return None
-        if state != 1:
-            raise OutcomeUnknownError("the connection broke, or the node does not answer")
-        if asked.get().answer.outcome == kFailed:
-            raise decode_ack(asked.get().said.get().ToString().rstrip(b"\0")).error()
-        return asked.get().answer.index, asked.get().answer.value
+        if not self.core.get().GatherChange(head, body, ticket):
+            with nogil:
+                self.core.get().Change(head, body, ticket)
+        return future
 
     def follow(self, uint32_t group, vector[uint32_t] tables, uint32_t wanted, uint64_t since):
         cdef Followed followed = Followed.__new__(Followed)
@@ -328,7 +361,7 @@ cdef class CallStream:
         return future
 
     cdef uint64_t _ticket(self, future, CallTable table) except? 0:
-        """Under which `future` is told of a look-up; 0 if this has ended."""
+        """Under which `future` is told of a look-up in `table`, or without one of a change; 0 if this has ended."""
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
@@ -392,7 +425,10 @@ cdef class CallStream:
             asked = told[i].get()
             for k in range(asked.tickets.size()):
                 future, table = self._futures.pop(asked.tickets[k].first)
-                future.set_result(table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False)
+                if table is None:
+                    _tell_changed(future, asked)
+                else:
+                    future.set_result(table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False)
         return 0
 
     cdef int _tell_lines(self, CNews& news) except -1:
@@ -414,8 +450,11 @@ cdef class CallStream:
             (<Pipeline>pipeline).end_line(False)
         # Also who asked after the last answer was heard.
         futures, self._futures = self._futures, {}
-        for future, _ in futures.values():
-            future.set_result(False)
+        for future, table in futures.values():
+            if table is None:
+                _tell_changed(future, NULL)
+            else:
+                future.set_result(False)
         while self._resting:
             self._resting.popitem()[1]()
 

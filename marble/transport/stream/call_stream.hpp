@@ -136,6 +136,19 @@ class CallStream final : public LineStream {
     SendAll(&lock);
     return asked;
   }
+  // A change of somebody who has a `ticket`, as `Gather`.
+  bool GatherChange(const Call& head, const std::string& payload, uint64_t ticket) {
+    const std::unique_lock lock(mutex_, std::try_to_lock);
+    if (!lock || ended_ || !owed_.contains(LineOf(head))) return false;
+    AddChange(head, payload, ticket);
+    return true;
+  }
+  // The same, whatever is owed.
+  void Change(const Call& head, const std::string& payload, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    AddChange(head, payload, ticket);
+    SendAll(&lock);
+  }
 
   // -- who follows tables
 
@@ -211,7 +224,7 @@ class CallStream final : public LineStream {
 
   // What Python is needed for. Nothing: the stream has ended.
   struct News {
-    std::vector<AskedRef> asked;    // look-ups of those who do not wait
+    std::vector<AskedRef> asked;    // calls of those who do not wait
     std::vector<uint64_t> written;  // lines with answers for such
     std::vector<PartAnswer> ended;  // lines, and how they have
     std::vector<uint64_t> followed;  // calls of those who rest, and have something to take
@@ -307,6 +320,9 @@ class CallStream final : public LineStream {
     }
     AddKey(key.data(), key.size(), asked.get());
     return asked;
+  }
+  void AddChange(const Call& head, const std::string& payload, uint64_t ticket) {
+    waiting_.emplace_back(std::make_shared<Asked>(Asked{head, payload}))->tickets.emplace_back(ticket, kAllRows);
   }
   static void AddKey(const char* key, size_t size, Asked* asked) {
     AppendNumber(static_cast<uint32_t>(size), &asked->payload);

@@ -153,6 +153,11 @@ class WriteStream:
         self._start()
         return self._pipeline.write_plain_async(table, batch, left_s(self._timeout_s))
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all writes have ended."""
+        return not self._pipeline.pending()
+
     def settle(self, timeout_s: float) -> None:
         """Wait until the writes from before the call have ended, for whose outcome nobody waits here; see `marble.runtime.settling`."""
         if pending := self._pipeline.pending():
