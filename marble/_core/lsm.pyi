@@ -101,7 +101,9 @@ class Reader:
         CorruptionError
             Naming file and offset.
         """
-    def get_row(self, names: tuple[str, ...], key: tuple[object, ...]) -> dict[str, object] | Literal[False] | None:
+    def get_row(
+        self, names: tuple[str, ...], key: tuple[object, ...], ttl_column: int = -1, expired_until: int = 0
+    ) -> dict[str, object] | Literal[False] | None:
         """Look one row up, without batches around it.
 
         Parameters
@@ -110,6 +112,8 @@ class Reader:
             What to call the columns, all of them in their order.
         key
             The values of the key columns, as Python has them.
+        ttl_column, expired_until
+            A row is not there whose column of this number has this value or less, in the column's unit.
 
         Returns
         -------

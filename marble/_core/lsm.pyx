@@ -9,7 +9,7 @@ Invariants: each object holds its C++ object from ``__cinit__`` or from the only
 cimport cython
 from cpython.object cimport PyObject
 from cpython.ref cimport Py_DECREF
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
@@ -173,7 +173,7 @@ cdef class Reader:
         raise_read_status(status)
         return [(wrap_batch(rows[at]), wrap_array(found[at])) for at in range(keys.size())]
 
-    def get_row(self, tuple names, tuple key):
+    def get_row(self, tuple names, tuple key, int ttl_column=-1, int64_t expired_until=0):
         cdef CPointHit hit
         cdef CStatus status
         cdef string encoded
@@ -181,6 +181,8 @@ cdef class Reader:
         cdef int column, position
         cdef CLayout* layout = self.reader.get().layout().get()
         if not encode_key(layout.codec.get()[0], key, &encoded):
+            return False
+        if ttl_column >= 0 and layout.PositionInKey(ttl_column) >= 0:
             return False
         # The memtables answer sooner than the GIL is given back and fetched again. A file may keep its reader waiting.
         if not self.reader.get().FindInMemory(encoded, &hit) and self.reader.get().has_files():
@@ -191,6 +193,10 @@ cdef class Reader:
             return None
         if len(names) != layout.schema.get().num_fields():
             raise UsageError(f"the table has {layout.schema.get().num_fields()} columns, got {len(names)} names")
+        if ttl_column >= 0:
+            time = wrap_array(make_array(hit.source.columns[ttl_column]))[hit.row]
+            if time.is_valid and (time.as_py() if time.type == pa.int64() else time.value) <= expired_until:
+                return None
         row = {}
         for column in range(<int>len(names)):
             position = layout.PositionInKey(column)

@@ -96,6 +96,12 @@ def is_one_key(table: TableInfo, keys: object) -> bool:
     return not is_arrow(keys) and (isinstance(keys, Mapping | str | bytes) or not isinstance(keys, Iterable))
 
 
+def values_of(table: TableInfo, key: dict[str, object]) -> tuple[object, ...] | None:
+    """Those of `key` in the order of the key columns, if it has just these."""
+    values = tuple(key[name] for name in table.key if name in key)
+    return values if len(values) == len(key) == len(table.key) else None
+
+
 def keys_for(table: TableInfo, plain: PlainTable | None, keys: object) -> pa.RecordBatch:
     """One key, or what `key_batch` takes, as that gives it. `plain`: what kernels know of `table`."""
     quickly = None if plain is None else plain.keys_of(keys)

@@ -30,6 +30,7 @@ from marble.database.arguments import (
     one_batch,
     row_batch,
     rows_for,
+    values_of,
 )
 from marble.database.backend import (
     Backend,
@@ -487,6 +488,8 @@ class Table:
                 values = key
             elif type(key) in _PLAIN_VALUES:
                 values = (key,)
+            elif type(key) is dict:
+                values = values_of(self.info, key)
             if values is not None:
                 known = consistency if consistency == "linearizable" else check_consistency(consistency)
                 info, names = self._row_form

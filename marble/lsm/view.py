@@ -102,8 +102,9 @@ class TableView:
                 raise moved(self.info.name)
 
     def _visible(self, rows: pa.RecordBatch, found: pa.BooleanArray) -> pa.RecordBatch:
-        if self.expired_until is not None:
-            living = pc.and_not(found, expired_rows(rows, self.info, self.expired_until))
+        gone = None if self.expired_until is None else expired_rows(rows, self.info, self.expired_until)
+        if gone is not None and gone.true_count:
+            living = pc.and_not(found, gone)
             # Nothing of a row that is gone may be seen: its place is taken by a null of every column.
             places = pc.if_else(living, pa.array(range(len(living)), pa.int64()), pa.scalar(None, pa.int64()))
             rows, found = rows.take(places), living
@@ -117,14 +118,17 @@ class TableView:
 
     def get_row(self, names: tuple[str, ...], key: tuple[object, ...]) -> dict[str, Any] | Literal[False] | None:
         """Look one row up, as `marble._core.lsm.Reader.get_row` does; False where only `get_many` can tell."""
-        if self.expired_until is not None or not isinstance(self.snapshot, Reader):
+        if not isinstance(self.snapshot, Reader):
             return False
         if (span := self.info.span) is not None:
             encoded = KeyCodec(self.info.key_schema).encode_values(key)
             if encoded is None or not span.answers_for(encoded):
                 return False
         try:
-            return self.snapshot.get_row(names, key)
+            if self.expired_until is None:
+                return self.snapshot.get_row(names, key)
+            column = self.info.schema.get_field_index(self.info.options.ttl_column)
+            return self.snapshot.get_row(names, key, column, self.expired_until)
         except CorruptionError as error:
             self._tell(error)
             raise

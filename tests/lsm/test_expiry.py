@@ -6,6 +6,7 @@ from random import Random
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pytest
 
 from marble._core.entry_batch import Proposal, build
 from marble._core.sstable import BlockCache
@@ -20,6 +21,7 @@ from marble.types import EntryKind
 
 SCHEMA = pa.schema([pa.field("k", pa.int64()), pa.field("at", pa.timestamp("us"))])
 LIFE_US = 1_000
+DAY_US = 86_400_000_000
 
 
 class Bench:
@@ -166,3 +168,38 @@ def test_a_file_that_has_expired_and_must_stay_is_planned_for_once() -> None:
         continue
     assert not bench.machine.compaction_due
     assert bench.machine.read("short").row_count == 0
+
+
+@pytest.mark.parametrize("in_files", [False, True])
+@pytest.mark.parametrize("key", [["k"], ["k", "at"]])
+@pytest.mark.parametrize(
+    ("type_", "unit_us"),
+    [
+        (pa.timestamp("s"), 10**6),
+        (pa.timestamp("ms", "Asia/Tokyo"), 1000),
+        (pa.timestamp("us"), 1),
+        (pa.date32(), DAY_US),
+        (pa.date64(), 1000),
+        (pa.int64(), 1),
+    ],
+)
+def test_one_row_is_gone_when_it_is_gone_among_many(
+    type_: pa.DataType, unit_us: int, key: list[str], in_files: bool
+) -> None:
+    bench, schema = Bench(), pa.schema([("at", type_), ("k", pa.int64())])
+    options = TableOptions(ttl_column="at", ttl_us=DAY_US)
+    bench.apply(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, key, options), 1)
+    days = [day * DAY_US // unit_us for day in (1, 2, 3)] + ([None] if key == ["k"] else [])
+    times = pa.array(days, pa.int32() if type_ == pa.date32() else pa.int64()).cast(type_)
+    rows = pa.record_batch([times, pa.array(range(len(days)))], schema)
+    bench.apply(EntryKind.WRITE, bench.machine.table("t").id, payload.encode_rows(rows), 2)
+    if in_files:
+        bench.flush()
+    for now_us, gone in ((2 * DAY_US - 1, 0), (2 * DAY_US, 1), (3 * DAY_US, 2)):
+        bench.write("other", range(1), at=0, time_us=now_us)
+        view = bench.machine.read("t")
+        expected = [None] * gone + rows.to_pylist()[gone:]
+        many = view.get_many(rows.select(key)).to_pylist()
+        assert [None if row["k"] is None else row for row in many] == expected
+        each = [view.get_row(("at", "k"), tuple(row.values())) for row in rows.select(key).to_pylist()]
+        assert each == (expected if key == ["k"] else [False] * len(days))
