@@ -28,6 +28,8 @@ constexpr uint8_t kAtMost = 70;
 constexpr uint8_t kAdd = 71;
 constexpr uint8_t kStep = 72;
 
+constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
+
 constexpr int64_t kPartsMax = 64;  // Of more it does not matter who looks at them.
 
 struct ChangePart {

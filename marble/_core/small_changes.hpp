@@ -9,6 +9,7 @@
 #pragma once
 
 #include <map>
+#include <set>
 #include <unordered_map>
 #include <unordered_set>
 
@@ -37,8 +38,10 @@ struct LeftRows {
 
 class ChangeRun {
  public:
-  // Why `Go` has ended: nothing is left; a table is needed (`lacks`), or files have to be read; or others are to look at the next change.
-  enum class Stop { kEnd, kTable, kFiles, kOthers };
+  // Why `Go` has ended: nothing is left; a table is needed (`lacks`), or word of a `lease`, or files have to be read; or others are to look at the next
+  // change.
+  enum class Stop { kEnd, kTable, kLease, kFiles, kOthers };
+  using Lease = std::pair<std::string, uint64_t>;  // its name and its token
 
   // The changes from `row` of `batch` on, and before `end`. `dated_from`: from which entry on it is known of all rows when they were written.
   ChangeRun(std::shared_ptr<RecordBatch> batch, int64_t row, int64_t end, uint64_t dated_from)
@@ -59,7 +62,7 @@ class ChangeRun {
         Begin(*std::move(parts));
       }
       const Stop stop = PrepareAll(reads_files);
-      if (stop == Stop::kTable || stop == Stop::kFiles) bytes_ -= entries.size(row_);
+      if (stop != Stop::kEnd && stop != Stop::kOthers) bytes_ -= entries.size(row_);
       if (stop != Stop::kEnd) return stop;
       MakeAll(entries.index[row_]);
     }
@@ -87,6 +90,9 @@ class ChangeRun {
   }
   uint32_t lacks() const { return lacks_; }
   void Add(uint32_t id, const ChangedTable* table) { tables_[id].table = table; }
+  const Lease& lease() const { return lease_; }
+  // That one is held for as long as this run lasts.
+  void Vouch() { vouched_.insert(lease_); }
 
   // Changes the memtables. An error: they were changed in part.
   Status Finish() {
@@ -152,14 +158,25 @@ class ChangeRun {
   // Whether the change that is being looked at can be made (kEnd), or what is missing.
   Stop PrepareAll(bool reads_files) {
     for (const Step& step : steps_) {
-      if (tables_.contains(step.part.table)) continue;
+      if (IsOnLease(step) || tables_.contains(step.part.table)) continue;
       lacks_ = step.part.table;
       return Stop::kTable;
     }
     for (Step& step : steps_) {
-      if (const Stop stop = Prepare(&step, reads_files); stop != Stop::kEnd) return stop;
+      if (const Stop stop = IsOnLease(step) ? PrepareLease(step.part) : Prepare(&step, reads_files); stop != Stop::kEnd) return stop;
     }
     return Stop::kEnd;
+  }
+
+  static bool IsOnLease(const Step& step) { return step.part.table == kLeases && step.part.is_condition(); }
+  Stop PrepareLease(const ChangePart& part) {
+    static const auto kDemanded = arrow::schema({arrow::field("name", arrow::utf8(), false), arrow::field("token", arrow::uint64())});
+    // A step of a transaction over several groups also holds the lease's name.
+    if (batch_ == nullptr || part.kind != kEquals || part.columns != std::vector<std::string>{"token"} || !part.others.empty()) return Stop::kOthers;
+    const auto rows = DecodePayload(part.payload, kDemanded);
+    if (!rows.ok() || !(*rows)->ValidateFull().ok() || (*rows)->num_rows() != 1 || HasNull(**rows)) return Stop::kOthers;
+    lease_ = {static_cast<const arrow::StringArray&>(*(*rows)->column(0)).GetString(0), (*rows)->column_data(1)->GetValues<uint64_t>(1)[0]};
+    return vouched_.contains(lease_) ? Stop::kEnd : Stop::kLease;
   }
 
   static Result<std::shared_ptr<const KeyColumn>> EncodeKeysOf(const ChangedTable& table, const arrow::ArrayDataVector& columns, int64_t rows) {
@@ -407,6 +424,8 @@ class ChangeRun {
   std::vector<LeftRows> sums_;
   int64_t bytes_ = 0;
   uint32_t lacks_ = 0;
+  Lease lease_;
+  std::set<Lease> vouched_;
 };
 
 }  // namespace marble

@@ -39,7 +39,12 @@ _Left = tuple[int, pa.Buffer, pa.RecordBatch]
 """A table, the entry of each row that additions left there, and these rows."""
 
 def apply_run(
-    entries: pa.RecordBatch, row: int, end: int, dated_from: int, find: Callable[[int], ChangedTable | None]
+    entries: pa.RecordBatch,
+    row: int,
+    end: int,
+    dated_from: int,
+    find: Callable[[int], ChangedTable | None],
+    is_held: Callable[[str, int], bool] | None = None,
 ) -> tuple[list[int], list[tuple[int, int]], list[_Left]]:
     """Make the changes that `entries` has from `row` on and before `end`, up to one that others are to look at.
 
@@ -49,6 +54,8 @@ def apply_run(
         From which entry on it is known of all rows when they were written.
     find
         Gives a table by its id; None: others are to look at its changes.
+    is_held
+        Whether the lease of this name has this token during all of these entries.
 
     Returns
     -------

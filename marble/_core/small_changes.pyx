@@ -61,6 +61,7 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
     cdef enum class Stop "marble::ChangeRun::Stop":
         kEnd
         kTable
+        kLease
         kFiles
         kOthers
 
@@ -73,6 +74,8 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         cbool FindKeys(vector[pair[uint32_t, vector[string]]]* keys) except +
         uint32_t lacks()
         void Add(uint32_t id, const CChangedTable* table) except +
+        pair[string, uint64_t] lease() except +
+        void Vouch() except +
         CStatus Finish() except +
         vector[int64_t] rows()
         vector[pair[uint32_t, int64_t]] bytes() except +
@@ -138,18 +141,23 @@ cdef class _Run:
     """A run, and the tables that it was given, which live as long."""
 
     cdef unique_ptr[CChangeRun] core
-    cdef object find
+    cdef object find, is_held
     cdef list held
     cdef cbool reads_files
 
-    def __cinit__(self, find not None):
-        self.find, self.held, self.reads_files = find, [], False
+    def __cinit__(self, find not None, is_held=None):
+        self.find, self.is_held, self.held, self.reads_files = find, is_held, [], False
 
     cdef cbool goes_on(self, Stop stop) except *:
         """Whether what was missing is there now."""
         if stop == Stop.kFiles:
             self.reads_files = True
             return True
+        if stop == Stop.kLease and self.is_held is not None:
+            name, token = self.core.get().lease()
+            if self.is_held(name.decode(), token):
+                self.core.get().Vouch()
+                return True
         if stop != Stop.kTable:
             return False
         changed = self.find(self.core.get().lacks())
@@ -169,11 +177,11 @@ cdef class _Run:
         return self.core.get().rows(), self.core.get().bytes(), sums
 
 
-def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, find):
+def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, find, is_held=None):
     cdef shared_ptr[CRecordBatch] batch
     cdef Stop stop = Stop.kTable
     batch_of(entries, &batch)
-    cdef _Run run = _Run(find)
+    cdef _Run run = _Run(find, is_held)
     run.core.reset(new CChangeRun(batch, row, end, dated_from))
     while True:
         if run.reads_files:

@@ -9,6 +9,7 @@ Rule 2: who waits asks again only when the lease may be free: the nodes say so, 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -208,6 +209,10 @@ def holding(lease: Lease) -> TableCondition:
     """That `lease` is held by whom got it. Raises UsageError if nobody did."""
     if not lease.token:
         raise UsageError(f"lease {lease.name!r} is not held yet: with db.lease(...) as lease: ...")
-    columns = [pa.array([lease.name]), pa.array([lease.token], pa.uint64())]
-    rows = pa.RecordBatch.from_arrays(columns, schema=LEASES.schema)
-    return TableCondition(ConditionKind.EQUALS, LEASES, rows, place=place_of(lease._backend))
+    return TableCondition(ConditionKind.EQUALS, LEASES, _row(lease.name, lease.token), place=place_of(lease._backend))
+
+
+@functools.lru_cache(maxsize=1024)
+def _row(name: str, token: int) -> pa.RecordBatch:
+    """A worker asks for the same with each transaction."""
+    return pa.RecordBatch.from_arrays([pa.array([name]), pa.array([token], pa.uint64())], schema=LEASES.schema)

@@ -91,7 +91,6 @@ class CalledChanges {
   }
 
  private:
-  static constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
   static constexpr size_t kKnownMax = 4096;
 
   // What a session has under way in a group.

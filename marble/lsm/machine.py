@@ -433,7 +433,7 @@ class TableMachine:
         ):
             end += 1
         results, took, sums = apply_changes(
-            entries, heads, row, end, self._changed, self._sessions, self._time_us, self._dated_from
+            entries, heads, row, end, self._changed, self._sessions, self._time_us, self._dated_from, self._leases
         )
         self._note_changed(heads[row][0], took, sums)
         return results

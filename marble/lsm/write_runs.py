@@ -16,6 +16,7 @@ from marble.errors import check
 from marble.lsm.replaced import before_write
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.tree import Tree
+from marble.model.leases import Leases
 from marble.model.machine import Result
 from marble.model.sessions import SESSION_ANSWERS_MAX, Head, Sessions
 from marble.types import EntryKind
@@ -95,6 +96,7 @@ def apply_changes(
     sessions: Sessions,
     time_us: int,
     dated_from: int,
+    leases: Leases,
 ) -> tuple[list[Result], Sequence[tuple[int, int]], Sequence[Left]]:
     """Apply the changes from `row` on and before `end`, which are of `SMALL_KINDS`, into any tables.
 
@@ -104,7 +106,7 @@ def apply_changes(
         Gives a table by its id, if kernels can change it.
     time_us
         The highest time of any entry before.
-    dated_from
+    dated_from, leases
         See `marble.lsm.conditions`.
 
     Returns
@@ -116,7 +118,13 @@ def apply_changes(
     count = sessions.count_new(heads[row:end], time_us)
     if not count:
         return [], [], []
-    rows, took, sums = small_changes.apply_run(entries, row, row + count, dated_from, find)
+
+    def is_held(name: str, token: int) -> bool:
+        # None of these entries changes a lease: one that lasts until the latest of them is held for all.
+        held = leases.current(name, max(time_us, *(head[4] for head in heads[row:end])))
+        return held is not None and held.token == token
+
+    rows, took, sums = small_changes.apply_run(entries, row, row + count, dated_from, find, is_held)
     results = _answers(heads[row : row + len(rows)], rows, sessions, time_us)
     check(len(results) == len(rows), "a change was made again that is not new")
     return results, took, sums

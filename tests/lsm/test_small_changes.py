@@ -21,6 +21,7 @@ from marble.lsm.store import StorePolicy
 from marble.lsm.write_runs import apply_changes
 from marble.model.conditions import COMPARING, ConditionKind
 from marble.model.joint_changes import JointStep, StepKind
+from marble.model.leases import LEASES, TTL_US_MIN, LeaseAction, LeaseRequest
 from marble.model.machine import Result
 from marble.runtime.memory_files import MemoryFiles
 from marble.types import EntryKind
@@ -214,6 +215,67 @@ def test_changes_do_the_same_whoever_makes_them(seed: int, stored: bool, monkeyp
     alone = History(seed, stored, together=False)
     assert together.results == alone.results
     assert together.state() == alone.state()
+
+
+def on_lease(rng: random.Random, tables: TableMachine) -> payload.Condition:
+    """Mostly on one as it was granted last; now and then one that makes no sense."""
+    name = rng.choice("ab")
+    known = tables.lease(name)
+    token: int | None = 1 if known is None else known.token
+    kind, columns, names = ConditionKind.EQUALS, ("token",), [name]
+    match rng.randrange(40):
+        case 0:
+            token = None
+        case 1:
+            token = rng.randrange(tables.applied_index)
+        case 2:
+            kind = ConditionKind.AT_LEAST
+        case 3:
+            columns = ("name",)
+        case 4:
+            names = [name, "nobody's"]
+    demanded = pa.record_batch([pa.array(names), pa.array([token] * len(names), pa.uint64())], ["name", "token"])
+    return payload.Condition(kind, LEASES.id, payload.encode_rows(demanded), columns)
+
+
+def with_leases(seed: int, together: bool) -> tuple[list[Result], object]:
+    """Leases end in the midst of what is applied together, by their time and by entries, and clocks go back."""
+    rng, tables = random.Random(seed), TableMachine()
+    results = tables.apply(
+        build(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))], 1)
+    )
+    while (index := tables.applied_index + 1) < 1500:
+        parts = []
+        for at in range(index, index + rng.choice([1, 5, 30])):
+            if rng.random() < 0.12:
+                action = rng.choice([*LeaseAction, LeaseAction.TAKE, LeaseAction.TAKE])
+                request = LeaseRequest(action, rng.choice("ab"), rng.choice([1, 1, 2]))
+                entry = Proposal(EntryKind.LEASE, 0, payload.encode_lease(request))
+            else:
+                conditions = [on_lease(rng, tables) for _ in range(rng.choice([1, 1, 1, 2]))]
+                written = payload.Operation(EntryKind.WRITE, rng.choice([1] * 30 + [LEASES.id]), rows(rng))
+                entry = Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional(conditions, [written]))
+            parts.append(build(0, at, 1, [entry], (at + rng.randrange(4)) * TTL_US_MIN // 25))
+        for entries in [pa.concat_batches(parts)] if together else parts:
+            results += tables.apply(entries)
+    return results, str(tables.read(1).scan().read_all().to_pylist())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_leases_are_held_for_the_same_entries_whoever_judges_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    taken = []
+
+    def counted(*arguments: object) -> object:
+        found = apply_changes(*arguments)  # type: ignore[arg-type]
+        taken.append(len(found[0]))
+        return found
+
+    monkeypatch.setattr(machine, "apply_changes", counted)
+    together = with_leases(seed, together=True)
+    assert sum(taken) > 100
+    assert max(taken) >= 3
+    monkeypatch.setattr(machine, "SMALL_KINDS", frozenset())
+    assert together == with_leases(seed, together=False)
 
 
 def test_what_a_thread_has_encoded_before_changes_no_payload() -> None:
