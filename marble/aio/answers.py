@@ -21,6 +21,9 @@ from marble.model.sessions import CONDITIONS_TOLD_MAX
 
 T = TypeVar("T")
 
+READ_PATIENCE_S: Final = 2.0
+"""After so long a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
+
 
 class Answers:
     """To one loop. Used on its thread, except where it says otherwise.
@@ -44,8 +47,8 @@ class Answers:
         self.alone = 0
         self._done: deque[tuple[asyncio.Future[Any], Future[Any], int | None]] = deque()
         self._woken = False
-        self._owed: dict[asyncio.Future[int], float] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._writes = _Deadlines(loop, ANSWER_TIMEOUT_S, _leave_open)
+        self._reads = _Deadlines(loop, READ_PATIENCE_S, lambda waiter: waiter.set_result(False))
 
     async def wait(self, source: Future[T], size: int | None = None) -> T:
         """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
@@ -55,15 +58,21 @@ class Answers:
 
     async def index(self, sent: Future[Any], size: int, *, nested: bool) -> int:
         """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
-        waiter: asyncio.Future[int] = self.loop.create_future()
-        self._owed[waiter] = self.loop.time() + ANSWER_TIMEOUT_S
-        if self._timer is None:
-            self._timer = self.loop.call_later(ANSWER_TIMEOUT_S, self._expire)
+        waiter: asyncio.Future[int] = self._writes.waiter()
         sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, size))
         try:
             return await waiter
         finally:
-            del self._owed[waiter]
+            del self._writes.owed[waiter]
+
+    async def row(self, asked: Future[Any]) -> Any:
+        """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
+        waiter = self._reads.waiter()
+        asked.add_done_callback(functools.partial(self._put, waiter, None))
+        try:
+            return await waiter
+        finally:
+            del self._reads.owed[waiter]
 
     def tell(self, function: Callable[[], object]) -> None:
         """Have the loop call `function`. On any thread."""
@@ -75,28 +84,13 @@ class Answers:
 
     def end(self) -> None:
         """The database is closed: no timer is needed any more."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._writes.end()
+        self._reads.end()
 
     def _sent(self, waiter: asyncio.Future[int], size: int, sent: Future[Any]) -> None:
         """A shared thread has sent a write, or could not."""
         failed = sent.cancelled() or sent.exception() is not None
         (sent if failed else sent.result()).add_done_callback(functools.partial(self._put, waiter, size))
-
-    def _expire(self) -> None:
-        """End those that wait for an answer since too long: an engine hangs."""
-        self._timer = None
-        now = self.loop.time()
-        for waiter, deadline in self._owed.items():
-            if deadline > now:
-                self._timer = self.loop.call_at(deadline, self._expire)
-                return
-            if not waiter.done():
-                waiter.set_exception(
-                    OutcomeUnknownError(
-                        f"the write was not decided within {ANSWER_TIMEOUT_S:g} s (a disk that hangs?): it may still take effect"
-                    )
-                )
 
     def _put(self, waiter: asyncio.Future[Any], size: int | None, source: Future[Any]) -> None:
         """`source` has ended. On any thread."""
@@ -120,6 +114,48 @@ class Answers:
                 waiter.set_exception(error)
             else:
                 waiter.set_result(source.result())
+
+
+class _Deadlines:
+    """Waiters that `late` ends after `seconds`, with one timer for all. Who has his answer leaves ``owed``."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, seconds: float, late: Callable[[asyncio.Future[Any]], None]
+    ) -> None:
+        self.owed: Final[dict[asyncio.Future[Any], float]] = {}
+        self._loop = loop
+        self._seconds = seconds
+        self._late = late
+        self._timer: asyncio.TimerHandle | None = None
+
+    def waiter(self) -> asyncio.Future[Any]:
+        waiter = self._loop.create_future()
+        self.owed[waiter] = self._loop.time() + self._seconds
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._seconds, self._expire)
+        return waiter
+
+    def end(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _expire(self) -> None:
+        self._timer = None
+        now = self._loop.time()
+        for waiter, deadline in self.owed.items():
+            if deadline > now:
+                self._timer = self._loop.call_at(deadline, self._expire)
+                return
+            if not waiter.done():
+                self._late(waiter)
+
+
+def _leave_open(waiter: asyncio.Future[int]) -> None:
+    waiter.set_exception(
+        OutcomeUnknownError(
+            f"the write was not decided within {ANSWER_TIMEOUT_S:g} s (a disk that hangs?): it may still take effect"
+        )
+    )
 
 
 def closed() -> UsageError:

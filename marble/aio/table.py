@@ -171,7 +171,7 @@ class Table:
             self._calls.check_open()
             values = key if isinstance(key, tuple) else values_of(self.info, key) if type(key) is dict else (key,)
             asked = None if values is None else self._asking.ask_row(self.info, values, consistency)
-            row = False if asked is None else await self._calls.here.wait(asked)
+            row = False if asked is None else await self._calls.here.row(asked)
             if row is not False:
                 return row
         return await self._calls.run(read, key, consistency=consistency, at_index=at_index, with_index=with_index)

@@ -80,6 +80,21 @@ def test_look_ups_from_afar_need_no_thread(cluster: Cluster, consistency: Consis
     run(main)
 
 
+def test_a_look_up_that_gets_no_answer_is_asked_for_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The watch over a client ends only streams to nodes that do not even say that they are there."""
+    monkeypatch.setattr(answers, "READ_PATIENCE_S", 0.01)
+
+    async def main() -> None:
+        async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
+            table = await db.create_table("unanswered", SCHEMA, ["id"])
+            await table.write(rows(0, 1))
+            with mock.patch.object(db._backend, "ask_row", return_value=Future()) as asked:
+                assert await table.get(0) == {"id": 0, "name": "x0"}
+            assert asked.called
+
+    run(main)
+
+
 def test_answers_that_come_together_wake_the_loop_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
