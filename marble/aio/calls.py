@@ -57,6 +57,7 @@ class Calls:
         self._loops = [self._latest]
         self._abandoned: set[Future[Any]] = set()
         self._lanes: weakref.WeakSet[Pool] = weakref.WeakSet()
+        self._lane_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
@@ -210,7 +211,7 @@ class Calls:
     def lane(self, name: str) -> Pool:
         """A thread for one purpose, which ends with the database at the latest, if `at_end` has it end."""
         self.check_open()
-        lane = Pool(name)
+        lane = Pool(name, started=self._lane_threads.add)
         self._lanes.add(lane)
         return lane
 
@@ -330,7 +331,8 @@ class Calls:
                 self._long.shutdown()
                 for lane in list(self._lanes):
                     lane.end()
-                    lane.join()
+                for thread in list(self._lane_threads):
+                    thread.join()
 
 
 def elsewhere(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:

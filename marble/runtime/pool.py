@@ -18,9 +18,13 @@ N = TypeVar("N")
 
 
 class Pool:
-    """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe."""
+    """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe.
 
-    def __init__(self, name: str, most: int = 1) -> None:
+    `started` is told of each thread, which may outlast the pool.
+    """
+
+    def __init__(self, name: str, most: int = 1, started: Callable[[Thread], object] = lambda _: None) -> None:
+        self._started = started
         self._name = name
         self._most = most
         self._work = _Work()
@@ -39,6 +43,7 @@ class Pool:
                 thread = Thread(self._name, work.run)
                 thread.start()
                 work.threads.append(thread)
+                self._started(thread)
             work.jobs.put((future, job))
         return future
 

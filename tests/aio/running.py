@@ -22,7 +22,7 @@ def run(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
             return await main()
 
     result = asyncio.run(within())
-    assert own_threads() == []
+    assert not (left := own_threads()), left
     return result
 
 
@@ -33,6 +33,13 @@ def own_threads() -> list[str]:
 async def wait_until(condition: Callable[[], Any], what: str) -> None:
     """`eventually`, while the loop goes on."""
     await asyncio.to_thread(eventually, condition, what)
+
+
+async def next_turn() -> None:
+    """Return when the tasks that could run have come to where they wait."""
+    turn = asyncio.Event()
+    asyncio.get_running_loop().call_soon(turn.set)
+    await turn.wait()
 
 
 @types.coroutine

@@ -245,6 +245,22 @@ def test_an_engine_that_hangs_leaves_the_outcome_open(monkeypatch: pytest.Monkey
     run(main)
 
 
+def test_closing_waits_for_the_thread_of_a_lane_that_nobody_has_any_more() -> None:
+    """As that of a lease, which a busy machine has not let end yet."""
+    closing = threading.Event()
+
+    def linger() -> None:
+        closing.wait()
+        threading.Event().wait(0.1)
+
+    async def main() -> None:
+        made = Calls()
+        made.lane("marble-aio-lease").submit(linger)
+        await made.close(closing.set)
+
+    run(main)
+
+
 def test_it_is_imported_when_it_is_asked_for() -> None:
     program = "import sys, marble; assert 'marble.aio' not in sys.modules; marble.aio.open; assert 'marble.aio' in sys.modules"
     subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=60)

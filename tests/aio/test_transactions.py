@@ -14,7 +14,7 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import run, wait_until
+from aio.running import next_turn, run, wait_until
 from server.cluster import WAIT_S, Cluster
 
 import marble.aio
@@ -176,7 +176,7 @@ def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(re
     async def main() -> None:
         async with counting(marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name) as counters:
             [task] = await counters.begun(1, lambda: relay.set(there=Line(silent=True)))
-            await asyncio.sleep(0)  # It is sent.
+            await next_turn()  # It is sent.
             task.cancel()
             await asyncio.wait([task])
             [sent] = counters.db._calls._abandoned
@@ -252,12 +252,12 @@ def test_a_read_is_shared_only_with_who_came_before_it_began() -> None:
         for _ in range(THREADS):
             calls.submit(busy.wait, WAIT_S)
         early = [asyncio.create_task(calls.run_for_all(read)) for _ in range(10)]
-        await asyncio.sleep(0)
+        await next_turn()
         early.pop(0).cancel()  # That is nothing to the others.
         busy.set()
         await wait_until(begun.is_set, "the first read")
         late = asyncio.create_task(calls.run_for_all(read))
-        await asyncio.sleep(0)
+        await next_turn()
         go_on.set()
         assert await asyncio.gather(*early, late) == [0] * 9 + [1]
         await calls.close(lambda: None)
