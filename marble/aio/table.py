@@ -18,7 +18,7 @@ from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import absence, row_batch, rows_for, values_of
+from marble.database.arguments import absence, key_values, row_batch, rows_for
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
@@ -169,7 +169,7 @@ class Table:
             and not with_index
         ):
             self._calls.check_open()
-            values = key if isinstance(key, tuple) else values_of(self.info, key) if type(key) is dict else (key,)
+            values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
             asked = None if values is None else self._asking.ask_row(self.info, values, consistency)
             row = False if asked is None else await self._calls.here.row(asked)
             if row is not False:

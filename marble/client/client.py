@@ -482,7 +482,7 @@ class RemoteBackend:
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self._check_open(begins=True)
         if self._puts:
-            self._settle(*{part.table.id: part.table for parts in (changes, conditions) for part in parts}.values())
+            self._settle(*_tables_of(changes, conditions))
         kind, body = payload.encode_together(changes, conditions)
         answer = LazyFuture()  # Nobody has it before it has ended.
         try:
@@ -496,8 +496,7 @@ class RemoteBackend:
         self._check_open(begins=True)
         leader = self._tracker.leader
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
-        tables = {part.table.id: part.table for parts in (changes, conditions) for part in parts}.values()
-        if calls is None or not all(stream.is_settled for stream in self._puts_into(tables)):
+        if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
             return None
         kind, body = payload.encode_together(changes, conditions)
         stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
@@ -1010,6 +1009,10 @@ class RemotePartition(RemoteBackend):
     def known(self, name: str) -> TableInfo | None:
         """See `marble.database.backend.ReplicatedBackend`."""
         return self._find(name, "local")
+
+
+def _tables_of(changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Iterable[TableInfo]:
+    return {part.table.id: part.table for parts in (changes, conditions) for part in parts}.values()
 
 
 def _is_unknown_action(error: UsageError) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import pyarrow.flight as fl
 
+from marble.database.backend import RETRIED
 from marble.errors import (
     ForbiddenError,
     MarbleError,
@@ -187,7 +188,7 @@ class LeaderClient:
                 if unresolved:
                     raise
                 stamp, why = None, UnavailableError(str(error))
-            except (NotLeaderError, UnavailableError, OutcomeUnknownError) as error:
+            except RETRIED as error:
                 unresolved = unresolved or isinstance(error, OutcomeUnknownError)
                 why = OutcomeUnknownError(f"{name} was sent and has no answer: {error}") if unresolved else error
                 # Once may be an answer that was lost; the second call would have had it.

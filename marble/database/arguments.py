@@ -96,7 +96,7 @@ def is_one_key(table: TableInfo, keys: object) -> bool:
     return not is_arrow(keys) and (isinstance(keys, Mapping | str | bytes) or not isinstance(keys, Iterable))
 
 
-def values_of(table: TableInfo, key: dict[str, object]) -> tuple[object, ...] | None:
+def key_values(table: TableInfo, key: dict[str, object]) -> tuple[object, ...] | None:
     """Those of `key` in the order of the key columns, if it has just these."""
     values = tuple(key[name] for name in table.key if name in key)
     return values if len(values) == len(key) == len(table.key) else None

@@ -209,10 +209,11 @@ def holding(lease: Lease) -> TableCondition:
     """That `lease` is held by whom got it. Raises UsageError if nobody did."""
     if not lease.token:
         raise UsageError(f"lease {lease.name!r} is not held yet: with db.lease(...) as lease: ...")
-    return TableCondition(ConditionKind.EQUALS, LEASES, _row(lease.name, lease.token), place=place_of(lease._backend))
+    row = _lease_row(lease.name, lease.token)
+    return TableCondition(ConditionKind.EQUALS, LEASES, row, place=place_of(lease._backend))
 
 
 @functools.lru_cache(maxsize=1024)
-def _row(name: str, token: int) -> pa.RecordBatch:
+def _lease_row(name: str, token: int) -> pa.RecordBatch:
     """A worker asks for the same with each transaction."""
     return pa.RecordBatch.from_arrays([pa.array([name]), pa.array([token], pa.uint64())], schema=LEASES.schema)

@@ -26,11 +26,11 @@ from marble.database.arguments import (
     absence,
     dividing_values,
     key_batch,
+    key_values,
     keys_for,
     one_batch,
     row_batch,
     rows_for,
-    values_of,
 )
 from marble.database.backend import (
     Backend,
@@ -489,7 +489,7 @@ class Table:
             elif type(key) in _PLAIN_VALUES:
                 values = (key,)
             elif type(key) is dict:
-                values = values_of(self.info, key)
+                values = key_values(self.info, key)
             if values is not None:
                 known = consistency if consistency == "linearizable" else check_consistency(consistency)
                 info, names = self._row_form
