@@ -192,9 +192,16 @@ class Calls:
         batches = [rows_from(i * BATCH_ROWS % self.rows, BATCH_ROWS) for i in range(8)]
         return lambda: self.table.write(batches[next(self.count) % len(batches)])
 
-    def txn(self, caller: int, by_name: bool = False) -> Step:
+    def merge(self, _: int) -> Step:
+        schema = pa.schema([("id", pa.int64()), ("sum", pa.int64()), ("count", pa.int64()), ("at", pa.timestamp("us"))])
+        options = {"merge": {"sum": "sum", "count": "count"}, "ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
+        table = self.db.create_table("totals", schema, key=["id"], exist_ok=True, **options)
+        return lambda: table.write({"id": self.next_key() % BATCH_ROWS, "sum": 3})
+
+    def txn(self, caller: int, by_name: bool = False, kept: bool = False) -> Step:
         schema = pa.schema([("id", pa.int64()), ("value", pa.int64())])
-        table = self.db.create_table("conditions", schema, key=["id"], exist_ok=True)
+        options = {"keep_before": True, "index": ["value"]} if kept else {}
+        table = self.db.create_table("kept" if kept else "conditions", schema, key=["id"], exist_ok=True, **options)
         value, named = 0, table.name if by_name else table
         table.write(pa.record_batch([[caller], [value]], schema=schema))
 
@@ -209,6 +216,19 @@ class Calls:
 
     def txn_by_name(self, caller: int) -> Step:
         return self.txn(caller, by_name=True)
+
+    def txn_kept(self, caller: int) -> Step:
+        return self.txn(caller, kept=True)
+
+    def txn_refused(self, _: int) -> Step:
+        def step() -> None:
+            try:
+                self.table.write(self.next_row(), if_absent=True)
+            except marble.ConditionError:
+                return
+            raise AssertionError("a row is missing")
+
+        return step
 
     def order(self, caller: int) -> Step:
         schema = pa.schema([("house", pa.int64()), ("item", pa.int64()), ("count", pa.int64())])

@@ -205,7 +205,7 @@ inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const Pl
     if (column < 0 || twice || table.IsKey(column)) return Status::Invalid("a part names ", name);
     const auto& field = table.schema->field(column);
     const auto type = part.kind == kAdd ? AddendType(field->type()) : field->type();
-    if (type == nullptr) return Status::Invalid("an addition to ", name);
+    if (type == nullptr || (part.kind == kAdd && !table.TakesAdditions(column))) return Status::Invalid("an addition to ", name);
     fields.push_back(arrow::field(name, type));
   }
   return arrow::schema(std::move(fields));

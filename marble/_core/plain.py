@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pyarrow as pa
 import pyarrow.types as pt
 
 from marble._core.plain_table import PlainTable
 from marble.model.schema import TableInfo, has_required_child
+from marble.model.table_options import MERGE_OPERATORS, fill, unit_ns
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
@@ -13,28 +15,66 @@ def plain_table(table: TableInfo) -> PlainTable | None:
 
     What fits is acknowledged before it is applied, so this knows every reason for which applying refuses rows.
     """
-    return None if table.held or table.partitioning is not None else free_table(table)
+    return free_table(table) if is_free(table) else None
+
+
+def is_free(table: TableInfo) -> bool:
+    """Whether its rows are in this group, and no transaction over several groups holds any."""
+    return not table.held and table.partitioning is None
 
 
 def free_table(table: TableInfo) -> PlainTable | None:
-    """The same for rows that are in their partition, and that no transaction over several groups holds."""
-    options = table.options
-    if options.merge or options.ttl_stamped or table.promised is not None:
+    """As `plain_table`, for rows that are in their partition, and that nobody holds."""
+    return checked_table(table) if _is_as_given(table) else None
+
+
+def checked_table(table: TableInfo) -> PlainTable | None:
+    """The same, also where applying merges or stamps rows. What fits there is acknowledged when it has been applied."""
+    if table.promised is not None:
         return None
     for field in table.schema:
         if has_required_child(field.type) or (field.name in table.key and pt.is_floating(field.type)):
             return None
     required = [i for i, field in enumerate(table.schema) if not field.nullable or field.name in table.key]
     key = [table.schema.get_field_index(name) for name in table.key]
-    return PlainTable(table.id, table.schema, required, key, *_taken(table))
+    numbers = {name: MERGE_OPERATORS.index(operator) + 1 for name, operator in table.options.merge}
+    return PlainTable(
+        table.id,
+        table.schema,
+        required,
+        key,
+        *_taken(table),
+        expiry=_expiry(table),
+        operators=[numbers.get(name, 0) for name in table.schema.names] if numbers else (),
+        lacking=_lacking(table),
+    )
 
 
 def plain_keys(table: TableInfo) -> PlainTable | None:
-    """The same for deletes from `table`."""
-    if plain_table(table) is None:
+    """As `plain_table`, for deletes from `table`."""
+    if not is_free(table) or checked_table(table) is None:
         return None
     key = range(len(table.key))
     return PlainTable(table.id, table.key_schema, key, key, *_taken(table), deletes=True)
+
+
+def _is_as_given(table: TableInfo) -> bool:
+    return not (table.options.merge or table.options.ttl_stamped)
+
+
+def _expiry(table: TableInfo) -> tuple[int, int, int, bool] | None:
+    options = table.options
+    if options.ttl_column is None:
+        return None
+    place = table.schema.get_field_index(options.ttl_column)
+    return place, options.ttl_us, unit_ns(table.schema.field(place).type), options.ttl_stamped
+
+
+def _lacking(table: TableInfo) -> pa.RecordBatch | None:
+    if _is_as_given(table):
+        return None
+    name = table.key[0]
+    return fill(pa.record_batch({name: pa.nulls(1)}), table.schema, table.options).drop_columns([name])
 
 
 def _taken(table: TableInfo) -> tuple[bytes, bytes | None] | tuple[()]:

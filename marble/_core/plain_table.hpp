@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "arrow/api.h"
+#include "expiry.hpp"
 #include "partition.hpp"
 
 namespace marble {
@@ -39,6 +40,9 @@ inline int64_t CountColumns(const std::vector<std::shared_ptr<arrow::ArrayData>>
 }
 inline int64_t CountColumns(const arrow::RecordBatch& rows) { return CountColumns(rows.column_data()); }
 
+// Behind kNone in the order of MERGE_OPERATORS.
+enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast };
+
 // What is written into a table, or deleted from it: then the columns are the key's.
 struct PlainTable {
   uint32_t id = 0;
@@ -48,6 +52,13 @@ struct PlainTable {
   std::vector<int> key;       // in the key's order
   std::shared_ptr<const KeyCodec> codec;
   std::optional<std::string> lower, upper;  // The keys that a partition takes; without `lower` all.
+  Expiry expiry;
+  std::vector<MergeOperator> operators;         // of each column; none: a row replaces the one with its key
+  std::shared_ptr<arrow::RecordBatch> lacking;  // one row of the columns that a writer may leave out; null: there are none
+
+  // Else applying merges or stamps rows.
+  bool as_given() const { return operators.empty() && !expiry.stamped; }
+  bool TakesAdditions(int column) const { return operators.empty() && !(expiry.stamped && column == expiry.column); }
 
   // `places`: where the key's columns are in `rows`. Null: they cannot be encoded.
   std::shared_ptr<const KeyColumn> EncodeKeys(const arrow::RecordBatch& rows, const std::vector<int>& places) const {
@@ -81,7 +92,7 @@ struct PlainTable {
     return TakesKeys(rows, places);
   }
   bool IsKey(int column) const { return std::find(key.begin(), key.end(), column) != key.end(); }
-  // Whether applying a write of `rows` cannot fail.
+  // Whether a write of `rows` is right: applying it `as_given` cannot fail.
   bool Fits(const arrow::RecordBatch& rows) const {
     const auto& other = rows.schema();
     return (other == schema || other->Equals(*schema, /*check_metadata=*/true)) && Holds(rows);

@@ -1,5 +1,5 @@
 """What other Cython modules use of a plain table: its C++ object."""
-from libc.stdint cimport uint8_t, uint32_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.optional cimport optional
@@ -13,6 +13,12 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
 
     cdef cppclass CPlainCodec "const marble::KeyCodec":
         pass
+    cdef cppclass CExpiry "marble::Expiry":
+        int column
+        int64_t ttl_us, unit_ns
+        cbool stamped
+    cdef enum class MergeOperator(uint8_t):
+        kNone
     cdef cppclass CPlainTable "marble::PlainTable":
         uint32_t id
         uint8_t kind
@@ -21,6 +27,9 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         vector[int] key
         shared_ptr[CPlainCodec] codec
         optional[string] lower, upper
+        CExpiry expiry
+        vector[MergeOperator] operators
+        shared_ptr[CRecordBatch] lacking
         cbool Fits(const CRecordBatch& rows)
 
 

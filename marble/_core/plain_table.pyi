@@ -8,7 +8,18 @@ import pyarrow as pa
 @final
 class PlainTable:
     """What is written into it, or deleted: its id, its columns, the positions of those without nulls and of the key's; and if not all
-    keys are taken, the range that is. See `marble._core.plain.plain_table`."""
+    keys are taken, the range that is. See `marble._core.plain.plain_table`.
+
+    Parameters
+    ----------
+    expiry
+        Where rows have a time to live: the place of its column, its microseconds, the nanoseconds of the column's unit, and whether
+        rows are stamped.
+    operators
+        Where there are some, the merge operator of each column: its place in `MERGE_OPERATORS`, counted from 1; 0: none.
+    lacking
+        One row of the columns that a writer may leave out.
+    """
 
     def __new__(
         cls,
@@ -20,9 +31,12 @@ class PlainTable:
         upper: bytes | None = None,
         *,
         deletes: bool = False,
+        expiry: tuple[int, int, int, bool] | None = None,
+        operators: Sequence[int] = (),
+        lacking: pa.RecordBatch | None = None,
     ) -> Self: ...
     def rows_of(self, rows: object) -> pa.RecordBatch | None:
-        """`rows` as a batch that is right for the table: one that is small and so already, or a dict with a value for each column.
+        """`rows` as a batch that is right for the table: one that is small and so already, or a dict with the values that it needs.
 
         None: others are to look at it, who say what is wrong, if something is.
         """

@@ -62,8 +62,15 @@ cdef object made(const CResult[shared_ptr[CRecordBatch]]& batch):
 
 @cython.final
 cdef class PlainTable:
-    def __cinit__(self, uint32_t table, schema, required, key, bytes lower=None, bytes upper=None, *, deletes=False):
+    def __cinit__(self, uint32_t table, schema, required, key, bytes lower=None, bytes upper=None, *,
+                  deletes=False, expiry=None, operators=(), lacking=None):
         self.core.id = table
+        if expiry is not None:
+            self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns, self.core.expiry.stamped = expiry
+        for number in operators:
+            self.core.operators.push_back(<MergeOperator><uint8_t>number)
+        if lacking is not None:
+            self.core.lacking = unwrap_batch(lacking).ValueOrDie()
         if deletes:
             self.core.kind = kDelete
         schema_of(schema, &self.core.schema)

@@ -19,6 +19,7 @@ class ValueColumns {
     return columns_.emplace_back(std::move(column)) != nullptr;
   }
   arrow::Result<bool> AddOne(const std::shared_ptr<arrow::Field>& field, PyObject* value) { return AddAll(field, {&value, 1}); }
+  void Add(std::shared_ptr<arrow::ArrayData> column) { columns_.push_back(std::move(column)); }
   std::shared_ptr<arrow::RecordBatch> Finish(std::shared_ptr<arrow::Schema> schema) {
     const int64_t rows = columns_.front()->length;
     return arrow::RecordBatch::Make(std::move(schema), rows, std::move(columns_));
@@ -35,17 +36,24 @@ inline PyObject* ValueOf(PyObject* row, PyObject* name) {
   return value;
 }
 
-// The row that a dict says, if it has all columns, whose `names` these are.
+// The row that a dict says, if it has all columns that a writer must give, whose `names` these are.
 inline BatchResult RowOfDict(const PlainTable& table, PyObject* names, PyObject* row) {
   const int count = table.schema->num_fields();
-  if (PyDict_GET_SIZE(row) != count) return nullptr;
+  Py_ssize_t unknown = PyDict_GET_SIZE(row);
   ValueColumns columns;
   for (int i = 0; i < count; ++i) {
     PyObject* value = ValueOf(row, PyTuple_GET_ITEM(names, i));
-    if (value == nullptr) return nullptr;
+    if (value == nullptr) {
+      const int place = table.lacking == nullptr ? -1 : table.lacking->schema()->GetFieldIndex(table.schema->field(i)->name());
+      if (place < 0) return nullptr;
+      columns.Add(table.lacking->column_data(place));
+      continue;
+    }
     ARROW_ASSIGN_OR_RAISE(const bool added, columns.AddOne(table.schema->field(i), value));
     if (!added) return nullptr;
+    --unknown;
   }
+  if (unknown != 0) return nullptr;
   auto batch = columns.Finish(table.schema);
   return table.Holds(*batch) ? batch : nullptr;
 }

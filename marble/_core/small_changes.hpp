@@ -1,5 +1,5 @@
 // Small changes that follow each other in the log, applied together without a look of Python's at each: writes, deletes, and transactions whose
-// conditions hold and whose sums fit.
+// conditions hold and whose sums fit, whatever options their tables have.
 //
 // Ownership: a run shares the tables and the payloads that it needs. Thread safety: for the thread that applies entries.
 // Invariants:
@@ -9,15 +9,17 @@
 #pragma once
 
 #include <map>
+#include <numeric>
+#include <optional>
 #include <set>
 #include <unordered_map>
 #include <unordered_set>
 
 #include "adjustments.hpp"
 #include "change_parts.hpp"
-#include "lookup.hpp"
 #include "lsm.hpp"
 #include "memtable.hpp"
+#include "merge_operators.hpp"
 
 namespace marble {
 
@@ -27,13 +29,23 @@ struct ChangedTable {
   std::vector<std::shared_ptr<const State>> frozen;  // newest first
   std::shared_ptr<const LsmReader> files;            // null: there are none
   std::unordered_set<std::string> held;              // keys that a transaction over several groups holds
+  std::shared_ptr<Schema> before;                    // of the rows that changes replace, if these are kept
 };
 
-// The rows that additions to a table left, in order, and which entry each is from.
-struct LeftRows {
-  uint32_t table = 0;
-  std::shared_ptr<RecordBatch> rows;
+// Rows in order, and which entry each is from.
+struct DatedRows {
+  std::shared_ptr<RecordBatch> rows;  // null: there are none
   std::shared_ptr<Buffer> indexes;
+};
+
+// What a run has done to a table.
+struct TableOutcome {
+  uint32_t table = 0;
+  uint64_t last = 0;  // the last entry that changed it
+  int64_t bytes = 0;  // about as many as it took in
+  DatedRows written;
+  DatedRows sums;      // those of them that additions left
+  DatedRows replaced;  // see marble/lsm/replaced.py
 };
 
 class ChangeRun {
@@ -44,26 +56,25 @@ class ChangeRun {
   using Lease = std::pair<std::string, uint64_t>;  // its name and its token
 
   // The changes from `row` of `batch` on, and before `end`. `dated_from`: from which entry on it is known of all rows when they were written.
-  ChangeRun(std::shared_ptr<RecordBatch> batch, int64_t row, int64_t end, uint64_t dated_from)
-      : batch_(std::move(batch)), row_(row), end_(end), dated_from_(dated_from) {}
-  // None of a batch: see `Try`.
-  explicit ChangeRun(uint64_t dated_from) : row_(0), end_(0), dated_from_(dated_from) {}
+  // `time_us`: the highest time of any entry before.
+  ChangeRun(std::shared_ptr<RecordBatch> batch, int64_t row, int64_t end, uint64_t dated_from, uint64_t time_us)
+      : batch_(std::move(batch)), row_(row), end_(end), dated_from_(dated_from), time_us_(time_us) {}
+  // None of a batch, but one at `time_us`: see `Try`.
+  ChangeRun(uint64_t dated_from, uint64_t time_us) : ChangeRun(nullptr, 0, 0, dated_from, time_us) {}
 
   // Takes as many changes as it can.
   Stop Go(bool reads_files) {
     Entries entries;
     if (!OpenEntries(*batch_, *batch_->schema(), &entries).ok()) return Stop::kOthers;
     for (; row_ < end_; ++row_) {
-      bytes_ += entries.size(row_);
-      if (entries.size(row_) > kBytesMax || bytes_ > kRunBytesMax) return Stop::kOthers;
       if (steps_.empty()) {
+        if (entries.size(row_) > kBytesMax || !Affords(entries.size(row_))) return Stop::kOthers;
+        time_us_ = std::max(time_us_, entries.time_us[row_]);
         auto parts = PartsOf(entries.kind[row_], entries.table[row_], PayloadSlice(*batch_, entries, row_));
         if (!parts.ok()) return Stop::kOthers;
         Begin(*std::move(parts));
       }
-      const Stop stop = PrepareAll(reads_files);
-      if (stop != Stop::kEnd && stop != Stop::kOthers) bytes_ -= entries.size(row_);
-      if (stop != Stop::kEnd) return stop;
+      if (const Stop stop = PrepareAll(reads_files); stop != Stop::kEnd) return stop;
       MakeAll(entries.index[row_]);
     }
     return Stop::kEnd;
@@ -80,10 +91,11 @@ class ChangeRun {
     rows_.push_back(rows);
     steps_.clear();
   }
-  // The tables that it is about, each with the keys of one of its parts. False: some cannot be told.
+  // The tables that it is about, each with the keys of one of its parts. False: some cannot be told, or may be gone before it is made.
   bool FindKeys(std::vector<std::pair<uint32_t, std::vector<std::string>>>* keys) {
     for (Step& step : steps_) {
-      if (step.keys.empty() && !FindKeys(&step, *tables_.at(step.part.table).table)) return false;
+      const ChangedTable& table = *tables_.at(step.part.table).table;
+      if (table.table.expiry.exists() || !FindKeys(&step, table)) return false;
       keys->emplace_back(step.part.table, step.keys);
     }
     return true;
@@ -101,26 +113,13 @@ class ChangeRun {
   }
   // Of each change that was taken: how many rows were written, or were there and are no longer.
   const std::vector<int64_t>& rows() const { return rows_; }
-  const std::vector<LeftRows>& sums() const { return sums_; }
-  // About how many bytes each table took in that changed.
-  std::vector<std::pair<uint32_t, int64_t>> bytes() const {
-    std::vector<std::pair<uint32_t, int64_t>> found;
-    for (const auto& [id, changes] : tables_) {
-      if (changes.last > 0) found.emplace_back(id, changes.bytes);
-    }
-    return found;
-  }
+  // Of each table that changed.
+  const std::vector<TableOutcome>& outcomes() const { return outcomes_; }
 
  private:
   static constexpr int64_t kBytesMax = 32 << 10;  // What is larger costs more than a look of Python's, which gives its lock back meanwhile.
   static constexpr int64_t kRunBytesMax = 16 << 20;
 
-  // What a table has for a key.
-  struct Found {
-    bool known = false;              // in memory, or by this run
-    const Source* source = nullptr;  // null: there is no row
-    uint32_t row = 0;
-  };
   // A part of the change that is being looked at.
   struct Step {
     ChangePart part;
@@ -128,7 +127,8 @@ class ChangeRun {
     std::vector<std::string> keys;      // encoded; of writes only where somebody asks for them
     std::vector<bool> in_files;         // which of them have a row there
     Source files;                       // these rows
-    std::shared_ptr<RecordBatch> sums;  // the rows that additions leave
+    std::shared_ptr<RecordBatch> left;  // the rows that it writes
+    std::shared_ptr<RecordBatch> replaced;  // if the table keeps these
   };
   struct Written {
     std::shared_ptr<RecordBatch> rows;
@@ -142,18 +142,18 @@ class ChangeRun {
   // What this run does to a table.
   struct Changes {
     const ChangedTable* table = nullptr;
-    std::vector<Written> written, sums;  // `sums`: those of `written` that additions left
+    std::vector<Written> written, sums, replaced;  // as in `TableOutcome`
     std::vector<Deleted> deleted;
     uint64_t last = 0;  // the last entry that changed it
     int64_t bytes = 0;
     // The latest of each key, of what was deleted, and of the first `known` writes: nobody asks while there are only writes.
-    std::unordered_map<std::string, Found> latest;
+    std::unordered_map<std::string, FoundRow> latest;
     size_t known = 0;
     std::vector<std::unique_ptr<Source>> sources;
   };
 
   void Begin(std::vector<ChangePart> parts) {
-    for (ChangePart& part : parts) steps_.push_back({std::move(part), nullptr, {}, {}, {}, nullptr});
+    for (ChangePart& part : parts) steps_.emplace_back().part = std::move(part);
   }
   // Whether the change that is being looked at can be made (kEnd), or what is missing.
   Stop PrepareAll(bool reads_files) {
@@ -195,27 +195,33 @@ class ChangeRun {
       arrow::ArrayDataVector columns;
       for (const int column : changes->table->table.key) columns.push_back(rows->column_data(column));
       ARROW_ASSIGN_OR_RAISE(const auto keys, EncodeKeysOf(*changes->table, columns, rows->num_rows()));
-      for (int64_t row = 0; row < rows->num_rows(); ++row) changes->latest[KeyAt(*keys, row)] = {true, source.get(), static_cast<uint32_t>(row)};
+      for (int64_t row = 0; row < rows->num_rows(); ++row) changes->latest[KeyAt(*keys, row)] = {source.get(), static_cast<uint32_t>(row)};
       changes->sources.push_back(std::move(source));
     }
     return Status::OK();
   }
 
-  static Found FindInMemory(const Changes& changes, const std::string& key) {
+  // None: neither this run nor a memtable knows the key.
+  static std::optional<FoundRow> FindInMemory(const Changes& changes, const std::string& key) {
     if (const auto found = changes.latest.find(key); found != changes.latest.end()) return found->second;
-    const auto in = [&key](const State& state, Found* found) {
+    const auto in = [&key](const State& state) -> std::optional<FoundRow> {
       const Hit hit = state.FindOne(reinterpret_cast<const uint8_t*>(key.data()), key.size());
-      if (hit.run < 0) return false;
-      *found = {true, hit.live() ? state.SourceOf(hit) : nullptr, RowOf(hit.ref)};
-      return true;
+      if (hit.run < 0) return std::nullopt;
+      return hit.live() ? FoundRow{state.SourceOf(hit), RowOf(hit.ref)} : FoundRow{};
     };
-    Found found;
     // The state lives on: nobody else changes the memtable.
-    if (in(*changes.table->memtable->Take(), &found)) return found;
-    for (const auto& state : changes.table->frozen) {
-      if (in(*state, &found)) break;
-    }
+    auto found = in(*changes.table->memtable->Take());
+    for (auto state = changes.table->frozen.begin(); !found && state != changes.table->frozen.end(); ++state) found = in(**state);
     return found;
+  }
+
+  // Whether so many bytes more may be held until `Finish`.
+  bool Affords(int64_t bytes) { return (bytes_ += bytes) <= kRunBytesMax; }
+
+  // Whether what `step` does depends on all of the rows that are there.
+  static bool NeedsRows(const Step& step, const ChangedTable& table) {
+    if (step.part.is_condition()) return false;
+    return step.part.kind == kAdd || table.before != nullptr || (step.part.kind == kWrite && !table.table.operators.empty());
   }
 
   // kEnd: it can be made.
@@ -228,88 +234,130 @@ class ChangeRun {
       step->rows = *std::move(rows);
     }
     // Nobody asks for the keys of what is only written.
-    const bool asked = step->part.kind != kWrite;
-    if (!asked && table.held.empty()) return Stop::kEnd;
-    if (step->keys.empty() && !FindKeys(step, table)) return Stop::kOthers;
-    if (!asked) return Stop::kEnd;
-    if (!LearnWrites(&changes).ok()) return Stop::kOthers;
-    std::vector<Found> found;
-    bool known = true;
-    for (const std::string& key : step->keys) {
-      found.push_back(FindInMemory(changes, key));
-      known &= found.back().known;
-    }
-    step->in_files.assign(step->keys.size(), false);
-    if (!known && table.files != nullptr) {
-      if (!reads_files) return Stop::kFiles;
-      if (!FindInFiles(step, table, &found)) return Stop::kOthers;
-    }
-    const bool right = step->part.kind == kAdd ? AddUp(step, table, found) : !step->part.is_condition() || Holds(*step, table, found);
+    const bool asks = step->part.kind != kWrite || NeedsRows(*step, table);
+    if ((asks || !table.held.empty()) && !FindKeys(step, table)) return Stop::kOthers;
+    std::vector<FoundRow> there;
+    if (const Stop stop = asks ? Find(step, &changes, reads_files, &there) : Stop::kEnd; stop != Stop::kEnd) return stop;
+    const bool right = step->part.is_condition() ? Holds(*step, table, there) : Plan(step, table, there).ok();
     return right ? Stop::kEnd : Stop::kOthers;
   }
 
-  // Sets `keys`. False: others are to look at them, since somebody holds one.
+  // The key's columns of what `step` is about.
+  static std::vector<int> KeyPlaces(const Step& step, const ChangedTable& table) {
+    std::vector<int> places = table.table.key;
+    if (step.part.kind != kWrite) std::iota(places.begin(), places.end(), 0);
+    return places;
+  }
+
+  // Sets `keys`, if they are not known. False: others are to look at them, since somebody holds one.
   static bool FindKeys(Step* step, const ChangedTable& table) {
+    if (!step->keys.empty()) return true;
     arrow::ArrayDataVector columns;
-    for (size_t i = 0; i < table.table.key.size(); ++i) {
-      columns.push_back(step->rows->column_data(step->part.kind == kWrite ? table.table.key[i] : static_cast<int>(i)));
-    }
+    for (const int place : KeyPlaces(*step, table)) columns.push_back(step->rows->column_data(place));
     const auto encoded = EncodeKeysOf(table, columns, step->rows->num_rows());
     if (!encoded.ok()) return false;
     for (int64_t row = 0; row < step->rows->num_rows(); ++row) step->keys.push_back(KeyAt(**encoded, row));
     return std::none_of(step->keys.begin(), step->keys.end(), [&table](const std::string& key) { return table.held.contains(key); });
   }
 
-  // Finds what the additions of `step` leave. False: others are to look at them.
-  bool AddUp(Step* step, const ChangedTable& table, const std::vector<Found>& found) {
-    if (FollowsOthers(*step)) return false;
-    Lookup there(found.size());
-    for (size_t i = 0; i < found.size(); ++i) {
-      if (found[i].source == nullptr) return false;
-      there.Put(i, found[i].source, found[i].row);
+  // The row of each key of `step`, before the change that it is a part of.
+  Stop Find(Step* step, Changes* changes, bool reads_files, std::vector<FoundRow>* there) const {
+    const ChangedTable& table = *changes->table;
+    if (!LearnWrites(changes).ok()) return Stop::kOthers;
+    std::vector<std::optional<FoundRow>> found;
+    for (const std::string& key : step->keys) found.push_back(FindInMemory(*changes, key));
+    if (table.files != nullptr && std::ranges::any_of(found, [](const auto& each) { return !each; })) {
+      if (!reads_files) return Stop::kFiles;
+      if (!FindInFiles(step, table, &found)) return Stop::kOthers;
     }
-    const auto& schema = table.table.schema;
-    std::vector<int> columns(static_cast<size_t>(schema->num_fields()));
-    std::iota(columns.begin(), columns.end(), 0);
-    std::shared_ptr<RecordBatch> rows;
-    std::shared_ptr<arrow::Array> all;
-    // It looks at the keys alone, which come first.
-    if (!there.Gather(*schema, table.table.key, *step->rows, columns, &rows, &all).ok()) return false;
-    auto values = rows->column_data();
-    for (size_t i = 0; i < step->part.columns.size(); ++i) {
-      auto& column = values[static_cast<size_t>(schema->GetFieldIndex(step->part.columns[i]))];
-      auto sums = AddAll(*column, *step->rows->column_data(static_cast<int>(table.table.key.size() + i)));
-      if (!sums.ok()) return false;
-      column = *std::move(sums);
+    step->in_files.clear();
+    for (const auto& each : found) {
+      there->push_back(each && Lives(table, *each) ? *each : FoundRow{});
+      step->in_files.push_back(there->back().source == &step->files);
     }
-    step->sums = RecordBatch::Make(schema, rows->num_rows(), std::move(values));
-    return true;
+    return Stop::kEnd;
   }
 
-  // Whether `step` has a key twice, or one that an earlier operation of its change has: then it adds to what is not there yet.
+  bool Lives(const ChangedTable& table, FoundRow found) const {
+    const Expiry& expiry = table.table.expiry;
+    if (found.source == nullptr) return false;
+    return !expiry.exists() || !expiry.IsOver(*found.source->columns[static_cast<size_t>(expiry.column)], found.row, time_us_);
+  }
+
+  // Finds what the operation of `step` leaves, and what it replaces. An error: others are to look at it.
+  Status Plan(Step* step, const ChangedTable& table, const std::vector<FoundRow>& there) {
+    const bool merges = step->part.kind == kWrite && !table.table.operators.empty();
+    step->left = step->rows;
+    if (NeedsRows(*step, table)) {
+      // What a merge replaces is kept in an order that Arrow chooses.
+      if (FollowsOthers(*step) || (merges && table.before != nullptr && there.size() > 1)) return Status::Invalid("a change that is not for here");
+      if (table.before != nullptr) ARROW_RETURN_NOT_OK(Gather(table.before, there).Value(&step->replaced));
+      if (merges) ARROW_RETURN_NOT_OK(Merged(table.table.operators, there, *step->rows).Value(&step->left));
+      if (step->part.kind == kAdd) ARROW_RETURN_NOT_OK(AddUp(*step, table, there).Value(&step->left));
+      const int64_t bytes = RowBytes(*step->left) + (step->replaced == nullptr ? 0 : RowBytes(*step->replaced));
+      if (!Affords(bytes)) return Status::CapacityError("rows that are too large for here");
+    }
+    return step->part.kind == kDelete ? Status::OK() : table.table.expiry.Stamp(step->left, time_us_).Value(&step->left);
+  }
+
+  static int64_t RowBytes(const RecordBatch& rows) {
+    int64_t bytes = 0;
+    for (const auto& column : rows.column_data()) bytes += AboutBytes(*column);
+    return bytes;
+  }
+
+  // These rows, with nulls in the place of those that are not there.
+  static Result<std::shared_ptr<RecordBatch>> Gather(const std::shared_ptr<Schema>& schema, const std::vector<FoundRow>& there) {
+    RowPlan plan;
+    for (const auto& [source, row] : there) {
+      plan.rows.push_back({static_cast<uint32_t>(plan.sources.size()), row});
+      plan.sources.push_back(source);
+    }
+    plan.FindSpans();
+    arrow::ArrayDataVector columns;
+    for (int column = 0; column < schema->num_fields(); ++column) {
+      ARROW_ASSIGN_OR_RAISE(columns.emplace_back(), GatherColumn(plan, column, schema->field(column)->type(), /*share=*/false));
+    }
+    return RecordBatch::Make(schema, std::ssize(there), std::move(columns));
+  }
+
+  // The rows that the additions of `step` leave.
+  static Result<std::shared_ptr<RecordBatch>> AddUp(const Step& step, const ChangedTable& table, const std::vector<FoundRow>& there) {
+    if (std::ranges::any_of(there, [](FoundRow each) { return each.source == nullptr; })) return Status::Invalid("there is no row to add to");
+    const auto& schema = table.table.schema;
+    ARROW_ASSIGN_OR_RAISE(const auto rows, Gather(schema, there));
+    auto values = rows->column_data();
+    for (size_t i = 0; i < step.part.columns.size(); ++i) {
+      auto& column = values[static_cast<size_t>(schema->GetFieldIndex(step.part.columns[i]))];
+      ARROW_ASSIGN_OR_RAISE(column, AddAll(*column, *step.rows->column_data(static_cast<int>(table.table.key.size() + i))));
+    }
+    return RecordBatch::Make(schema, rows->num_rows(), std::move(values));
+  }
+
+  // Whether `step` has a key twice, or one that an earlier operation of its change has: then it depends on what is not there yet.
   bool FollowsOthers(const Step& step) {
     std::unordered_set<std::string_view> keys;
     for (Step& each : steps_) {
       if (&each == &step) break;
       if (each.part.is_condition() || each.part.table != step.part.table) continue;
-      if (each.keys.empty() && !FindKeys(&each, *tables_.at(each.part.table).table)) return true;
+      if (!FindKeys(&each, *tables_.at(each.part.table).table)) return true;
       keys.insert(each.keys.begin(), each.keys.end());
     }
     return std::any_of(step.keys.begin(), step.keys.end(), [&keys](const std::string& key) { return !keys.insert(key).second; });
   }
 
   // Adds what the files have of keys that no memtable knows.
-  static bool FindInFiles(Step* step, const ChangedTable& table, std::vector<Found>* found) {
+  static bool FindInFiles(Step* step, const ChangedTable& table, std::vector<std::optional<FoundRow>>* found) {
     const auto width = static_cast<size_t>(table.table.schema->num_fields());
     std::vector<int> columns;
     for (const std::string& name : step->part.columns) columns.push_back(table.table.schema->GetFieldIndex(name));
-    if (step->part.kind == kAdd) {
+    const Expiry& expiry = table.table.expiry;
+    if (expiry.exists() && std::ranges::count(columns, expiry.column) == 0) columns.push_back(expiry.column);
+    if (NeedsRows(*step, table)) {
       columns.resize(width);
       std::iota(columns.begin(), columns.end(), 0);
     }
-    std::vector<int> places(table.table.key.size());
-    std::iota(places.begin(), places.end(), 0);
-    const auto keys = step->rows->SelectColumns(places);
+    const auto keys = step->rows->SelectColumns(KeyPlaces(*step, table));
     std::shared_ptr<RecordBatch> rows;
     std::shared_ptr<arrow::Array> there;
     if (!keys.ok() || !table.files->GetMany(**keys, columns, &rows, &there).ok()) return false;
@@ -323,19 +371,17 @@ class ChangeRun {
     }
     const auto& is_there = static_cast<const arrow::BooleanArray&>(*there);
     for (size_t i = 0; i < found->size(); ++i) {
-      if ((*found)[i].known || !is_there.Value(static_cast<int64_t>(i))) continue;
-      step->in_files[i] = true;
-      (*found)[i] = {false, &step->files, static_cast<uint32_t>(i)};
+      if (!(*found)[i] && is_there.Value(static_cast<int64_t>(i))) (*found)[i] = FoundRow{&step->files, static_cast<uint32_t>(i)};
     }
     return true;
   }
 
   // Whether a condition surely holds.
-  bool Holds(const Step& step, const ChangedTable& table, const std::vector<Found>& found) const {
+  bool Holds(const Step& step, const ChangedTable& table, const std::vector<FoundRow>& found) const {
     const ChangePart& part = step.part;
     if (part.kind == kUnchanged && part.since < dated_from_) return false;
     for (size_t i = 0; i < found.size(); ++i) {
-      const auto& [known, source, row] = found[i];
+      const auto& [source, row] = found[i];
       if ((source == nullptr) != (part.kind == kAbsent)) return false;
       // When a row was written, its file says, which is asked elsewhere.
       if (part.kind == kUnchanged && (source == &step.files || source->IndexOf(row) > part.since)) return false;
@@ -356,8 +402,9 @@ class ChangeRun {
     if (step->part.is_condition()) return 0;
     Changes& changes = tables_[step->part.table];
     changes.last = index;
-    const auto& rows = step->sums == nullptr ? step->rows : step->sums;
+    const auto& rows = step->left;
     changes.bytes += BytesOfBuffers(*rows);
+    if (step->replaced != nullptr) changes.replaced.push_back({step->replaced, index});
     if (step->part.kind != kDelete) {
       changes.written.push_back({rows, index});
       if (step->part.kind == kAdd) changes.sums.push_back({rows, index});
@@ -367,61 +414,55 @@ class ChangeRun {
     (void)LearnWrites(&changes);
     int64_t gone = 0;
     for (size_t i = 0; i < step->keys.size(); ++i) {
-      const Found found = FindInMemory(changes, step->keys[i]);
-      gone += found.known ? found.source != nullptr : step->in_files[i];
-      changes.latest[step->keys[i]] = {true, nullptr, 0};
+      const auto found = FindInMemory(changes, step->keys[i]);
+      gone += found ? Lives(*changes.table, *found) : step->in_files[i];
+      changes.latest[step->keys[i]] = {};
       changes.deleted.push_back({step->keys[i], step->rows->Slice(static_cast<int64_t>(i), 1), index});
     }
     return gone;
   }
 
-  // The rows or keys of all `parts`, and the entry that each is from.
+  // The rows or keys of all `parts`.
   template <typename Part>
-  static Status JoinAll(const std::vector<Part>& parts, std::shared_ptr<RecordBatch>* rows, std::shared_ptr<Buffer>* indexes) {
+  static Result<DatedRows> JoinAll(const std::vector<Part>& parts) {
+    DatedRows all;
+    if (parts.empty()) return all;
     arrow::RecordBatchVector batches;
-    int64_t count = 0;
-    for (const auto& part : parts) {
-      batches.push_back(part.rows);
-      count += part.rows->num_rows();
-    }
-    ARROW_ASSIGN_OR_RAISE(*indexes, arrow::AllocateBuffer(count * 8));
-    auto* index = reinterpret_cast<uint64_t*>((*indexes)->mutable_data());
+    for (const auto& part : parts) batches.push_back(part.rows);
+    ARROW_ASSIGN_OR_RAISE(all.rows, JoinBatches(batches));
+    ARROW_ASSIGN_OR_RAISE(all.indexes, arrow::AllocateBuffer(all.rows->num_rows() * 8));
+    auto* index = all.indexes->mutable_data_as<uint64_t>();
     for (const auto& part : parts) index = std::fill_n(index, part.rows->num_rows(), part.index);
-    return JoinBatches(batches).Value(rows);
+    return all;
   }
 
   Status Finish(uint32_t id, Changes* changes) {
     if (changes->last == 0) return Status::OK();
-    std::shared_ptr<RecordBatch> rows;
-    std::shared_ptr<Buffer> indexes;
     MemtableCore& memtable = *changes->table->memtable;
     if (!changes->deleted.empty()) {
       // What was written again stays.
       ARROW_RETURN_NOT_OK(LearnWrites(changes));
       std::erase_if(changes->deleted, [&](const Deleted& each) { return changes->latest.at(each.key).source != nullptr; });
     }
-    if (!changes->written.empty()) {
-      ARROW_RETURN_NOT_OK(JoinAll(changes->written, &rows, &indexes));
-      ARROW_RETURN_NOT_OK(memtable.Upsert(*rows, changes->last, indexes));
-    }
-    if (!changes->sums.empty()) {
-      if (changes->sums.size() < changes->written.size()) ARROW_RETURN_NOT_OK(JoinAll(changes->sums, &rows, &indexes));
-      sums_.push_back({id, rows, indexes});
-    }
-    if (changes->deleted.empty()) return Status::OK();
-    ARROW_RETURN_NOT_OK(JoinAll(changes->deleted, &rows, &indexes));
-    int64_t deleted = 0;
-    return memtable.Delete(*rows, changes->last, &deleted, indexes);
+    ARROW_ASSIGN_OR_RAISE(const auto written, JoinAll(changes->written));
+    ARROW_ASSIGN_OR_RAISE(const auto sums, changes->sums.size() == changes->written.size() ? Result<DatedRows>(written) : JoinAll(changes->sums));
+    ARROW_ASSIGN_OR_RAISE(const auto replaced, JoinAll(changes->replaced));
+    ARROW_ASSIGN_OR_RAISE(const auto deleted, JoinAll(changes->deleted));
+    outcomes_.push_back({id, changes->last, changes->bytes, written, sums, replaced});
+    if (written.rows != nullptr) ARROW_RETURN_NOT_OK(memtable.Upsert(*written.rows, changes->last, written.indexes));
+    int64_t gone = 0;
+    return deleted.rows == nullptr ? Status::OK() : memtable.Delete(*deleted.rows, changes->last, &gone, deleted.indexes);
   }
 
   const std::shared_ptr<RecordBatch> batch_;
   int64_t row_;
   const int64_t end_;
   const uint64_t dated_from_;
+  uint64_t time_us_;  // of the next change
   std::map<uint32_t, Changes> tables_;
   std::vector<Step> steps_;  // of the next change
   std::vector<int64_t> rows_;
-  std::vector<LeftRows> sums_;
+  std::vector<TableOutcome> outcomes_;
   int64_t bytes_ = 0;
   uint32_t lacks_ = 0;
   Lease lease_;

@@ -24,7 +24,10 @@ def encode_parts(
 @final
 class ChangedTable:
     """A table that changes: its memtable, those on their way to files, newest first, what reads its files, if there are any, and the keys
-    that nobody may change or ask for."""
+    that nobody may change or ask for.
+
+    `before`: where the rows that changes replace are kept, their columns.
+    """
 
     def __new__(
         cls,
@@ -33,25 +36,50 @@ class ChangedTable:
         frozen: Sequence[Snapshot],
         files: Reader | None,
         held: Iterable[bytes],
+        before: pa.Schema | None,
     ) -> Self: ...
 
-_Left = tuple[int, pa.Buffer, pa.RecordBatch]
-"""A table, the entry of each row that additions left there, and these rows."""
+_Dated = tuple[pa.Buffer, pa.RecordBatch] | None
+"""The entry of each of some rows, and these; None: there are none."""
+
+@final
+class TableOutcome:
+    """What a run has done to a table."""
+
+    @property
+    def table(self) -> int: ...
+    @property
+    def last(self) -> int:
+        """The last entry that changed it."""
+    @property
+    def nbytes(self) -> int:
+        """About how many it took in."""
+    @property
+    def written(self) -> _Dated: ...
+    @property
+    def sums(self) -> _Dated:
+        """Those of `written` that additions left."""
+    @property
+    def replaced(self) -> _Dated:
+        """See `marble.lsm.replaced`."""
 
 def apply_run(
     entries: pa.RecordBatch,
     row: int,
     end: int,
     dated_from: int,
+    time_us: int,
     find: Callable[[int], ChangedTable | None],
     is_held: Callable[[str, int], bool] | None = None,
-) -> tuple[list[int], list[tuple[int, int]], list[_Left]]:
+) -> tuple[list[int], list[TableOutcome]]:
     """Make the changes that `entries` has from `row` on and before `end`, up to one that others are to look at.
 
     Parameters
     ----------
     dated_from
         From which entry on it is known of all rows when they were written.
+    time_us
+        The highest time of any entry before.
     find
         Gives a table by its id; None: others are to look at its changes.
     is_held
@@ -59,14 +87,13 @@ def apply_run(
 
     Returns
     -------
-    tuple of three lists
-        How many rows each change has written, or were there and are no longer; about how many bytes each table took in that changed; and of
-        each table the rows that additions left, behind the entry of each.
+    tuple of two lists
+        How many rows each change has written, or were there and are no longer; and what was done to each table that changed.
     """
 
 @overload
 def apply_step(
-    payload: pa.Buffer, index: Literal[0], dated_from: int, find: Callable[[int], ChangedTable | None]
+    payload: pa.Buffer, index: Literal[0], dated_from: int, time_us: int, find: Callable[[int], ChangedTable | None]
 ) -> list[tuple[int, list[bytes]]] | None:
     """Whether what a JOINT with this `payload` asks for can be done: then the keys that it is about, part by part, each with its table.
 
@@ -75,6 +102,6 @@ def apply_step(
 
 @overload
 def apply_step(
-    payload: pa.Buffer, index: int, dated_from: int, find: Callable[[int], ChangedTable | None]
-) -> tuple[list[int], list[tuple[int, int]], list[_Left]] | None:
+    payload: pa.Buffer, index: int, dated_from: int, time_us: int, find: Callable[[int], ChangedTable | None]
+) -> tuple[list[int], list[TableOutcome]] | None:
     """Do it as entry `index`, as `apply_run` does."""

@@ -14,9 +14,10 @@ from libcpp.unordered_set cimport unordered_set
 from libcpp.utility cimport pair
 from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
-from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch
+from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch, CSchema
 
-from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, is_batch, raise_status, unwrap_buffer, wrap_batch, wrap_buffer
+from marble._core.arrow_face cimport (
+    CResult, batch_of, import_pyarrow, is_batch, raise_status, schema_of, unwrap_buffer, wrap_batch, wrap_buffer)
 from marble._core.gil cimport release_gil, take_gil
 from marble._core.lsm cimport CLsmReader, Reader
 from marble._core.memtable cimport CMemtable, CState, Memtable, Snapshot
@@ -52,11 +53,17 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         vector[shared_ptr[CState]] frozen
         shared_ptr[CLsmReader] files
         unordered_set[string] held
+        shared_ptr[CSchema] before
 
-    cdef cppclass CLeftRows "marble::LeftRows":
-        uint32_t table
+    cdef cppclass CDatedRows "marble::DatedRows":
         shared_ptr[CRecordBatch] rows
         shared_ptr[CBuffer] indexes
+
+    cdef cppclass CTableOutcome "marble::TableOutcome":
+        uint32_t table
+        uint64_t last
+        int64_t bytes
+        CDatedRows written, sums, replaced
 
     cdef enum class Stop "marble::ChangeRun::Stop":
         kEnd
@@ -66,8 +73,8 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         kOthers
 
     cdef cppclass CChangeRun "marble::ChangeRun":
-        CChangeRun(shared_ptr[CRecordBatch] batch, int64_t row, int64_t end, uint64_t dated_from) except +
-        CChangeRun(uint64_t dated_from) except +
+        CChangeRun(shared_ptr[CRecordBatch] batch, int64_t row, int64_t end, uint64_t dated_from, uint64_t time_us) except +
+        CChangeRun(uint64_t dated_from, uint64_t time_us) except +
         Stop Go(cbool reads_files) except +
         Stop Try(const vector[CChangePart]& parts, cbool reads_files) except +
         void MakeAll(uint64_t index) except +
@@ -78,8 +85,7 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         void Vouch() except +
         CStatus Finish() except +
         vector[int64_t] rows()
-        vector[pair[uint32_t, int64_t]] bytes() except +
-        const vector[CLeftRows]& sums()
+        const vector[CTableOutcome]& outcomes()
 
 
 cdef shared_ptr[CBuffer] encoded_rows(const shared_ptr[CRecordBatch]& batch) except *:
@@ -127,7 +133,7 @@ def encode_parts(parts, cbool conditional):
 cdef class ChangedTable:
     cdef CChangedTable core
 
-    def __cinit__(self, PlainTable table not None, Memtable memtable not None, frozen, Reader files, held):
+    def __cinit__(self, PlainTable table not None, Memtable memtable not None, frozen, Reader files, held, before):
         self.core.table, self.core.memtable = table.core, memtable.table
         for snapshot in frozen:
             self.core.frozen.push_back((<Snapshot?>snapshot).state)
@@ -135,6 +141,41 @@ cdef class ChangedTable:
             self.core.files = files.reader
         for key in held:
             self.core.held.insert(<string>key)
+        if before is not None:
+            schema_of(before, &self.core.before)
+
+
+cdef object dated(const CDatedRows& rows):
+    return None if rows.rows.get() == NULL else (wrap_buffer(rows.indexes), wrap_batch(rows.rows))
+
+
+@cython.final
+cdef class TableOutcome:
+    cdef CTableOutcome core
+
+    @property
+    def table(self):
+        return self.core.table
+
+    @property
+    def last(self):
+        return self.core.last
+
+    @property
+    def nbytes(self):
+        return self.core.bytes
+
+    @property
+    def written(self):
+        return dated(self.core.written)
+
+    @property
+    def sums(self):
+        return dated(self.core.sums)
+
+    @property
+    def replaced(self):
+        return dated(self.core.replaced)
 
 
 cdef class _Run:
@@ -169,20 +210,22 @@ cdef class _Run:
 
     cdef object finish(self):
         raise_status(self.core.get().Finish())
-        sums = []
+        outcomes = []
         cdef size_t i
-        for i in range(self.core.get().sums().size()):
-            left = self.core.get().sums()[i]
-            sums.append((left.table, wrap_buffer(left.indexes), wrap_batch(left.rows)))
-        return self.core.get().rows(), self.core.get().bytes(), sums
+        cdef TableOutcome outcome
+        for i in range(self.core.get().outcomes().size()):
+            outcome = TableOutcome.__new__(TableOutcome)
+            outcome.core = self.core.get().outcomes()[i]
+            outcomes.append(outcome)
+        return self.core.get().rows(), outcomes
 
 
-def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, find, is_held=None):
+def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, uint64_t time_us, find, is_held=None):
     cdef shared_ptr[CRecordBatch] batch
     cdef Stop stop = Stop.kTable
     batch_of(entries, &batch)
     cdef _Run run = _Run(find, is_held)
-    run.core.reset(new CChangeRun(batch, row, end, dated_from))
+    run.core.reset(new CChangeRun(batch, row, end, dated_from, time_us))
     while True:
         if run.reads_files:
             # A file may keep its reader waiting.
@@ -194,7 +237,7 @@ def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, find, is_h
             return run.finish()
 
 
-def apply_step(payload, uint64_t index, uint64_t dated_from, find):
+def apply_step(payload, uint64_t index, uint64_t dated_from, uint64_t time_us, find):
     cdef CResult[vector[CChangePart]] parts = PartsOf(kJoint, 0, unwrap_buffer(payload).ValueOrDie())
     cdef vector[pair[uint32_t, vector[string]]] keys
     cdef Stop stop = Stop.kOthers
@@ -202,7 +245,7 @@ def apply_step(payload, uint64_t index, uint64_t dated_from, find):
         return None
     cdef vector[CChangePart] wanted = parts.ValueOrDie()
     cdef _Run run = _Run(find)
-    run.core.reset(new CChangeRun(dated_from))
+    run.core.reset(new CChangeRun(dated_from, time_us))
     while True:
         if run.reads_files:
             with nogil:

@@ -26,7 +26,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
-from marble._core.plain import free_table
+from marble._core.plain import checked_table
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -296,7 +296,7 @@ class RemoteBackend:
 
     def _sharing(self, table: TableInfo, kind: EntryKind) -> Callable[[], Shared | None] | None:
         """As `share` of `WriteStream`."""
-        if free_table(table) is None:
+        if checked_table(table) is None:
             return None
 
         def share() -> Shared | None:

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 import pyarrow as pa
 
-from marble._core.plain import free_table
+from marble._core.plain import checked_table
 from marble.model.schema import TableInfo
 from marble.runtime.settling import is_telling
 from marble.transport.stream.writes import WriteStream
@@ -36,7 +36,7 @@ class RemoteWriter:
         settle: Callable[[], None],
         check_open: Callable[[], None],
     ) -> None:
-        self._plain = free_table(table)
+        self._plain = checked_table(table)
         self._open = writes
         self._open_deletes = deletes
         self._settle = settle

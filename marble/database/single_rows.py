@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
-from marble._core.plain import free_table
+from marble._core.plain import checked_table
 from marble.database.backend import (
     AskingBackend,
     Backend,
@@ -83,7 +83,7 @@ class SingleRows:
         self._count = table.partitioning.count
         self._places = [table.key.index(name) for name in table.partitioning.by]
         self._key_length = len(table.key)
-        self._plain = free_table(table)
+        self._plain = checked_table(table)
         self._codec = codec
         self._ranges = ranges
         self._known = known

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import key_bounds
-from marble._core.plain import free_table
+from marble._core.plain import checked_table
 from marble._core.small_batches import first_row
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
@@ -114,7 +114,7 @@ class Table:
         self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
         # Together, since other threads may be reading.
         self._row_form = info, tuple(info.schema.names)
-        self.plain = info, free_table(info)
+        self.plain = info, checked_table(info)
 
     @property
     def name(self) -> str:

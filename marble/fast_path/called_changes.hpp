@@ -51,7 +51,9 @@ class CalledChanges {
       if (table.group == nullptr || payload->size() > table.table.entry_bytes_max) return nullptr;
       known_at = std::min(known_at, table.table.known_at);
       if (!part.is_condition()) std::ranges::copy(LastWrites::OfTable(part.table), std::back_inserter(slots));
-      early = early && (part.kind == kWrite || part.kind == kDelete) && table.table.table.schema != nullptr && RowsOf(part, table.table.table).ok();
+      const PlainTable& plain = table.table.table;
+      const bool certain = part.kind == kDelete || (part.kind == kWrite && plain.as_given());
+      early = early && certain && plain.schema != nullptr && RowsOf(part, plain).ok();
     }
     ProposalData entry;
     entry.kind = kind;

@@ -1,6 +1,7 @@
 // What a leader keeps of clients whose writes need no look of Python's: plain rows of a table that nothing else is known to change.
 //
-// Such a write is answered when it is committed, before it is applied: what applying it will say is known. `MayTake` has the reasons.
+// Such a write is answered when it is committed, before it is applied: what applying it will say is known. `MayTake` has the reasons. Where rows are
+// merged or stamped, it is answered when it has been applied.
 // Ownership: a stream's state is its handler's, from the first of its writes to the last answer.
 // Thread safety: none; the replicator's mutex guards all of it.
 #pragma once
@@ -71,8 +72,10 @@ struct ClientStream {
     int64_t rows, bytes;
     std::chrono::steady_clock::time_point since;
     uint64_t number = 0;  // of the call that it came as
+    bool certain = true;  // else it is owed until it has been `applied`
   };
   std::deque<Owed> owed;  // in the order of the log
+  uint64_t applied = 0;   // up to where what is not certain has taken effect
   size_t unapplied = 0;   // calls that are answered when they have been applied,
   std::vector<std::pair<CallAnswer, std::string>> outcomes;  // and what came of others; with why, if they failed
   int64_t bytes = 0;
@@ -119,7 +122,7 @@ inline bool ParseStamp(const Buffer& buffer, uint64_t* session, uint64_t* sequen
   return take("{\"session\":", session) && take(",\"sequence\":", sequence) && text == "}";
 }
 
-// The entry that `rows` become, if applying them cannot fail. False: Python is to look, and to say what is wrong.
+// The entry that `rows` become, if they fit. False: Python is to look, and to say what is wrong.
 inline bool ProposalOf(const PlainTable& table, int64_t entry_bytes_max, std::shared_ptr<RecordBatch> rows, ProposalData* out) {
   auto aligned = AlignedBatch(std::move(rows));
   if (!aligned.ok() || !table.Fits(**aligned)) return false;

@@ -242,7 +242,7 @@ class Replicator final : public GroupEnd {
       const auto found = unapplied_.find(index);
       if (found == unapplied_.end()) continue;
       if (told.empty() || told.back() != found->second.client) told.push_back(found->second.client);
-      Count(found->second.since, 1, found->second.bytes);
+      if (!found->second.in_line) Count(found->second.since, 1, found->second.bytes);
       EndChange(found, answer, why);
     }
     for (ClientStream* client : told) client->Tell();
@@ -737,14 +737,17 @@ class Replicator final : public GroupEnd {
     client->sequence = sequences_[session] = sequence;
     client->last_us = now_us;
     client->taken_bytes = bytes;
-    Owe(client, {AppendCertain(std::move(entry), now_us, slots), rows->num_rows(), bytes, came});
+    const bool certain = table.table.as_given();
+    const uint64_t index = certain ? AppendCertain(std::move(entry), now_us, slots)
+                                   : AppendUnanswered(std::move(entry), now_us, slots, {client, 0, bytes, came, /*in_line=*/true});
+    Owe(client, {index, rows->num_rows(), bytes, came, 0, certain});
     return true;
   }
-  // `client` is to be told when this is committed.
+  // `client` is to be told of this in its turn.
   void Owe(ClientStream* client, const ClientStream::Owed& write) {
     client->bytes += write.bytes;
     client->owed.push_back(write);
-    owed_.emplace_back(write.index, client);
+    if (write.certain) owed_.emplace_back(write.index, client);
   }
   // A change that came as a call, and is answered when it has been applied.
   struct Unanswered {
@@ -752,7 +755,14 @@ class Replicator final : public GroupEnd {
     uint64_t number;
     int64_t bytes;
     std::chrono::steady_clock::time_point since;
+    bool in_line = false;  // It is also owed, and has no answer of its own.
   };
+  uint64_t AppendUnanswered(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots, const Unanswered& change) {
+    const uint64_t index = leader_->Append(std::move(entry), now_us, /*certain=*/false, slots);
+    ++change.client->unapplied;
+    unapplied_[index] = change;
+    return awaited_.emplace_back(index);
+  }
 
   // Whether a change was taken in; and, if it was, whether somebody may hold rows since its tables were looked at, or hold them no longer.
   enum class Taken { kNo, kYes, kHeldSince };
@@ -776,21 +786,25 @@ class Replicator final : public GroupEnd {
     // First attempts overtake each other. One may also come behind its own repeat: then it does nothing, and who follows tables must not be sent it.
     uint64_t& doubtful = doubtful_[entry.session];
     early = early && same && used && sequence + kLateMax > latest && sequence > std::max(doubtful, client->sequence);
-    if (!early) doubtful = std::max(doubtful, sequence);
-    const uint64_t index = early ? AppendCertain(std::move(entry), now_us, slots) : leader_->Append(std::move(entry), now_us, /*certain=*/false, slots);
     if (early) {
-      Owe(client, {index, 0, bytes, came, number});
+      Owe(client, {AppendCertain(std::move(entry), now_us, slots), 0, bytes, came, number});
     } else {
-      ++client->unapplied;
-      unapplied_[index] = {client, number, bytes, came};
-      awaited_.push_back(index);
+      doubtful = std::max(doubtful, sequence);
+      AppendUnanswered(std::move(entry), now_us, slots, {client, number, bytes, came});
     }
     return same ? Taken::kYes : Taken::kHeldSince;
   }
   void EndChange(std::map<uint64_t, Unanswered>::iterator each, CallAnswer outcome, std::string why) {
-    const auto& [client, number, bytes, since] = each->second;
+    const auto& [client, number, bytes, since, in_line] = each->second;
     outcome.number = number;
-    client->outcomes.emplace_back(outcome, std::move(why));
+    if (!in_line) {
+      client->outcomes.emplace_back(outcome, std::move(why));
+    } else if (outcome.outcome != kDone || client->lost) {
+      // A line tells of no errors, and those behind this one may have taken effect. Their repeats get what each gave.
+      client->lost = true;
+    } else {
+      client->applied = each->first;
+    }
     --client->unapplied;
     unapplied_.erase(each);
   }
@@ -831,7 +845,8 @@ class Replicator final : public GroupEnd {
     return written;
   }
   bool IsReady(const ClientStream& client) const {
-    return !client.owed.empty() && leader_ && client.owed.front().index <= leader_->commit();
+    if (client.owed.empty() || !leader_) return false;
+    return client.owed.front().index <= (client.owed.front().certain ? leader_->commit() : client.applied);
   }
 
   // Takes what the disk is to have next; `EndWrite` follows. Empty: there is nothing, or somebody is at it, who goes on.

@@ -26,7 +26,7 @@ import pyarrow as pa
 
 from marble._core import entry_batch
 from marble._core.memtable import Snapshot
-from marble._core.small_changes import ChangedTable, apply_step
+from marble._core.small_changes import ChangedTable, TableOutcome, apply_step
 from marble.errors import (
     ConditionError,
     CorruptionError,
@@ -54,7 +54,7 @@ from marble.lsm.snapshot import TableState, restored
 from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy, have_expired
 from marble.lsm.tree import ImmutableLayers, TableData, Tree
 from marble.lsm.view import TableView
-from marble.lsm.write_runs import RUN_MAX, SMALL_KINDS, Left, apply_changes, apply_run, begins_run
+from marble.lsm.write_runs import RUN_MAX, SMALL_KINDS, apply_changes, apply_run, begins_run
 from marble.model.alteration import Alteration, altered, carried
 from marble.model.features import LATEST_LEVEL, LEVEL_OF, FeatureLevel
 from marble.model.joint_changes import HeldPart, Keys
@@ -432,21 +432,27 @@ class TableMachine:
             end < most and (kind := heads[end][1]) in SMALL_KINDS and self._feature_level >= LEVEL_OF.get(kind, 0)  # type: ignore[call-overload]
         ):
             end += 1
-        results, took, sums = apply_changes(
+        results, done = apply_changes(
             entries, heads, row, end, self._changed, self._sessions, self._time_us, self._dated_from, self._leases
         )
-        self._note_changed(heads[row][0], took, sums)
+        self._note_changed(heads[row][0], done)
         return results
 
-    def _note_changed(self, first: int, took: Sequence[tuple[int, int]], sums: Sequence[Left]) -> None:
-        """Kernels have made changes from entry `first` on: about how many bytes each table took in, and what additions left."""
-        for id_, nbytes in took:
-            self._touched.add(id_)
-            self._active_bytes += self._trees[id_].took(nbytes)
+    def _note_changed(self, first: int, done: Sequence[TableOutcome]) -> None:
+        """Kernels have made changes from entry `first` on."""
+        sums, replaced = [], []
+        for each in done:
+            tree = self._trees[each.table]
+            self._touched.add(each.table)
+            self._active_bytes += tree.took(each)
+            if left := each.sums:
+                sums.append((tree.info.origin, *left))
+            if former := each.replaced:
+                replaced.append((tree.info.origin, *former))
         if sums:
-            self.outcomes.note_sums(
-                first, [(self._trees[id_].info.origin, indexes, rows) for id_, indexes, rows in sums]
-            )
+            self.outcomes.note_sums(first, sums)
+        if replaced:
+            self.outcomes.replaced.note_run(max(each.last for each in done), replaced)
 
     def _publish(self, applied_index: int) -> None:
         with self._lock:
@@ -746,7 +752,7 @@ class TableMachine:
 
     def _look(self, data: pa.Buffer) -> dict[int, Keys] | None:
         """See `marble.lsm.joint_changes.JointChanges`."""
-        found = apply_step(data, 0, self._dated_from, self._changed)
+        found = apply_step(data, 0, self._dated_from, self._time_us, self._changed)
         if found is None:
             return None
         keys: dict[int, Keys] = {}
@@ -757,11 +763,11 @@ class TableMachine:
 
     def _do_at_once(self, data: pa.Buffer, index: int) -> int | None:
         """See `marble.lsm.joint_changes.JointChanges`."""
-        done = apply_step(data, index, self._dated_from, self._changed)
+        done = apply_step(data, index, self._dated_from, self._time_us, self._changed)
         if done is None:
             return None
-        [rows], took, sums = done
-        self._note_changed(index, took, sums)
+        [rows], outcomes = done
+        self._note_changed(index, outcomes)
         return rows
 
     def _reach(self, level: int, index: int) -> None:

@@ -97,12 +97,13 @@ class ReplacedStore:
                 self._kept(table).add(index, batch)
             self._added(index, sum(batch.nbytes for _, batch in rows if batch is not None))
 
-    def note_run(self, table: int, indexes: pa.Buffer, last: int, rows: pa.RecordBatch) -> None:
-        """The same of writes up to entry `last` into one table: `indexes` says which replaced each row."""
+    def note_run(self, last: int, replaced: Sequence[tuple[int, pa.Buffer, pa.RecordBatch]]) -> None:
+        """The same of entries up to `last`: of each table its first id, which entry replaced each row, and the rows."""
         with self._lock:
             if last > self._parts[-1].last:
-                self._kept(table).add_run(indexes, rows)
-                self._added(last, rows.nbytes)
+                for table, indexes, rows in replaced:
+                    self._kept(table).add_run(indexes, rows)
+                self._added(last, sum(rows.nbytes for _, _, rows in replaced))
 
     def capture(self, index: int, *, used: bool) -> list[Unwritten]:
         """What `write` is to write before a snapshot of entry `index`. `used`: there is a table that keeps such rows."""

@@ -28,9 +28,9 @@ import pyarrow.compute as pc
 
 from marble._core.lsm import Reader
 from marble._core.memtable import Memtable, Snapshot
-from marble._core.plain import free_table
+from marble._core.plain import checked_table, free_table
 from marble._core.plain_table import PlainTable
-from marble._core.small_changes import ChangedTable
+from marble._core.small_changes import ChangedTable, TableOutcome
 from marble._core.sstable import SSTable
 from marble.errors import CorruptionError
 from marble.lsm.compaction import Plan
@@ -255,8 +255,8 @@ class Tree:
     def _take(self, info: TableInfo) -> None:
         """Be the table `info`."""
         self.info = info
-        self._free = free_table(info)
-        self.plain = None if info.held else self._free
+        self._checked = checked_table(info)
+        self.plain = None if info.held else free_table(info)
 
     def _new_memtable(self) -> Memtable:
         info = self.info
@@ -291,9 +291,8 @@ class Tree:
 
     def changed(self) -> ChangedTable | None:
         """This for kernels that change it, until something else does; None if there is more to changes than they know."""
-        plain, memtable, below = self._free, self._memtable, self._below_now()
-        options = self.info.options
-        if plain is None or options.ttl_column is not None or options.keep_before or self._indexes:
+        plain, memtable, below = self._checked, self._memtable, self._below_now()
+        if plain is None:
             return None
         held = [part.keys[self.info.origin] for part in self.info.held]
         if any(keys.ranges for keys in held):
@@ -302,26 +301,34 @@ class Tree:
         if known is None or known[0] is not memtable or known[1] is not below or known[2] is not plain:
             files = files_reader(below.levels) if below.levels else None
             keys = [key for each in held for key in each.single]
-            table = ChangedTable(plain, memtable, [frozen.snapshot for frozen in below.frozen], files, keys)
+            before = self.info.lookup_schema if self.info.options.keep_before else None
+            table = ChangedTable(plain, memtable, [frozen.snapshot for frozen in below.frozen], files, keys, before)
             known = self._changed = memtable, below, plain, table
         return known[3]
 
-    def took(self, nbytes: int) -> int:
-        """Such a change has added about `nbytes`. Returns how many count."""
-        self.memory_bytes += nbytes if self._stored else 0
-        return nbytes if self._stored else 0
+    def took(self, done: TableOutcome) -> int:
+        """Kernels have changed it. Returns by how much ``memory_bytes`` has grown."""
+        before = self.memory_bytes
+        self.memory_bytes += done.nbytes if self._stored else 0
+        if self._indexes and (written := done.written):
+            self._add_entries(written[1], done.last)
+        return self.memory_bytes - before
 
     def write(self, rows: pa.RecordBatch, index: int, indexes: pa.Buffer | None = None) -> int:
         """Insert or replace `rows`, of entry `index`, or of those that `indexes` names one by one. Returns how many they are."""
         if self._stored:
             self.memory_bytes += rows.get_total_buffer_size()
         written = self._memtable.upsert(rows, index, indexes)
+        self._add_entries(rows, index)
+        return written
+
+    def _add_entries(self, rows: pa.RecordBatch, index: int) -> None:
+        """Let the indexes know of `rows`, which the memtable has."""
         for id_, found in self._indexes.items():
             took = found.add(rows, index)
             self.memory_bytes += took if self._stored else 0
             if found.is_stale:
                 self._indexes[id_] = MemoryIndex.of(found.shape, self._memtable.snapshot())
-        return written
 
     def delete(self, keys: pa.RecordBatch, index: int, time_us: int) -> int:
         """Delete by `keys`. Returns how many rows were there, at `time_us`, and are no longer."""

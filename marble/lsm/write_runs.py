@@ -29,9 +29,6 @@ SMALL_KINDS: Final = frozenset(
 RUN_MAX: Final = 64
 """Changes at a time: those behind one that is applied by itself are looked at anew."""
 
-Left = tuple[int, pa.Buffer, pa.RecordBatch]
-"""A table, the entry of each row that additions left there, and these rows."""
-
 _ONE_ROW: Final = Result(1)
 
 
@@ -82,7 +79,7 @@ def apply_run(
         rows, indexes = rows.slice(0, taken), indexes.slice(0, 8 * taken)
     last = heads[row + len(results) - 1][0]
     if replaced is not None:
-        store.note_run(tree.info.origin, indexes, last, replaced.slice(0, rows.num_rows))
+        store.note_run(last, [(tree.info.origin, indexes, replaced.slice(0, rows.num_rows))])
     tree.write(rows, last, indexes)
     return results
 
@@ -97,7 +94,7 @@ def apply_changes(
     time_us: int,
     dated_from: int,
     leases: Leases,
-) -> tuple[list[Result], Sequence[tuple[int, int]], Sequence[Left]]:
+) -> tuple[list[Result], Sequence[small_changes.TableOutcome]]:
     """Apply the changes from `row` on and before `end`, which are of `SMALL_KINDS`, into any tables.
 
     Parameters
@@ -111,23 +108,22 @@ def apply_changes(
 
     Returns
     -------
-    tuple of list and two sequences
-        The result of each, up to one that is to be applied by itself; about how many bytes each table took in that changed; and of each
-        table the rows that additions left, behind the entry of each.
+    tuple of list and sequence
+        The result of each, up to one that is to be applied by itself; and what was done to each table that changed.
     """
     count = sessions.count_new(heads[row:end], time_us)
     if not count:
-        return [], [], []
+        return [], []
 
     def is_held(name: str, token: int) -> bool:
         # None of these entries changes a lease: one that lasts until the latest of them is held for all.
         held = leases.current(name, max(time_us, *(head[4] for head in heads[row:end])))
         return held is not None and held.token == token
 
-    rows, took, sums = small_changes.apply_run(entries, row, row + count, dated_from, find, is_held)
+    rows, done = small_changes.apply_run(entries, row, row + count, dated_from, time_us, find, is_held)
     results = _answers(heads[row : row + len(rows)], rows, sessions, time_us)
     check(len(results) == len(rows), "a change was made again that is not new")
-    return results, took, sums
+    return results, done
 
 
 def _answers(heads: Sequence[Head], counts: Sequence[int], sessions: Sessions, time_us: int) -> list[Result]:

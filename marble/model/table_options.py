@@ -85,7 +85,7 @@ def _check_ttl(where: str, schema: pa.Schema, key: Sequence[str], options: Table
         return
     if column not in schema.names:
         raise UsageError(f"{where}: there is no column {column!a} for a time to live")
-    if not _unit_ns(schema.field(column).type):
+    if not unit_ns(schema.field(column).type):
         raise UsageError(
             f"{where}, column {column!r}: rows cannot live by a {schema.field(column).type}: use a timestamp, a date, "
             "or an int64 of microseconds"
@@ -151,20 +151,20 @@ def expired_until(schema: pa.Schema, options: TableOptions, time_us: int) -> int
     """The highest value of the TTL column that is gone at `time_us`, in that column's unit. None: no row ever is."""
     if options.ttl_column is None:
         return None
-    value = (time_us - options.ttl_us) * 1000 // _unit_ns(schema.field(options.ttl_column).type)
+    value = (time_us - options.ttl_us) * 1000 // unit_ns(schema.field(options.ttl_column).type)
     return max(_INT64_MIN, min(value, _INT64_MAX))
 
 
 def time_value(type_: pa.DataType, time_us: int) -> pa.Scalar:
     """`time_us` as a value of a TTL column of `type_`: rounded down, and the latest that fits if it does not."""
     bits = 32 if pt.is_date32(type_) else 64
-    value = min(time_us * 1000 // _unit_ns(type_), 2 ** (bits - 1) - 1)
+    value = min(time_us * 1000 // unit_ns(type_), 2 ** (bits - 1) - 1)
     if pt.is_date64(type_):
         value -= value % 86_400_000
     return pa.scalar(value, pa.int32() if bits == 32 else pa.int64()).cast(type_)
 
 
-def _unit_ns(type_: pa.DataType) -> int:
+def unit_ns(type_: pa.DataType) -> int:
     """How many nanoseconds one unit of such a column has; 0 if it cannot be a TTL column."""
     if pt.is_timestamp(type_):
         return {"s": 1_000_000_000, "ms": 1_000_000, "us": 1_000, "ns": 1}[type_.unit]

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.plain import plain_keys, plain_table
+from marble._core.plain import checked_table, is_free, plain_keys, plain_table
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
 from marble.fast_path._client_streams import REFUSED, UNKNOWN, ClientCalls, PartitionWrites
@@ -119,8 +119,9 @@ class _Lines:
         demand(self._context, Access.WRITE, ANYWHERE if info is LEASES else info.name)
         if not term or used_us is None or info.id != table:
             return None
-        plain = plain_keys(info) if kind == EntryKind.DELETE else plain_table(info)
-        plain = None if info is LEASES else plain  # Conditions name it; nobody writes into it.
+        plain = None
+        if info is not LEASES and is_free(info):  # Conditions name the leases; nobody writes into them.
+            plain = plain_keys(info) if kind == EntryKind.DELETE else checked_table(info)
         return replicator, plain, node.options.entry_bytes_max, known_at, sequence, used_us, term
 
     def write(self, writes: Sequence[tuple[int, int, int, int, int, pa.RecordBatch, int]]) -> list[int]:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from math import inf, nan
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 
 from marble._core.entry_batch import Proposal, build
 from marble._core.lsm import Reader
-from marble._core.small_changes import apply_step, encode_parts
+from marble._core.small_changes import TableOutcome, apply_step, encode_parts
 from marble.errors import UnavailableError
 from marble.lsm import machine, payload
 from marble.lsm.files import TableFiles
@@ -23,6 +25,7 @@ from marble.model.conditions import COMPARING, ConditionKind
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.leases import LEASES, TTL_US_MIN, LeaseAction, LeaseRequest
 from marble.model.machine import Result
+from marble.model.table_options import TableOptions
 from marble.runtime.memory_files import MemoryFiles
 from marble.types import EntryKind
 
@@ -35,6 +38,7 @@ SCHEMA = pa.schema(
         pa.field("large", pa.uint64()),
         pa.field("half", pa.float32()),
         pa.field("day", pa.date32()),
+        pa.field("at", pa.int64()),
     ]
 )
 KEYS = pa.schema([SCHEMA.field("id")])
@@ -45,12 +49,26 @@ VALUES = {
     "large": [None, 0, 7, 2**64 - 1],
     "half": [None, 0.5, inf, -inf, 3e38, nan],
     "day": [None, 0, 20000],
+    "at": [None, 0, 2000, 4000, 6000, 9000],
+}
+MERGE = (("n", "sum"), ("text", "max"), ("small", "sum"), ("half", "last"), ("day", "min"))
+OPTIONS = {
+    "plain": TableOptions(),
+    "indexed": TableOptions(),
+    "expiring": TableOptions(ttl_column="at", ttl_us=500),
+    "stamped": TableOptions(ttl_column="at", ttl_us=100, ttl_stamped=True),
+    "keeping": TableOptions(keep_before=True),
+    "merged": TableOptions(merge=MERGE),
+    "merged and stamped": TableOptions(merge=MERGE, ttl_column="at", ttl_us=100, ttl_stamped=True),
+    "merged and expiring": TableOptions(merge=(*MERGE, ("at", "max")), ttl_column="at", ttl_us=500),
+    "merged and keeping": TableOptions(merge=MERGE, keep_before=True),
 }
 ADDENDS = {
     "n": [0.25, inf, -inf, nan],
     "small": [0, 1, 1, -1, 300],
     "large": [-7, 1, 1, 2**63 - 1],
     "half": [0.1, 3e38, -inf],
+    "at": [-3000, 3000],
 }
 
 
@@ -136,19 +154,23 @@ def proposal(rng: random.Random, index: int) -> Proposal:
 class History:
     """What entries of one seed give, and leave behind."""
 
-    def __init__(self, seed: int, stored: bool, together: bool) -> None:
+    def __init__(self, seed: int, kind: str, stored: bool, together: bool) -> None:
         rng = random.Random(seed)
         files = TableFiles(MemoryFiles()) if stored else None
         self.tables = TableMachine(files=files, policy=StorePolicy())
         self.stored = stored
         self.results: list[Result] = []
-        create = [payload.encode_create_table(name, SCHEMA, ["id"]) for name in ("a", "b")]
+        create = [payload.encode_create_table(name, SCHEMA, ["id"], OPTIONS[kind]) for name in ("a", "b")]
         begin = [Proposal(EntryKind.CREATE_TABLE, 0, each) for each in create] + [Proposal(EntryKind.OPEN_SESSION)] * 2
+        if kind == "indexed":
+            begin += [Proposal(EntryKind.INDEX_TABLE, id_, payload.encode_index(["small"])) for id_ in (1, 2)]
+        self.found: list[object] = []
         self.apply(build(0, 1, 1, begin, 1), together)
         while self.tables.applied_index < 700:
             index = self.tables.applied_index + 1
             batch = [proposal(rng, index + i) for i in range(rng.choice([1, 5, 30]))]
             self.apply(build(0, index, 1, batch, index * 10 - rng.randrange(30)), together)
+            self.found.append(self.tables.read(1).scan(["id"], filter=pc.field("small") == 5).read_all().to_pydict())
             if rng.random() < 0.1:
                 self.tables.spill = True
                 list(self.tables.capture().batches())  # What memory had is in files now.
@@ -176,7 +198,13 @@ class History:
             number: {table: (sorted(keys.single), keys.ranges) for table, keys in sorted(part.keys.items())}
             for number, part in joint.held.items()
         }
-        return [str(each) for each in (rows, versions, found.refused, found.times, sums, sessions, held, joint.decided)]
+        kept = self.tables.outcomes.replaced.between(1, self.tables.applied_index + 1, (1, 2))
+        assert kept is not None
+        replaced = [
+            (part.schema, bits(part)) for parts in kept.values() if parts for part in [pa.concat_batches(parts)]
+        ]
+        told = found.refused, found.times, sums, replaced
+        return [str(each) for each in (rows, self.found, versions, *told, sessions, held, joint.decided)]
 
 
 def bits(rows: pa.RecordBatch) -> list[list[object]]:
@@ -186,14 +214,16 @@ def bits(rows: pa.RecordBatch) -> list[list[object]]:
 
 
 @pytest.mark.parametrize("stored", [False, True])
-@pytest.mark.parametrize("seed", range(6))
-def test_changes_do_the_same_whoever_makes_them(seed: int, stored: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("seed", "kind"), [*enumerate(["plain"] * 3 + [*OPTIONS])])
+def test_changes_do_the_same_whoever_makes_them(
+    seed: int, kind: str, stored: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     taken, added, steps = [], [], []
 
-    def counted(*arguments: object) -> tuple[list[Result], object, object]:
+    def counted(*arguments: object) -> tuple[list[Result], Sequence[TableOutcome]]:
         found = apply_changes(*arguments)  # type: ignore[arg-type]
         taken.append(len(found[0]))
-        added.extend(rows.num_rows for _, _, rows in found[2])
+        added.extend(each.sums[1].num_rows for each in found[1] if each.sums)
         return found
 
     def stepped(*arguments: object) -> object:
@@ -203,16 +233,17 @@ def test_changes_do_the_same_whoever_makes_them(seed: int, stored: bool, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(machine, "apply_changes", counted)
         patch.setattr(machine, "apply_step", stepped)
-        together = History(seed, stored, together=True)
-    assert sum(taken) > 0.15 * len(together.results)
+        together = History(seed, kind, stored, together=True)
+    assert sum(taken) > 0.1 * len(together.results)
     assert max(taken) >= 3
-    assert sum(added) > 10
-    assert sum(each is not None for each in steps) > 1
-    assert sum(result.error_code == UnavailableError.code for result in together.results) > 5
+    assert bool(added) != bool(OPTIONS[kind].merge)
+    if seed < 2:
+        assert sum(each is not None for each in steps) > 1
+        assert sum(result.error_code == UnavailableError.code for result in together.results) > 5
     # Python's way, one by one.
     monkeypatch.setattr(machine, "SMALL_KINDS", frozenset())
     monkeypatch.setattr(machine, "apply_step", lambda *_: None)
-    alone = History(seed, stored, together=False)
+    alone = History(seed, kind, stored, together=False)
     assert together.results == alone.results
     assert together.state() == alone.state()
 

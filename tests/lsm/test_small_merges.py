@@ -1,0 +1,185 @@
+"""Kernels merge and stamp values of each type, and let them expire, to the bit as Python does."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from math import inf, nan
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from marble._core.entry_batch import Proposal, build
+from marble.lsm import machine, payload
+from marble.lsm.files import TableFiles
+from marble.lsm.machine import TableMachine
+from marble.lsm.merge import LIST_ITEMS_MAX
+from marble.lsm.write_runs import apply_changes
+from marble.model.conditions import ConditionKind
+from marble.model.machine import Result
+from marble.model.table_options import TTL_US_MAX, TableOptions
+from marble.runtime.memory_files import MemoryFiles
+from marble.types import EntryKind
+
+DAY_US = 86_400_000_000
+MOST = Decimal(10**38 - 1)
+FLOATS = [0.0, -0.0, 0.1, -0.1, 3e38, 1e-45, inf, -inf, nan]
+NUMBERS: dict[pa.DataType, list[Any]] = {
+    pa.int8(): [0, 1, -1, 100, -128],
+    pa.uint16(): [0, 1, 40_000],
+    pa.int64(): [0, 1, -1, 2**62, -(2**63)],
+    pa.uint64(): [0, 1, 2**63],
+    pa.float32(): FLOATS,
+    pa.float64(): [*FLOATS, 1.7e308],
+    pa.duration("ms"): [0, 5, -5, 2**62],
+    pa.decimal128(4, 2): [Decimal("0.01"), Decimal("-0.01"), Decimal("99.98"), Decimal("-99.98")],
+    # The last two together are the one number of 128 bits that has no opposite.
+    pa.decimal128(38, 0): [Decimal(1), MOST.copy_negate(), MOST, Decimal(2**127 - 10**38 + 1)],
+}
+ORDERED: dict[pa.DataType, list[Any]] = NUMBERS | {
+    pa.string(): ["", "a", "ab", "ü", "a\0"],
+    pa.large_binary(): [b"", b"\x00", b"\x7f", b"\xff"],
+    pa.date32(): [0, -1, 20_000],
+    pa.time32("s"): [0, 86_399],
+    pa.timestamp("ns", "UTC"): [0, -1, 2**62],
+}
+LISTS: dict[pa.DataType, list[Any]] = {
+    pa.list_(pa.int32()): [[], [1], [None, 2]],
+    pa.list_(pa.bool_()): [[], [True, False, None]],
+    pa.large_list(pa.string()): [[], ["a", None], [""]],
+}
+OTHERS: dict[pa.DataType, list[Any]] = {
+    pa.bool_(): [False, True],
+    pa.struct([("a", pa.int8()), ("b", pa.string())]): [{"a": 1, "b": None}, {"a": None, "b": "x"}],
+}
+VALUES = ORDERED | LISTS | OTHERS
+MERGES = [
+    *(("sum", type_) for type_ in NUMBERS),
+    *((operator, type_) for operator in ("min", "max") for type_ in ORDERED),
+    *(("count", type_) for type_ in (pa.int64(), pa.uint64())),
+    *(("append", type_) for type_ in LISTS),
+    *(("last", type_) for type_ in (pa.float32(), pa.string(), *LISTS, *OTHERS)),
+]
+
+
+def write(schema: pa.Schema, keys: Sequence[int], values: Sequence[Any]) -> Proposal:
+    rows = pa.record_batch([pa.array(values, schema.field(0).type), pa.array(keys)], schema=schema)
+    return Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))
+
+
+def schema_of(type_: pa.DataType) -> pa.Schema:
+    return pa.schema([("value", type_), pa.field("id", pa.int64(), nullable=False)])
+
+
+def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tuple[Proposal, int]]]) -> list[object]:
+    """What entries at their times give, and the rows after each turn of them, of which some go to files."""
+    tables, seen = TableMachine(files=TableFiles(MemoryFiles())), []
+    create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, ["id"], options))
+    tables.apply(build(0, 1, 1, [create], 1))
+    for number, turn in enumerate(turns):
+        first = tables.applied_index + 1
+        parts = [build(0, first + i, 1, [entry], time_us) for i, (entry, time_us) in enumerate(turn)]
+        results = tables.apply(pa.concat_batches(parts))
+        rows = tables.read(1).scan().read_all()
+        rows.validate(full=True)
+        values = rows["value"].combine_chunks()
+        if pa.types.is_floating(values.type) or pa.types.is_temporal(values.type):
+            values = values.view(pa.int32() if values.type.bit_width == 32 else pa.int64())
+        seen.append((results, rows["id"].to_pylist(), values.to_pylist()))
+        if number % 5 == 4:
+            tables.spill = True
+            list(tables.capture().batches())
+    return seen
+
+
+@pytest.fixture
+def by_kernels(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[int]]:
+    """Plays as `played`, with kernels and without, demands the same of both, and gives how many entries each run of kernels took."""
+
+    def compare(*arguments: Any) -> list[int]:
+        taken = []
+
+        def counted(*given: Any) -> tuple[list[Result], object]:
+            found = apply_changes(*given)
+            taken.append(len(found[0]))
+            return found
+
+        with monkeypatch.context() as patch:
+            patch.setattr(machine, "apply_changes", counted)
+            patch.setattr(machine, "begins_run", lambda *_: False)
+            together = played(*arguments)
+            patch.setattr(machine, "SMALL_KINDS", frozenset())
+            assert together == played(*arguments)
+        return taken
+
+    return compare
+
+
+@pytest.mark.parametrize(("operator", "type_"), MERGES, ids=str)
+def test_each_value_meets_each_other(operator: str, type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
+    rng, schema, values = random.Random(1), schema_of(type_), [None, *VALUES[type_]]
+    keys = range(len(values))
+    turns = []
+    for first, value in enumerate(values):
+        own = [100 * first + key for key in keys]
+        turns.append([(write(schema, [key], [value]), 1) for key in own])
+        turns.append([(write(schema, [key], [other]), 1) for key, other in zip(own, values, strict=True)])
+    for _ in range(6):
+        some = [rng.sample(range(-6, 0), 3) for _ in range(3)]
+        turns.append([(write(schema, each, rng.choices(values, k=3)), 1) for each in some])
+    taken = by_kernels(schema, TableOptions(merge=(("value", operator),)), turns)
+    assert sum(taken) > sum(map(len, turns)) / 2
+
+
+def test_a_list_ends_at_the_same_length(by_kernels: Callable[..., list[int]]) -> None:
+    schema = schema_of(pa.list_(pa.bool_()))
+    turn = [(write(schema, [1], [[True] * count]), 1) for count in (LIST_ITEMS_MAX - 1, 2, 1, 1, 0)]
+    assert sum(by_kernels(schema, TableOptions(merge=(("value", "append"),)), [turn])) == 3
+
+
+def test_a_run_holds_few_large_rows(by_kernels: Callable[..., list[int]]) -> None:
+    """All that a run leaves becomes one batch, whose columns have at most 2 GiB."""
+    schema = schema_of(pa.binary())
+    turns = [[(write(schema, [1], [bytes(5 << 20)]), 1)], [(write(schema, [1], [None]), 1)] * 12]
+    assert max(by_kernels(schema, TableOptions(merge=(("value", "last"),)), turns)) == 3
+
+
+@pytest.mark.parametrize("stamped", [False, True])
+@pytest.mark.parametrize(
+    ("type_", "unit_us"),
+    [
+        (pa.int64(), 1),
+        (pa.timestamp("ns"), 1),
+        (pa.timestamp("ms", "UTC"), 1000),
+        (pa.timestamp("s"), 10**6),
+        (pa.date32(), DAY_US),
+        (pa.date64(), DAY_US),
+    ],
+    ids=str,
+)
+def test_rows_expire_with_the_same_entry(
+    type_: pa.DataType, unit_us: int, stamped: bool, by_kernels: Callable[..., list[int]]
+) -> None:
+    """Also where what is gone lies before 1970, and where times do not fit their column."""
+    rng, schema = random.Random(2), schema_of(type_)
+    unit = 1000 if type_ == pa.timestamp("ns") else DAY_US // 1000 if type_ == pa.date64() else 1
+    keys = [payload.encode_rows(pa.record_batch([[key]], schema=pa.schema([schema.field(1)]))) for key in range(4)]
+
+    def entry(now: int) -> Proposal:
+        key = rng.randrange(4)
+        written = write(schema, [key], [rng.choice([None, *(unit * (now - back) for back in range(1, 6))])])
+        if rng.random() < 0.6:
+            return written if rng.random() < 0.7 else Proposal(EntryKind.DELETE, 1, keys[key])
+        condition = payload.Condition(rng.choice([ConditionKind.ABSENT, ConditionKind.EXISTS]), 1, keys[key], ())
+        operation = payload.Operation(EntryKind.WRITE, 1, written.payload)
+        return Proposal(EntryKind.CONDITIONAL, 0, payload.encode_conditional([condition], [operation]))
+
+    times = [max(1, now * unit_us + rng.choice([-1, 0, 1])) for now in range(20) for _ in range(3)]
+    turns = [[(entry(time_us // unit_us), time_us) for _ in range(4)] for time_us in times]
+    turns = [[each for turn in turns[at : at + 4] for each in turn] for at in range(0, len(turns), 4)]
+    turns.append([(entry(0), 2**63 - 1) for _ in range(20)])
+    for ttl_us in (3 * unit_us, TTL_US_MAX):
+        options = TableOptions(ttl_column="value", ttl_us=ttl_us, ttl_stamped=stamped)
+        assert sum(by_kernels(schema, options, turns)) > 150
