@@ -39,6 +39,7 @@ struct ChangePart {
   std::vector<std::string> columns = {};  // what it compares, or adds to
   uint64_t since = 0;                     // of a kUnchanged
   std::vector<std::shared_ptr<Buffer>> others = {};  // of parts that differ in nothing else, and are looked at with this one
+  int number = 0;                                    // which part of its entry it is
 
   bool is_condition() const { return kind >= kAbsent && kind <= kAtMost; }
   bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
@@ -109,6 +110,7 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     if (!MayHave(kind, part, parts.empty() ? nullptr : &parts.back())) return Status::Invalid("a part of kind ", int{part.kind});
     if (part.is_condition() || part.kind == kAdd) ARROW_RETURN_NOT_OK(FindColumns(*columns, row, &part));
     if (part.kind == kUnchanged) part.since = static_cast<const arrow::UInt64Array&>(*batch->column(4)).Value(row);
+    part.number = static_cast<int>(row);
     if (!Join(&part, &parts)) parts.push_back(std::move(part));
   }
   if (kind == kConditional && !parts.front().is_condition()) return Status::Invalid("there are no conditions");

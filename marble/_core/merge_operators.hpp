@@ -13,16 +13,10 @@
 #include <vector>
 
 #include "adjustments.hpp"
-#include "gather.hpp"
+#include "found_rows.hpp"
 #include "plain_table.hpp"
 
 namespace marble {
-
-// What a table has for a key.
-struct FoundRow {
-  const Source* source = nullptr;  // null: there is no row
-  uint32_t row = 0;
-};
 
 // One column of a write, and of the rows that are there, each at the place of its key.
 class ColumnMerge {

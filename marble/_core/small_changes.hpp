@@ -1,10 +1,10 @@
-// Small changes that follow each other in the log, applied together without a look of Python's at each: writes, deletes, and transactions whose
-// conditions hold and whose sums fit, whatever options their tables have.
+// Small changes that follow each other in the log, applied together without a look of Python's at each: writes, deletes and transactions, whatever
+// options their tables have.
 //
 // Ownership: a run shares the tables and the payloads that it needs. Thread safety: for the thread that applies entries.
 // Invariants:
 //  1. Each change is taken whole, as marble/lsm/apply.py and conditions.py would make it after those before it, or not at all. Then these have the last
-//     word: what is wrong, which condition does not hold, and what is rare, are theirs.
+//     word: what is wrong and what is rare are theirs. A change whose condition does not hold is taken, and does nothing.
 //  2. Memtables change with `Finish`, and then as if each change had been made by itself.
 #pragma once
 
@@ -17,6 +17,7 @@
 
 #include "adjustments.hpp"
 #include "change_parts.hpp"
+#include "conditions.hpp"
 #include "lsm.hpp"
 #include "memtable.hpp"
 #include "merge_operators.hpp"
@@ -46,6 +47,18 @@ struct TableOutcome {
   DatedRows written;
   DatedRows sums;      // those of them that additions left
   DatedRows replaced;  // see marble/lsm/replaced.py
+};
+
+// The first condition of a change that does not hold.
+struct FailedCondition {
+  size_t change = 0;  // which of its run
+  int number = 0;     // which of its change
+  uint32_t table = 0;
+  std::shared_ptr<RecordBatch> asked;  // the key, and behind it the values that are demanded
+  int column = -1;                     // see `Breach`
+  std::shared_ptr<RecordBatch> row = nullptr;  // null: there is none
+  uint8_t kind = 0;
+  uint64_t since = 0, written = 0;  // of a kUnchanged
 };
 
 class ChangeRun {
@@ -87,6 +100,7 @@ class ChangeRun {
   }
   void MakeAll(uint64_t index) {
     int64_t rows = 0;
+    if (has_failed()) steps_.clear();
     for (Step& step : steps_) rows += Make(&step, index);
     rows_.push_back(rows);
     steps_.clear();
@@ -115,6 +129,7 @@ class ChangeRun {
   const std::vector<int64_t>& rows() const { return rows_; }
   // Of each table that changed.
   const std::vector<TableOutcome>& outcomes() const { return outcomes_; }
+  const std::vector<FailedCondition>& failures() const { return failures_; }
 
  private:
   static constexpr int64_t kBytesMax = 32 << 10;  // What is larger costs more than a look of Python's, which gives its lock back meanwhile.
@@ -129,6 +144,7 @@ class ChangeRun {
     Source files;                       // these rows
     std::shared_ptr<RecordBatch> left;  // the rows that it writes
     std::shared_ptr<RecordBatch> replaced;  // if the table keeps these
+    bool tells = false;                     // A condition has failed on a row in a file, of which the error tells all.
   };
   struct Written {
     std::shared_ptr<RecordBatch> rows;
@@ -164,6 +180,7 @@ class ChangeRun {
     }
     for (Step& step : steps_) {
       if (const Stop stop = IsOnLease(step) ? PrepareLease(step.part) : Prepare(&step, reads_files); stop != Stop::kEnd) return stop;
+      if (has_failed()) break;
     }
     return Stop::kEnd;
   }
@@ -220,7 +237,7 @@ class ChangeRun {
 
   // Whether what `step` does depends on all of the rows that are there.
   static bool NeedsRows(const Step& step, const ChangedTable& table) {
-    if (step.part.is_condition()) return false;
+    if (step.part.is_condition()) return step.tells;
     return step.part.kind == kAdd || table.before != nullptr || (step.part.kind == kWrite && !table.table.operators.empty());
   }
 
@@ -238,8 +255,8 @@ class ChangeRun {
     if ((asks || !table.held.empty()) && !FindKeys(step, table)) return Stop::kOthers;
     std::vector<FoundRow> there;
     if (const Stop stop = asks ? Find(step, &changes, reads_files, &there) : Stop::kEnd; stop != Stop::kEnd) return stop;
-    const bool right = step->part.is_condition() ? Holds(*step, table, there) : Plan(step, table, there).ok();
-    return right ? Stop::kEnd : Stop::kOthers;
+    if (step->part.is_condition()) return Judge(step, table, there);
+    return Plan(step, table, there).ok() ? Stop::kEnd : Stop::kOthers;
   }
 
   // The key's columns of what `step` is about.
@@ -291,41 +308,20 @@ class ChangeRun {
     if (NeedsRows(*step, table)) {
       // What a merge replaces is kept in an order that Arrow chooses.
       if (FollowsOthers(*step) || (merges && table.before != nullptr && there.size() > 1)) return Status::Invalid("a change that is not for here");
-      if (table.before != nullptr) ARROW_RETURN_NOT_OK(Gather(table.before, there).Value(&step->replaced));
+      if (table.before != nullptr) ARROW_RETURN_NOT_OK(GatherRows(table.before, there).Value(&step->replaced));
       if (merges) ARROW_RETURN_NOT_OK(Merged(table.table.operators, there, *step->rows).Value(&step->left));
       if (step->part.kind == kAdd) ARROW_RETURN_NOT_OK(AddUp(*step, table, there).Value(&step->left));
-      const int64_t bytes = RowBytes(*step->left) + (step->replaced == nullptr ? 0 : RowBytes(*step->replaced));
+      const int64_t bytes = AboutBytes(*step->left) + (step->replaced == nullptr ? 0 : AboutBytes(*step->replaced));
       if (!Affords(bytes)) return Status::CapacityError("rows that are too large for here");
     }
     return step->part.kind == kDelete ? Status::OK() : table.table.expiry.Stamp(step->left, time_us_).Value(&step->left);
-  }
-
-  static int64_t RowBytes(const RecordBatch& rows) {
-    int64_t bytes = 0;
-    for (const auto& column : rows.column_data()) bytes += AboutBytes(*column);
-    return bytes;
-  }
-
-  // These rows, with nulls in the place of those that are not there.
-  static Result<std::shared_ptr<RecordBatch>> Gather(const std::shared_ptr<Schema>& schema, const std::vector<FoundRow>& there) {
-    RowPlan plan;
-    for (const auto& [source, row] : there) {
-      plan.rows.push_back({static_cast<uint32_t>(plan.sources.size()), row});
-      plan.sources.push_back(source);
-    }
-    plan.FindSpans();
-    arrow::ArrayDataVector columns;
-    for (int column = 0; column < schema->num_fields(); ++column) {
-      ARROW_ASSIGN_OR_RAISE(columns.emplace_back(), GatherColumn(plan, column, schema->field(column)->type(), /*share=*/false));
-    }
-    return RecordBatch::Make(schema, std::ssize(there), std::move(columns));
   }
 
   // The rows that the additions of `step` leave.
   static Result<std::shared_ptr<RecordBatch>> AddUp(const Step& step, const ChangedTable& table, const std::vector<FoundRow>& there) {
     if (std::ranges::any_of(there, [](FoundRow each) { return each.source == nullptr; })) return Status::Invalid("there is no row to add to");
     const auto& schema = table.table.schema;
-    ARROW_ASSIGN_OR_RAISE(const auto rows, Gather(schema, there));
+    ARROW_ASSIGN_OR_RAISE(const auto rows, GatherRows(schema, there));
     auto values = rows->column_data();
     for (size_t i = 0; i < step.part.columns.size(); ++i) {
       auto& column = values[static_cast<size_t>(schema->GetFieldIndex(step.part.columns[i]))];
@@ -376,26 +372,27 @@ class ChangeRun {
     return true;
   }
 
-  // Whether a condition surely holds.
-  bool Holds(const Step& step, const ChangedTable& table, const std::vector<FoundRow>& found) const {
-    const ChangePart& part = step.part;
-    if (part.kind == kUnchanged && part.since < dated_from_) return false;
-    for (size_t i = 0; i < found.size(); ++i) {
-      const auto& [source, row] = found[i];
-      if ((source == nullptr) != (part.kind == kAbsent)) return false;
-      // When a row was written, its file says, which is asked elsewhere.
-      if (part.kind == kUnchanged && (source == &step.files || source->IndexOf(row) > part.since)) return false;
-      for (size_t column = 0; column < part.columns.size(); ++column) {
-        const int place = static_cast<int>(table.table.key.size() + column);
-        const auto& there = source->columns[static_cast<size_t>(table.table.schema->GetFieldIndex(part.columns[column]))];
-        const auto at = static_cast<int64_t>(i);
-        const bool holds = part.kind == kEquals ? arrow::MakeArray(there)->RangeEquals(row, row + 1, at, *step.rows->column(place))
-                                                : IsWithin(part.kind == kAtLeast, *there, row, *step.rows->column_data(place), at);
-        if (!holds) return false;
-      }
+  // kEnd: the condition of `step` holds; or it surely does not, and `failures_` says why.
+  Stop Judge(Step* step, const ChangedTable& table, const std::vector<FoundRow>& there) {
+    const ChangePart& part = step->part;
+    // When a row was written, its file says, which is asked elsewhere.
+    if (part.kind == kUnchanged && (part.since < dated_from_ || std::ranges::count(step->in_files, true) > 0)) return Stop::kOthers;
+    const auto breach = FindBreach(part, table.table, *step->rows, there);
+    if (!breach) return Stop::kEnd;
+    if (batch_ == nullptr || !IsExact(part, table.table)) return Stop::kOthers;
+    if (step->in_files[breach->key] && !std::exchange(step->tells, true)) return Prepare(step, /*reads_files=*/true);
+    const FoundRow found = there[breach->key];
+    FailedCondition failure{rows_.size(), part.number, part.table, step->rows->Slice(static_cast<int64_t>(breach->key), 1), breach->column};
+    failure.kind = part.kind;
+    if (found.source != nullptr) {
+      if (!GatherRows(table.table.schema, {found}).Value(&failure.row).ok() || !Affords(AboutBytes(*failure.row))) return Stop::kOthers;
+      if (part.kind == kUnchanged) failure.since = part.since, failure.written = found.source->IndexOf(found.row);
     }
-    return true;
+    failures_.push_back(std::move(failure));
+    return Stop::kEnd;
   }
+  // Whether the change that is being looked at does nothing.
+  bool has_failed() const { return !failures_.empty() && failures_.back().change == rows_.size(); }
 
   // Returns how many rows were written, or were there and are no longer.
   int64_t Make(Step* step, uint64_t index) {
@@ -463,6 +460,7 @@ class ChangeRun {
   std::vector<Step> steps_;  // of the next change
   std::vector<int64_t> rows_;
   std::vector<TableOutcome> outcomes_;
+  std::vector<FailedCondition> failures_;
   int64_t bytes_ = 0;
   uint32_t lacks_ = 0;
   Lease lease_;

@@ -63,6 +63,9 @@ class TableOutcome:
     def replaced(self) -> _Dated:
         """See `marble.lsm.replaced`."""
 
+_Breach = tuple[int, int, pa.RecordBatch, int, pa.RecordBatch | None, int, int]
+"""See `marble.lsm.conditions.Breach`."""
+
 def apply_run(
     entries: pa.RecordBatch,
     row: int,
@@ -71,7 +74,7 @@ def apply_run(
     time_us: int,
     find: Callable[[int], ChangedTable | None],
     is_held: Callable[[str, int], bool] | None = None,
-) -> tuple[list[int], list[TableOutcome]]:
+) -> tuple[list[int], list[TableOutcome], dict[int, tuple[int, _Breach]]]:
     """Make the changes that `entries` has from `row` on and before `end`, up to one that others are to look at.
 
     Parameters
@@ -87,8 +90,9 @@ def apply_run(
 
     Returns
     -------
-    tuple of two lists
-        How many rows each change has written, or were there and are no longer; and what was done to each table that changed.
+    tuple of two lists and a dict
+        How many rows each change has written, or were there and are no longer; what was done to each table that changed; and by
+        their places in the run, of the changes whose condition did not hold, its table and why.
     """
 
 @overload

@@ -65,6 +65,14 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         int64_t bytes
         CDatedRows written, sums, replaced
 
+    cdef cppclass CFailedCondition "marble::FailedCondition":
+        size_t change
+        int number, column
+        uint32_t table
+        shared_ptr[CRecordBatch] asked, row
+        uint8_t kind
+        uint64_t since, written
+
     cdef enum class Stop "marble::ChangeRun::Stop":
         kEnd
         kTable
@@ -86,6 +94,7 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         CStatus Finish() except +
         vector[int64_t] rows()
         const vector[CTableOutcome]& outcomes()
+        const vector[CFailedCondition]& failures()
 
 
 cdef shared_ptr[CBuffer] encoded_rows(const shared_ptr[CRecordBatch]& batch) except *:
@@ -219,6 +228,16 @@ cdef class _Run:
             outcomes.append(outcome)
         return self.core.get().rows(), outcomes
 
+    cdef dict failures(self):
+        found = {}
+        cdef size_t i
+        cdef const CFailedCondition* each
+        for i in range(self.core.get().failures().size()):
+            each = &self.core.get().failures()[i]
+            row = None if each.row.get() == NULL else wrap_batch(each.row)
+            found[each.change] = each.table, (each.number, each.kind, wrap_batch(each.asked), each.column, row, each.since, each.written)
+        return found
+
 
 def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, uint64_t time_us, find, is_held=None):
     cdef shared_ptr[CRecordBatch] batch
@@ -234,7 +253,7 @@ def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, uint64_t t
         else:
             stop = run.core.get().Go(False)
         if not run.goes_on(stop):
-            return run.finish()
+            return *run.finish(), run.failures()
 
 
 def apply_step(payload, uint64_t index, uint64_t dated_from, uint64_t time_us, find):

@@ -8,7 +8,7 @@ Thread safety: every object here may be used from many threads at once.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import replace
@@ -20,6 +20,7 @@ import pyarrow.compute as pc
 
 from marble._core.expression import key_bounds
 from marble._core.plain import checked_table
+from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
@@ -324,9 +325,14 @@ class Table:
 
     def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
         index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
-        batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
-        fitting = (row_batch(info, part) for each in batches for part in parts(each, bytes_max))
-        cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
+        small = None if plain is None else plain.rows_of(data)
+        # The keys are in the entry once more.
+        if small is not None and fits(small, bytes_max, bytes_of_buffers(small)):
+            cut: Iterable[pa.RecordBatch] = [small]
+        else:
+            batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
+            fitting = (row_batch(info, part) for each in batches for part in parts(each, bytes_max))
+            cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
         for number, rows in enumerate(cut, 1):
             before_each()
             conditions = [absence(info, rows)]

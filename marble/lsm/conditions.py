@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -25,12 +25,44 @@ from marble.lsm.tree import Tree
 from marble.model.alteration import renamed
 from marble.model.conditions import BOUNDS, ConditionKind, failed, same_values, text_of, within_bound
 from marble.model.leases import LEASES, Leases
+from marble.model.schema import TableInfo
 
 _SAID: Final = {
     ConditionKind.EQUALS: "not",
     ConditionKind.AT_LEAST: "not at least",
     ConditionKind.AT_MOST: "not at most",
 }
+
+
+class Breach(NamedTuple):
+    """Why condition ``number`` of a transaction does not hold.
+
+    - ``asked``: one key, and behind it the values that are demanded. ``column``: which of these ``row`` does not have; below 0: none.
+    - ``since``, ``written``: from which entry on it was to be unchanged, and which has written it.
+    """
+
+    number: int
+    kind: int
+    asked: pa.RecordBatch
+    column: int
+    row: pa.RecordBatch | None
+    since: int
+    written: int
+
+    def error(self, info: TableInfo) -> ConditionError:
+        """What its caller is told; `info` is its table."""
+        width = len(info.key)
+        if self.row is None:
+            why = "there is no row"
+        elif self.kind == ConditionKind.ABSENT:
+            why = "there is a row"
+        elif self.kind == ConditionKind.UNCHANGED:
+            why = f"it was written at index {self.written}, after {self.since}"
+        else:
+            name = self.asked.schema.names[width + self.column]
+            found, wanted = self.row.column(name)[0], self.asked.column(width + self.column)[0]
+            why = f"{name} is {text_of(found)}, {_SAID[ConditionKind(self.kind)]} {text_of(wanted)}"
+        return failed(self.number, info, self.asked.select(range(width)), self.row, why)
 
 
 def check_conditions(
@@ -85,29 +117,31 @@ def _check(number: int, condition: payload.Condition, tree: Tree, time_us: int, 
     rows = tree.view(0, time_us).get_many(keys)
     found = rows.column(info.schema.get_field_index(info.key[0]))
     absent = condition.kind is ConditionKind.ABSENT
+
+    def breach(at: int, column: int = -1, written: int = 0) -> ConditionError:
+        asked = keys
+        if values is not None:
+            asked = pa.record_batch([*keys.columns, *values.columns], [*keys.schema.names, *values.schema.names])
+        row = rows.slice(at, 1) if found[at].is_valid else None
+        return Breach(number, condition.kind, asked.slice(at, 1), column, row, condition.since, written).error(info)
+
     if found.null_count != (keys.num_rows if absent else 0):
-        at = int(pc.index(found.is_valid(), absent).as_py())
-        if absent:
-            raise failed(number, info, keys.slice(at, 1), rows.slice(at, 1), "there is a row")
-        raise failed(number, info, keys.slice(at, 1), None, "there is no row")
+        raise breach(int(pc.index(found.is_valid(), absent).as_py()))
     if values is not None and not all(
         _fits(condition.kind, rows.column(name), column)
         for name, column in zip(values.schema.names, values.columns, strict=True)
     ):
         for at in range(keys.num_rows):
-            for field in values.schema:
-                found, wanted = rows.column(field.name).slice(at, 1), values.column(field.name).slice(at, 1)
-                if not _fits(condition.kind, found, wanted):
-                    why = f"{field.name} is {text_of(found[0])}, {_SAID[condition.kind]} {text_of(wanted[0])}"
-                    raise failed(number, info, keys.slice(at, 1), rows.slice(at, 1), why)
+            for column, name in enumerate(values.schema.names):
+                if not _fits(condition.kind, rows.column(name).slice(at, 1), values.column(column).slice(at, 1)):
+                    raise breach(at, column)
     if condition.kind is ConditionKind.UNCHANGED and condition.since < dated_from:
         why = f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
         raise failed(number, info, keys.slice(0, 1), rows.slice(0, 1), why)
     if condition.kind is ConditionKind.UNCHANGED:
         for at, index in enumerate(_indexes(tree, keys)):
             if index > condition.since:
-                why = f"it was written at index {index}, after {condition.since}"
-                raise failed(number, info, keys.slice(at, 1), rows.slice(at, 1), why)
+                raise breach(at, written=index)
 
 
 def _fits(kind: ConditionKind, found: pa.Array, wanted: pa.Array) -> bool:

@@ -433,7 +433,16 @@ class TableMachine:
         ):
             end += 1
         results, done = apply_changes(
-            entries, heads, row, end, self._changed, self._sessions, self._time_us, self._dated_from, self._leases
+            entries,
+            heads,
+            row,
+            end,
+            self._changed,
+            self._trees,
+            self._sessions,
+            self._time_us,
+            self._dated_from,
+            self._leases,
         )
         self._note_changed(heads[row][0], done)
         return results

@@ -6,13 +6,14 @@ wrong one too, and is applied by itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import pyarrow as pa
 
 from marble._core import entry_batch, small_changes
-from marble.errors import check
+from marble.errors import ConditionError, check
+from marble.lsm.conditions import Breach
 from marble.lsm.replaced import before_write
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.tree import Tree
@@ -69,7 +70,7 @@ def apply_run(
     if tree.info.options.keep_before and rows is not None:
         there = tree.view(0, time_us).get_many(rows.select(list(tree.info.key)))
         replaced = before_write(there, rows, tree.info)
-    results = _answers(heads[row : row + len(counts)], counts, sessions, time_us)
+    results = _answers(heads[row : row + len(counts)], counts, {}, sessions, time_us)
     if not results:
         return results
     assert rows is not None
@@ -90,6 +91,7 @@ def apply_changes(
     row: int,
     end: int,
     find: Callable[[int], small_changes.ChangedTable | None],
+    trees: Mapping[int, Tree],
     sessions: Sessions,
     time_us: int,
     dated_from: int,
@@ -101,6 +103,8 @@ def apply_changes(
     ----------
     find
         Gives a table by its id, if kernels can change it.
+    trees
+        All tables, by their ids.
     time_us
         The highest time of any entry before.
     dated_from, leases
@@ -120,22 +124,30 @@ def apply_changes(
         held = leases.current(name, max(time_us, *(head[4] for head in heads[row:end])))
         return held is not None and held.token == token
 
-    rows, done = small_changes.apply_run(entries, row, row + count, dated_from, time_us, find, is_held)
-    results = _answers(heads[row : row + len(rows)], rows, sessions, time_us)
+    rows, done, breaches = small_changes.apply_run(entries, row, row + count, dated_from, time_us, find, is_held)
+    errors = {at: Breach(*breach).error(trees[table].info) for at, (table, breach) in breaches.items()}
+    results = _answers(heads[row : row + len(rows)], rows, errors, sessions, time_us)
     check(len(results) == len(rows), "a change was made again that is not new")
     return results, done
 
 
-def _answers(heads: Sequence[Head], counts: Sequence[int], sessions: Sessions, time_us: int) -> list[Result]:
-    """What writes of as many rows as `counts` say give, and their sessions keep, up to one that is not new."""
+def _answers(
+    heads: Sequence[Head], counts: Sequence[int], errors: Mapping[int, ConditionError], sessions: Sessions, time_us: int
+) -> list[Result]:
+    """What writes of as many rows as `counts` say give, and their sessions keep, up to one that is not new.
+
+    `errors`: by their places, what others give.
+    """
     if not heads:
         return []
     results = [_ONE_ROW if count == 1 else Result(count) for count in counts]
+    for at, error in errors.items():
+        results[at] = Result(error_code=error.code, message=str(error))
     indexes, _, ids, sequences, times, _ = zip(*heads, strict=True)
     if not any(ids):
         return results
     # Mostly one client writes on. Its threads may pass each other on their way.
-    if min(ids) == max(ids) and all(sequences):
+    if min(ids) == max(ids) and all(sequences) and not errors:
         span_us = max(time_us, times[0]), max(time_us, *times)
         if len(heads) <= SESSION_ANSWERS_MAX:
             sequences, indexes, counts = zip(*sorted(zip(sequences, indexes, counts, strict=True)), strict=True)

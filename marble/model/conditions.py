@@ -25,6 +25,12 @@ ROW_CHARACTERS_MAX: Final = 500
 
 VALUE_CHARACTERS_MAX: Final = 60
 
+_AS_IN_JSON: Final = frozenset(
+    each.id
+    for each in (pa.int8(), pa.int16(), pa.int32(), pa.int64(), pa.uint32(), pa.uint64(), pa.bool_(), pa.string())
+)
+"""The most usual types whose values need no conversion: where many compare and set, most conditions fail."""
+
 
 class ConditionKind(enum.IntEnum):
     """What is demanded of a row. The numbers are on disk and on the wire, beside those of `marble.types.EntryKind`: never reuse one."""
@@ -134,10 +140,10 @@ def explained(error: ConditionError, tables: Collection[TableInfo]) -> Condition
 
 
 def _row_of(values: Mapping[str, Any], info: TableInfo) -> dict[str, Any]:
-    fields = [field for field in info.schema if field.name in values]
-    return {
-        field.name: pa.array([_value_of(values[field.name], field.type)], field.type)[0].as_py() for field in fields
-    }
+    def read(value: Any, type_: pa.DataType) -> Any:
+        return value if type_.id in _AS_IN_JSON else pa.array([_value_of(value, type_)], type_)[0].as_py()
+
+    return {field.name: read(values[field.name], field.type) for field in info.schema if field.name in values}
 
 
 def text_of(value: pa.Scalar) -> str:
@@ -148,9 +154,9 @@ def text_of(value: pa.Scalar) -> str:
 
 def plain(value: pa.Scalar) -> Any:
     """`value` as JSON has it: moments and the like as numbers of their units, bytes as base64, decimals as text."""
-    if not value.is_valid:
-        return None
     type_ = value.type
+    if type_.id in _AS_IN_JSON or not value.is_valid:
+        return value.as_py()
     if pt.is_struct(type_):
         return {name: plain(each) for name, each in value.items()}
     if pt.is_map(type_):

@@ -46,6 +46,9 @@ like any answer. Conditions fail often where many compare and set, and must not 
 
 _ANSWER_BYTES: Final = 32
 _FAILED: Final = "a condition did not hold"
+_SMALL_COST_MAX: Final = 2048
+"""Of the answer to a small change, should a condition fail: the text tells of one key, in less than 64 KiB."""
+
 _BATCH_COST_MAX: Final = 65_536
 _DROP_TOGETHER: Final = 512
 
@@ -262,7 +265,7 @@ class Sessions:
             return next((count for count, head in enumerate(entries) if head[2] and head[3]), len(entries))
         last_us = max(time_us, max(head[4] for head in entries))
         oldest = next(iter(self._sessions.values()))
-        if last_us - oldest.active_us > SESSION_TTL_US or self._cost + len(entries) > ANSWERS_MAX:
+        if last_us - oldest.active_us > SESSION_TTL_US or self._cost + len(entries) * _SMALL_COST_MAX > ANSWERS_MAX:
             return 0
         latest: dict[int, int] = {}
         seen: set[tuple[int, int]] = set()

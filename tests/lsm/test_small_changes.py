@@ -15,12 +15,13 @@ import pytest
 from marble._core.entry_batch import Proposal, build
 from marble._core.lsm import Reader
 from marble._core.small_changes import TableOutcome, apply_step, encode_parts
-from marble.errors import UnavailableError
+from marble.errors import ConditionError, SessionExpiredError, UnavailableError
 from marble.lsm import machine, payload
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.lsm.write_runs import apply_changes
+from marble.model import sessions
 from marble.model.conditions import COMPARING, ConditionKind
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.leases import LEASES, TTL_US_MIN, LeaseAction, LeaseRequest
@@ -107,7 +108,9 @@ def operation(rng: random.Random) -> payload.Operation:
 def condition(rng: random.Random, index: int) -> payload.Condition:
     kind, table = rng.choice(list(ConditionKind)), rng.choice([1, 2])
     if kind in COMPARING:
-        columns = rng.choice([("n",), ("text",), ("text", "n"), ("small", "large"), ("half",), ("day",)])
+        columns = rng.choice(
+            [("n",), ("text",), ("text", "n"), ("small", "large"), ("half",), ("day",), ("day", "text")]
+        )
         compared = pa.schema([KEYS.field(0), *(SCHEMA.field(name) for name in columns)])
         return payload.Condition(kind, table, rows(rng, compared), columns)
     since = rng.randrange(index + 1) if kind is ConditionKind.UNCHANGED else 0
@@ -192,7 +195,7 @@ class History:
         found = self.tables.outcomes.known(1, self.tables.applied_index + 1)
         assert found is not None
         sums = {table: bits(pa.concat_batches(parts)) for table, parts in sorted(found.sums.items())}
-        sessions = [batch.to_pylist() for batch in self.tables._sessions.state()]
+        answers = [batch.to_pylist() for batch in self.tables._sessions.state()]
         joint = self.tables.joint
         held = {
             number: {table: (sorted(keys.single), keys.ranges) for table, keys in sorted(part.keys.items())}
@@ -204,7 +207,7 @@ class History:
             (part.schema, bits(part)) for parts in kept.values() if parts for part in [pa.concat_batches(parts)]
         ]
         told = found.refused, found.times, sums, replaced
-        return [str(each) for each in (rows, self.found, versions, *told, sessions, held, joint.decided)]
+        return [str(each) for each in (rows, self.found, versions, *told, answers, held, joint.decided)]
 
 
 def bits(rows: pa.RecordBatch) -> list[list[object]]:
@@ -218,11 +221,12 @@ def bits(rows: pa.RecordBatch) -> list[list[object]]:
 def test_changes_do_the_same_whoever_makes_them(
     seed: int, kind: str, stored: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    taken, added, steps = [], [], []
+    taken, added, steps, refused = [], [], [], []
 
     def counted(*arguments: object) -> tuple[list[Result], Sequence[TableOutcome]]:
         found = apply_changes(*arguments)  # type: ignore[arg-type]
         taken.append(len(found[0]))
+        refused.extend(each.message for each in found[0] if each.error_code)
         added.extend(each.sums[1].num_rows for each in found[1] if each.sums)
         return found
 
@@ -236,6 +240,7 @@ def test_changes_do_the_same_whoever_makes_them(
         together = History(seed, kind, stored, together=True)
     assert sum(taken) > 0.1 * len(together.results)
     assert max(taken) >= 3
+    assert all(any(why in each for each in refused) for why in ("is a row", "is no row", ", not "))
     assert bool(added) != bool(OPTIONS[kind].merge)
     if seed < 2:
         assert sum(each is not None for each in steps) > 1
@@ -246,6 +251,21 @@ def test_changes_do_the_same_whoever_makes_them(
     alone = History(seed, kind, stored, together=False)
     assert together.results == alone.results
     assert together.state() == alone.state()
+
+
+def test_conditions_that_fail_end_the_same_sessions_whoever_judges_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their errors take more room than other answers."""
+    keys = payload.encode_rows(pa.record_batch([[1]], schema=KEYS))
+    asked = payload.Condition(ConditionKind.EXISTS, 1, keys, ()), payload.Operation(EntryKind.DELETE, 1, keys)
+    failing = payload.encode_conditional(*([each] for each in asked))
+    create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))
+    first = [create, *[Proposal(EntryKind.OPEN_SESSION)] * 2, Proposal(EntryKind.CONDITIONAL, 0, failing)]
+    later = [Proposal(EntryKind.CONDITIONAL, 0, failing, 2, sequence) for sequence in range(1, 9)]
+    monkeypatch.setattr(sessions, "ANSWERS_MAX", 16)
+    tables = TableMachine()
+    tables.apply(build(0, 1, 1, first, 1))
+    results = tables.apply(build(0, 5, 1, [*later, Proposal(EntryKind.CONDITIONAL, 0, failing, 3, 1)], 1))
+    assert (results[0].error_code, results[-1].error_code) == (ConditionError.code, SessionExpiredError.code)
 
 
 def on_lease(rng: random.Random, tables: TableMachine) -> payload.Condition:
