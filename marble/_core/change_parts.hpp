@@ -188,7 +188,7 @@ inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>
 // What is added to a column of `type`: integers may be negative, whatever the column. Null: that is not for here.
 inline std::shared_ptr<arrow::DataType> AddendType(const std::shared_ptr<arrow::DataType>& type) {
   if (arrow::is_integer(type->id())) return arrow::int64();
-  return type->id() == arrow::Type::FLOAT || type->id() == arrow::Type::DOUBLE ? type : nullptr;
+  return type->id() == arrow::Type::FLOAT || type->id() == arrow::Type::DOUBLE || type->id() == arrow::Type::DECIMAL128 ? type : nullptr;
 }
 
 inline bool HasNull(const RecordBatch& rows) {

@@ -42,9 +42,9 @@ inline std::optional<Breach> FindBreach(const ChangePart& part, const PlainTable
 // Whether all values that `part` names are compared here as they are there. NaN is not, nor are bounds of what is no number.
 inline bool IsExact(const ChangePart& part, const PlainTable& table) {
   return part.others.empty() && std::ranges::all_of(part.columns, [&](const std::string& name) {
-    const auto type = table.schema->GetFieldByName(name)->type()->id();
-    if (part.kind == kEquals) return !arrow::is_floating(type) && !arrow::is_nested(type);
-    return ForNumbers(NumbersOf(type), false, [](auto) { return true; });
+    const auto type = table.schema->GetFieldByName(name)->type();
+    if (part.kind == kEquals) return !arrow::is_floating(type->id()) && !arrow::is_nested(type->id());
+    return ForAmounts(*type, false, [](auto) { return true; });
   });
 }
 

@@ -18,14 +18,19 @@ struct FoundRow {
   uint32_t row = 0;
 };
 
-// A copy of these rows, with nulls in the place of those that are not there.
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> GatherRows(const std::shared_ptr<arrow::Schema>& schema, const std::vector<FoundRow>& rows) {
+inline RowPlan PlanOf(const std::vector<FoundRow>& rows) {
   RowPlan plan;
   for (const auto& [source, row] : rows) {
-    plan.rows.push_back({static_cast<uint32_t>(plan.sources.size()), row});
-    plan.sources.push_back(source);
+    if (plan.sources.empty() || plan.sources.back() != source) plan.sources.push_back(source);
+    plan.rows.push_back({static_cast<uint32_t>(plan.sources.size() - 1), row});
   }
   plan.FindSpans();
+  return plan;
+}
+
+// A copy of these rows, with nulls in the place of those that are not there.
+inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> GatherRows(const std::shared_ptr<arrow::Schema>& schema, const std::vector<FoundRow>& rows) {
+  const RowPlan plan = PlanOf(rows);
   arrow::ArrayDataVector columns;
   for (int column = 0; column < schema->num_fields(); ++column) {
     ARROW_ASSIGN_OR_RAISE(columns.emplace_back(), GatherColumn(plan, column, schema->field(column)->type(), /*share=*/false));

@@ -29,6 +29,7 @@ import pyarrow as pa
 from marble.errors import UsageError
 
 import_pyarrow()
+ImportDatetime()
 
 # Known inside of this module only: without it no object is made whose C++ part is missing.
 cdef object _MAKER = object()
@@ -55,6 +56,7 @@ cdef extern from "key_codec.hpp" namespace "marble" nogil:
 
 
 cdef extern from "key_value.hpp" namespace "marble":
+    int ImportDatetime() except -1
     cbool encode_key_start "marble::EncodeKeyStart"(const CKeyCodec& codec, object values, string* key) except +
     cbool encode_key "marble::EncodeKey"(const CKeyCodec& codec, object values, string* key) except +
     PyObject* c_type_of_all "marble::TypeOfAll"(object values) noexcept

@@ -5,7 +5,7 @@
 // Invariants:
 //   1. A key is encoded here only if `KeyCodec` would encode the array that pyarrow makes of it to the same bytes;
 //      everything else is left to that, with its conversions and its errors.
-//      Then the values are equal to those of the row that has the key, and may stand for them.
+//      Then the values are equal to those of the row that has the key.
 //   2. No Python error is left set by what is left to others.
 #pragma once
 
@@ -64,9 +64,13 @@ inline void AppendKeyWord(uint64_t word, int64_t width, std::string* key) {
   key->append(reinterpret_cast<const char*>(&word), static_cast<size_t>(width));
 }
 
+inline void AppendKeySigned(int64_t number, int64_t width, std::string* key) {
+  AppendKeyWord(static_cast<uint64_t>(number) ^ uint64_t{1} << (8 * width - 1), width, key);
+}
+
 // Appends the encoding of one value of a key; false if that is left to others. May throw std::bad_alloc.
-inline bool AppendKeyPart(const KeyCodec::Part& part, arrow::Type::type type, PyObject* value, std::string* key) {
-  switch (type) {
+inline bool AppendKeyPart(const KeyCodec::Part& part, const arrow::DataType& type, PyObject* value, std::string* key) {
+  switch (type.id()) {
     case arrow::Type::BINARY:
     case arrow::Type::LARGE_BINARY:
       if (!PyBytes_CheckExact(value)) return false;
@@ -88,9 +92,23 @@ inline bool AppendKeyPart(const KeyCodec::Part& part, arrow::Type::type type, Py
     case arrow::Type::INT32:
     case arrow::Type::INT64: {
       int64_t number = 0;
-      const auto bits = static_cast<int>(8 * part.width);
-      if (!SignedOf(value, bits, &number)) return false;
-      AppendKeyWord(static_cast<uint64_t>(number) ^ uint64_t{1} << (bits - 1), part.width, key);
+      if (!SignedOf(value, 8 * part.width, &number)) return false;
+      AppendKeySigned(number, part.width, key);
+      return true;
+    }
+    case arrow::Type::DATE32:
+    case arrow::Type::TIMESTAMP: {
+      int64_t ticks = 0;
+      const bool is_day = type.id() == arrow::Type::DATE32;
+      if (!(is_day ? DayOf(value, &ticks) : MomentOf(value, static_cast<const arrow::TimestampType&>(type), &ticks))) return false;
+      AppendKeySigned(ticks, part.width, key);
+      return true;
+    }
+    case arrow::Type::DECIMAL128: {
+      arrow::Decimal128 number;
+      if (!DecimalOf(value, static_cast<const arrow::Decimal128Type&>(type), &number)) return false;
+      AppendKeySigned(number.high_bits(), 8, key);
+      AppendKeyWord(number.low_bits(), 8, key);
       return true;
     }
     case arrow::Type::UINT8:
@@ -119,7 +137,7 @@ inline bool EncodeKeyStart(const KeyCodec& codec, PyObject* values, std::string*
   if (count > parts.size()) return false;
   key->clear();
   for (size_t i = 0; i < count; ++i) {
-    const arrow::Type::type type = codec.schema()->field(static_cast<int>(i))->type()->id();
+    const arrow::DataType& type = *codec.schema()->field(static_cast<int>(i))->type();
     if (!AppendKeyPart(parts[i], type, PyTuple_GET_ITEM(values, static_cast<Py_ssize_t>(i)), key)) return false;
   }
   return true;

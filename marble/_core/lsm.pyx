@@ -18,7 +18,7 @@ from libcpp.vector cimport vector
 from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status
 from marble._core.arrow_face cimport wrap_array, wrap_batch, wrap_schema
 from marble._core.memtable cimport CLayout, CState, Snapshot
-from marble._core.point_face cimport CPointHit, encode_key, point_value
+from marble._core.point_face cimport CPointHit, ImportDatetime, encode_key, point_value
 from marble._core.scan_face cimport CMergeCursor, CScanBatch, CScanOptions, column_numbers, scan_options
 from marble._core.sstable cimport CTableFile, SSTable, raise_read_status
 from pyarrow.includes.common cimport CStatus
@@ -29,9 +29,14 @@ import pyarrow as pa
 from marble.errors import UsageError, check
 
 import_pyarrow()
+ImportDatetime()
 
 # Known inside of this module only: without it no object is made whose C++ part is missing.
 cdef object _MAKER = object()
+
+
+cdef extern from "python_columns.hpp" namespace "marble":
+    CResult[shared_ptr[CArray]] ArrayOf(PyObject* values, const shared_ptr[CDataType]& type)
 
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
@@ -82,6 +87,17 @@ cdef int states_of(tuple snapshots, vector[shared_ptr[CState]]* out) except -1:
             raise UsageError(f"expected a Snapshot, got {type(snapshot).__name__}")
         out.push_back((<Snapshot>snapshot).state)
     return 0
+
+
+cdef object scalar_at(CLayout* layout, CPointHit& hit, tuple key, int column):
+    """One value of the row that has `key`. Files have the key's columns only encoded."""
+    cdef int position = layout.PositionInKey(column)
+    if position < 0:
+        return wrap_array(make_array(hit.source.columns[column]))[hit.row]
+    values = (key[position],)
+    cdef CResult[shared_ptr[CArray]] made = ArrayOf(<PyObject*>values, layout.schema.get().field(column).get().type())
+    raise_status(made.status())
+    return wrap_array(made.ValueOrDie())[0]
 
 
 @cython.final
@@ -182,8 +198,6 @@ cdef class Reader:
         cdef CLayout* layout = self.reader.get().layout().get()
         if not encode_key(layout.codec.get()[0], key, &encoded):
             return False
-        if ttl_column >= 0 and layout.PositionInKey(ttl_column) >= 0:
-            return False
         # The memtables answer sooner than the GIL is given back and fetched again. A file may keep its reader waiting.
         if not self.reader.get().FindInMemory(encoded, &hit) and self.reader.get().has_files():
             with nogil:
@@ -194,18 +208,20 @@ cdef class Reader:
         if len(names) != layout.schema.get().num_fields():
             raise UsageError(f"the table has {layout.schema.get().num_fields()} columns, got {len(names)} names")
         if ttl_column >= 0:
-            time = wrap_array(make_array(hit.source.columns[ttl_column]))[hit.row]
+            time = scalar_at(layout, hit, key, ttl_column)
             if time.is_valid and (time.as_py() if time.type == pa.int64() else time.value) <= expired_until:
                 return None
         row = {}
         for column in range(<int>len(names)):
             position = layout.PositionInKey(column)
             if position >= 0:
-                row[names[column]] = key[position]
+                given = key[position]
+                # A moment is equal in any time zone, and a decimal with any number of places.
+                row[names[column]] = given if isinstance(given, (int, str, bytes)) else scalar_at(layout, hit, key, column).as_py()
                 continue
             value = point_value(layout.schema.get().field(column).get().type().get()[0], hit.source[0], column, hit.row)
             if value == NULL:
-                row[names[column]] = wrap_array(make_array(hit.source.columns[column]))[hit.row].as_py()
+                row[names[column]] = scalar_at(layout, hit, key, column).as_py()
             else:
                 row[names[column]] = <object>value
                 Py_DECREF(<object>value)

@@ -17,6 +17,8 @@ cdef extern from "point.hpp" namespace "marble":
         CSource* source
         uint32_t row
 
+    # A module calls it once, before it encodes keys.
+    int ImportDatetime() except -1
     cbool encode_key "marble::EncodeKey"(const CKeyCodec& codec, object values, string* key) except +
     PyObject* point_value "marble::PointValue"(
         const CDataType& type, CSource& source, int column, uint32_t row) except? NULL

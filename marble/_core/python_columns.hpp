@@ -1,18 +1,13 @@
 // Columns of a few of Python's values.
 //
-// Ownership, thread safety and invariants: head of python_values.hpp. Also left to others is what pyarrow takes and marble refuses, such as a moment that
-// would lose its microseconds, or that has a time zone where its column has none.
+// Ownership, thread safety and invariants: head of python_values.hpp.
 #pragma once
 
 #include "python_values.hpp"
 
-#include <datetime.h>
-
 #include <arrow/api.h>
-#include <arrow/util/decimal.h>
 
 #include <algorithm>
-#include <chrono>
 #include <cmath>
 #include <cstring>
 #include <memory>
@@ -26,66 +21,6 @@ using ColumnResult = arrow::Result<std::shared_ptr<arrow::ArrayData>>;  // Null:
 
 // Of a list or a tuple.
 inline Values ItemsOf(PyObject* values) { return {PySequence_Fast_ITEMS(values), static_cast<size_t>(PySequence_Fast_GET_SIZE(values))}; }
-
-// When a module that makes columns is imported. -1: a Python error is set.
-inline int ImportDatetime() {
-  PyDateTime_IMPORT;
-  return PyDateTimeAPI == nullptr ? -1 : 0;
-}
-
-// Whether `value` is of this very class of the standard library, in its C form: then its methods run no Python.
-inline bool IsA(PyObject* value, std::string_view name) { return Py_TYPE(value)->tp_name == name; }
-
-// A new reference to what `call` gives, or null. Values are borrowed here, and a collection could run Python that frees them.
-template <typename Call>
-PyObject* Undisturbed(Call call) {
-  const bool collected = PyGC_Disable() != 0;
-  PyObject* result = call();
-  if (result == nullptr) PyErr_Clear();
-  if (collected) PyGC_Enable();
-  return result;
-}
-
-inline int64_t DaysOf(PyObject* date) {
-  const auto day = std::chrono::year(PyDateTime_GET_YEAR(date)) / PyDateTime_GET_MONTH(date) / PyDateTime_GET_DAY(date);
-  return std::chrono::sys_days(day).time_since_epoch().count();
-}
-
-// By how many seconds `moment` is ahead of UTC.
-inline bool OffsetOf(PyObject* moment, int64_t* seconds) {
-  PyObject* zone = PyDateTime_DATE_GET_TZINFO(moment);
-  *seconds = 0;
-  if (zone == Py_None || zone == PyDateTime_TimeZone_UTC) return true;
-  if (!IsA(zone, "datetime.timezone") && !IsA(zone, "zoneinfo.ZoneInfo")) return false;
-  PyObject* offset = Undisturbed([moment] { return PyObject_CallMethod(moment, "utcoffset", nullptr); });
-  const bool whole = offset != nullptr && PyDelta_Check(offset) && PyDateTime_DELTA_GET_MICROSECONDS(offset) == 0;
-  if (whole) *seconds = int64_t{PyDateTime_DELTA_GET_DAYS(offset)} * 86'400 + PyDateTime_DELTA_GET_SECONDS(offset);
-  Py_XDECREF(offset);
-  return whole;
-}
-
-inline bool MomentOf(PyObject* value, const arrow::TimestampType& type, int64_t* ticks) {
-  int64_t offset = 0;
-  if (!PyDateTime_CheckExact(value) || (PyDateTime_DATE_GET_TZINFO(value) == Py_None) != type.timezone().empty() || !OffsetOf(value, &offset)) return false;
-  const int64_t minutes = (DaysOf(value) * 24 + PyDateTime_DATE_GET_HOUR(value)) * 60 + PyDateTime_DATE_GET_MINUTE(value);
-  const int64_t us = (minutes * 60 + PyDateTime_DATE_GET_SECOND(value) - offset) * 1'000'000 + PyDateTime_DATE_GET_MICROSECOND(value);
-  if (type.unit() == arrow::TimeUnit::NANO) return !__builtin_mul_overflow(us, 1000, ticks);
-  const int64_t tick_us = type.unit() == arrow::TimeUnit::SECOND ? 1'000'000 : type.unit() == arrow::TimeUnit::MILLI ? 1000 : 1;
-  *ticks = us / tick_us;
-  return us % tick_us == 0;
-}
-
-inline bool DecimalOf(PyObject* value, const arrow::Decimal128Type& type, arrow::Decimal128* number) {
-  PyObject* written = IsA(value, "decimal.Decimal") ? Undisturbed([value] { return PyObject_Str(value); }) : nullptr;
-  std::string_view text;
-  int32_t precision = 0, scale = 0;
-  const bool read = written != nullptr && TextOf(written, &text) && text.size() <= arrow::Decimal128Type::kMaxPrecision &&
-                    text.find_first_not_of("-.0123456789") == text.npos && arrow::Decimal128::FromString(text, number, &precision, &scale).ok();
-  Py_XDECREF(written);
-  if (!read || scale > type.scale() || std::max(precision, scale) - scale > type.precision() - type.scale()) return false;
-  *number = number->IncreaseScaleBy(type.scale() - scale);
-  return true;
-}
 
 template <typename Float>
 bool FloatOf(PyObject* value, Float* number) {
@@ -116,11 +51,7 @@ class ColumnFiller {
     switch (type.id()) {
       case Type::FLOAT: return Numbers<float>(FloatOf<float>);
       case Type::DOUBLE: return Numbers<double>(FloatOf<double>);
-      case Type::DATE32:
-        return Numbers<int64_t>([](PyObject* value, int64_t* to) {
-          if (PyDate_CheckExact(value)) *to = DaysOf(value);
-          return PyDate_CheckExact(value);
-        });
+      case Type::DATE32: return Numbers<int64_t>(DayOf);
       case Type::TIMESTAMP:
         return Numbers<int64_t>([&](PyObject* value, int64_t* to) { return MomentOf(value, static_cast<const arrow::TimestampType&>(type), to); });
       case Type::DECIMAL128:

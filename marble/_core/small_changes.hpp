@@ -29,6 +29,7 @@ struct ChangedTable {
   std::shared_ptr<MemtableCore> memtable;
   std::vector<std::shared_ptr<const State>> frozen;  // newest first
   std::shared_ptr<const LsmReader> files;            // null: there are none
+  uint64_t files_until = 0;                          // No later entry has written what is in them.
   std::unordered_set<std::string> held;              // keys that a transaction over several groups holds
   std::shared_ptr<Schema> before;                    // of the rows that changes replace, if these are kept
 };
@@ -307,9 +308,10 @@ class ChangeRun {
     step->left = step->rows;
     if (NeedsRows(*step, table)) {
       // What a merge replaces is kept in an order that Arrow chooses.
-      if (FollowsOthers(*step) || (merges && table.before != nullptr && there.size() > 1)) return Status::Invalid("a change that is not for here");
+      const bool alone = table.before != nullptr && merges ? there.size() == 1 : merges || !HasTwice(step->keys);
+      if (!alone || FollowsOthers(*step)) return Status::Invalid("a change that is not for here");
       if (table.before != nullptr) ARROW_RETURN_NOT_OK(GatherRows(table.before, there).Value(&step->replaced));
-      if (merges) ARROW_RETURN_NOT_OK(Merged(table.table.operators, there, *step->rows).Value(&step->left));
+      if (merges) ARROW_RETURN_NOT_OK(Merged(table.table, *step->rows, step->keys, there).Value(&step->left));
       if (step->part.kind == kAdd) ARROW_RETURN_NOT_OK(AddUp(*step, table, there).Value(&step->left));
       const int64_t bytes = AboutBytes(*step->left) + (step->replaced == nullptr ? 0 : AboutBytes(*step->replaced));
       if (!Affords(bytes)) return Status::CapacityError("rows that are too large for here");
@@ -330,7 +332,10 @@ class ChangeRun {
     return RecordBatch::Make(schema, rows->num_rows(), std::move(values));
   }
 
-  // Whether `step` has a key twice, or one that an earlier operation of its change has: then it depends on what is not there yet.
+  static bool HasTwice(const std::vector<std::string>& keys) {
+    return keys.size() > 1 && std::unordered_set<std::string_view>(keys.begin(), keys.end()).size() < keys.size();
+  }
+  // Whether `step` has a key that an earlier operation of its change has: then it depends on what is not there yet.
   bool FollowsOthers(const Step& step) {
     std::unordered_set<std::string_view> keys;
     for (Step& each : steps_) {
@@ -339,7 +344,7 @@ class ChangeRun {
       if (!FindKeys(&each, *tables_.at(each.part.table).table)) return true;
       keys.insert(each.keys.begin(), each.keys.end());
     }
-    return std::any_of(step.keys.begin(), step.keys.end(), [&keys](const std::string& key) { return !keys.insert(key).second; });
+    return std::any_of(step.keys.begin(), step.keys.end(), [&keys](const std::string& key) { return keys.contains(key); });
   }
 
   // Adds what the files have of keys that no memtable knows.
@@ -375,8 +380,9 @@ class ChangeRun {
   // kEnd: the condition of `step` holds; or it surely does not, and `failures_` says why.
   Stop Judge(Step* step, const ChangedTable& table, const std::vector<FoundRow>& there) {
     const ChangePart& part = step->part;
-    // When a row was written, its file says, which is asked elsewhere.
-    if (part.kind == kUnchanged && (part.since < dated_from_ || std::ranges::count(step->in_files, true) > 0)) return Stop::kOthers;
+    // Just when a row was written, its file says, which is asked elsewhere.
+    const bool undated = part.since < dated_from_ || (part.since < table.files_until && std::ranges::count(step->in_files, true) > 0);
+    if (part.kind == kUnchanged && undated) return Stop::kOthers;
     const auto breach = FindBreach(part, table.table, *step->rows, there);
     if (!breach) return Stop::kEnd;
     if (batch_ == nullptr || !IsExact(part, table.table)) return Stop::kOthers;
@@ -405,7 +411,7 @@ class ChangeRun {
     if (step->part.kind != kDelete) {
       changes.written.push_back({rows, index});
       if (step->part.kind == kAdd) changes.sums.push_back({rows, index});
-      return rows->num_rows();
+      return step->rows->num_rows();
     }
     // Others of the same change may have written since it was prepared.
     (void)LearnWrites(&changes);

@@ -26,7 +26,7 @@ class ChangedTable:
     """A table that changes: its memtable, those on their way to files, newest first, what reads its files, if there are any, and the keys
     that nobody may change or ask for.
 
-    `before`: where the rows that changes replace are kept, their columns.
+    `files_until`: no later entry has written what is in the files. `before`: where the rows that changes replace are kept, their columns.
     """
 
     def __new__(
@@ -35,6 +35,7 @@ class ChangedTable:
         memtable: Memtable,
         frozen: Sequence[Snapshot],
         files: Reader | None,
+        files_until: int,
         held: Iterable[bytes],
         before: pa.Schema | None,
     ) -> Self: ...

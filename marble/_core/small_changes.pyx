@@ -52,6 +52,7 @@ cdef extern from "small_changes.hpp" namespace "marble" nogil:
         shared_ptr[CMemtable] memtable
         vector[shared_ptr[CState]] frozen
         shared_ptr[CLsmReader] files
+        uint64_t files_until
         unordered_set[string] held
         shared_ptr[CSchema] before
 
@@ -142,12 +143,12 @@ def encode_parts(parts, cbool conditional):
 cdef class ChangedTable:
     cdef CChangedTable core
 
-    def __cinit__(self, PlainTable table not None, Memtable memtable not None, frozen, Reader files, held, before):
+    def __cinit__(self, PlainTable table not None, Memtable memtable not None, frozen, Reader files, uint64_t files_until, held, before):
         self.core.table, self.core.memtable = table.core, memtable.table
         for snapshot in frozen:
             self.core.frozen.push_back((<Snapshot?>snapshot).state)
         if files is not None:
-            self.core.files = files.reader
+            self.core.files, self.core.files_until = files.reader, files_until
         for key in held:
             self.core.held.insert(<string>key)
         if before is not None:

@@ -18,7 +18,7 @@ from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import absence, key_values, row_batch, rows_for
+from marble.database.arguments import absence, key_values, row_batch, rows_for, without_uuids
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
@@ -171,6 +171,8 @@ class Table:
             self._calls.check_open()
             values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
             asked = None if values is None else self._asking.ask_row(self.info, values, consistency)
+            if asked is None and values is not None and (spelled := without_uuids(self.info, values)) is not values:
+                asked = self._asking.ask_row(self.info, spelled, consistency)
             row = False if asked is None else await self._calls.here.row(asked)
             if row is not False:
                 return row

@@ -73,10 +73,19 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
 def _column_of(table: TableInfo, field: pa.Field, values: Sequence[Any]) -> pa.Array:
     if _type_of(values) not in (None, UUID) or not any(type(value) is UUID for value in values):
         return _checked_column(table, field, values)
-    text = is_text(field.type)
-    return _checked_column(
-        table, field, [(str(each) if text else each.bytes) if type(each) is UUID else each for each in values]
-    )
+    return _checked_column(table, field, [_spelled(each, field.type) for each in values])
+
+
+def _spelled(value: object, type_: pa.DataType) -> object:
+    """`value`; or, of a UUID, what a column of `type_` has for it."""
+    return (str(value) if is_text(type_) else value.bytes) if type(value) is UUID else value
+
+
+def without_uuids(table: TableInfo, key: tuple[object, ...]) -> tuple[object, ...]:
+    """The values of `key` as its columns have them; `key` itself if that is so already."""
+    if UUID not in map(type, key) or len(key) != len(table.key):
+        return key
+    return tuple(map(_spelled, key, table.key_schema.types))
 
 
 def row_batch(table: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -149,7 +158,7 @@ def _type_of(values: Sequence[object]) -> type | None:
 def key_columns(table: TableInfo, rows: Sequence[tuple[object, ...]]) -> list[pa.Array]:
     """`rows`, of which each has a value for each of the first key columns, as arrays of these columns' types."""
     columns = zip(table.key_schema, zip(*rows, strict=True), strict=False)
-    return [_checked_column(table, field, values) for field, values in columns]
+    return [_column_of(table, field, values) for field, values in columns]
 
 
 def _checked_column(table: TableInfo, field: pa.Field, values: Sequence[object]) -> pa.Array:

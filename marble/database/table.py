@@ -12,8 +12,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import replace
+from datetime import date, datetime
+from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
+from uuid import UUID
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -32,6 +35,7 @@ from marble.database.arguments import (
     one_batch,
     row_batch,
     rows_for,
+    without_uuids,
 )
 from marble.database.backend import (
     Backend,
@@ -67,7 +71,7 @@ if TYPE_CHECKING:
 in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default=None)
 """The database of the transaction whose block this is."""
 
-_PLAIN_VALUES: Final = frozenset({bytes, str, int, bool})
+_PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
 
 
@@ -500,6 +504,8 @@ class Table:
                 known = consistency if consistency == "linearizable" else check_consistency(consistency)
                 info, names = self._row_form
                 row = self._near.get_row(info, names, values, known)
+                if row is False and (spelled := without_uuids(info, values)) is not values:
+                    row = self._near.get_row(info, names, spelled, known)
                 if row is not False:
                     return row
         check_count(at_index, "at_index")

@@ -302,7 +302,9 @@ class Tree:
             files = files_reader(below.levels) if below.levels else None
             keys = [key for each in held for key in each.single]
             before = self.info.lookup_schema if self.info.options.keep_before else None
-            table = ChangedTable(plain, memtable, [frozen.snapshot for frozen in below.frozen], files, keys, before)
+            until = max((file.last_index for file in below.levels), default=0)
+            frozen = [each.snapshot for each in below.frozen]
+            table = ChangedTable(plain, memtable, frozen, files, until, keys, before)
             known = self._changed = memtable, below, plain, table
         return known[3]
 

@@ -6,6 +6,7 @@ import datetime
 import random
 from decimal import Decimal
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pyarrow as pa
 import pytest
@@ -48,8 +49,8 @@ VALUES: list[tuple[pa.DataType, list[Any]]] = [
     (pa.struct([("a", pa.int8())]), [{"a": 1}, {"a": None}]),
 ]
 KEYS = [(type_, values) for type_, values in VALUES if not (pa.types.is_nested(type_) or type_ == pa.float16())]
-SHORT_CUTS = (bool, int, str, bytes)
-"""Types of key values that need no batch."""
+LEFT = (pa.types.is_floating, pa.types.is_duration, lambda type_: pa.types.is_decimal(type_) and type_.bit_width != 128)
+"""Types of key columns that need a batch."""
 
 
 def readers(schema: pa.Schema, key: list[str], batch: pa.RecordBatch) -> list[Reader]:
@@ -86,7 +87,7 @@ def test_any_key_is_found_or_left_to_batches(type_: pa.DataType, values: list[An
     for reader in readers(schema, ["k", "n"], batch):
         for row in rows:
             found = reader.get_row(("k", "n", "v"), (row["k"], row["n"]))
-            if isinstance(row["k"], SHORT_CUTS):
+            if not any(is_left(type_) for is_left in LEFT):
                 assert repr(found) == repr(row)
                 assert reader.get_row(("k", "n", "v"), (row["k"], 4)) is None
             else:
@@ -114,6 +115,15 @@ def test_any_key_is_found_or_left_to_batches(type_: pa.DataType, values: list[An
         (pa.binary(), bytearray(b"x")),
         (pa.binary(3), b"xx"),
         (pa.int64(), None),
+        (pa.date32(), datetime.datetime(2026, 1, 2)),
+        (pa.timestamp("s"), datetime.date(2026, 1, 2)),
+        (pa.timestamp("s"), datetime.datetime(2026, 1, 2, microsecond=1)),
+        (pa.timestamp("ns"), datetime.datetime(2300, 1, 2)),
+        (pa.timestamp("us"), datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)),
+        (pa.timestamp("us", "UTC"), datetime.datetime(2026, 1, 2)),
+        (pa.decimal128(4, 2), Decimal("0.001")),
+        (pa.decimal128(4, 2), Decimal(100)),
+        (pa.decimal128(4, 2), Decimal("NaN")),
     ],
     ids=repr,
 )
@@ -123,6 +133,29 @@ def test_what_is_not_exactly_of_the_columns_type_is_left_to_batches(type_: pa.Da
     assert reader.get_row(("k",), (value,)) is False
     assert reader.get_row(("k",), (value, value)) is False
     assert reader.get_row(("k",), ()) is False
+
+
+@pytest.mark.parametrize(
+    ("type_", "value"),
+    [
+        (pa.timestamp("ms", "Asia/Tokyo"), datetime.datetime(1969, 1, 2, tzinfo=ZoneInfo("Europe/Paris"))),
+        (pa.timestamp("ns", "UTC"), datetime.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris"))),
+        (pa.decimal128(38, 3), Decimal("-1234567890123456789012345.5")),
+    ],
+    ids=str,
+)
+def test_a_row_has_its_key_as_the_column_spells_it(type_: pa.DataType, value: object) -> None:
+    batch = pa.record_batch([pa.array([value], type_)], names=["k"])
+    for reader in readers(batch.schema, ["k"], batch):
+        assert repr(reader.get_row(("k",), (value,))) == repr(batch.to_pylist()[0])
+
+
+@pytest.mark.parametrize(("type_", "value"), [(pa.int64(), 3), (pa.date32(), datetime.date(1970, 1, 4))], ids=str)
+def test_a_row_expires_by_a_column_of_its_key(type_: pa.DataType, value: object) -> None:
+    batch = pa.record_batch([pa.array(["a"]), pa.array([value], type_)], names=["k", "at"])
+    for reader in readers(batch.schema, ["k", "at"], batch):
+        assert reader.get_row(("k", "at"), ("a", value), 1, 2) == {"k": "a", "at": value}
+        assert reader.get_row(("k", "at"), ("a", value), 1, 3) is None
 
 
 @pytest.mark.parametrize("seed", range(4))

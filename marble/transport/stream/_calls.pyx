@@ -19,7 +19,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 
 from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, schema_of, wrap_array, wrap_batch
 from marble._core.memtable cimport CKeyCodec
-from marble._core.point_face cimport CSource, encode_key, point_value
+from marble._core.point_face cimport CSource, ImportDatetime, encode_key, point_value
 from marble.transport.stream._pipeline cimport (
     CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
     _MetadataRecordBatchReader, wait_for,
@@ -122,6 +122,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
 
 
 import_pyarrow()
+ImportDatetime()
 
 
 @cython.final

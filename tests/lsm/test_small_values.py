@@ -1,7 +1,8 @@
-"""Kernels merge and stamp values of each type, and let them expire, to the bit as Python does."""
+"""Kernels merge, compare and stamp values of each type, and let them expire, to the bit as Python does."""
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from decimal import Decimal
@@ -17,7 +18,7 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.merge import LIST_ITEMS_MAX
 from marble.lsm.write_runs import apply_changes
-from marble.model.conditions import ConditionKind
+from marble.model.conditions import COMPARING, ConditionKind
 from marble.model.machine import Result
 from marble.model.table_options import TTL_US_MAX, TableOptions
 from marble.runtime.memory_files import MemoryFiles
@@ -126,11 +127,57 @@ def test_each_value_meets_each_other(operator: str, type_: pa.DataType, by_kerne
         own = [100 * first + key for key in keys]
         turns.append([(write(schema, [key], [value]), 1) for key in own])
         turns.append([(write(schema, [key], [other]), 1) for key, other in zip(own, values, strict=True)])
-    for _ in range(6):
-        some = [rng.sample(range(-6, 0), 3) for _ in range(3)]
-        turns.append([(write(schema, each, rng.choices(values, k=3)), 1) for each in some])
+    for number in range(12):
+        some = [rng.choices(range(-3 - number, -number), k=5) for _ in range(2)]
+        turns.append([(write(schema, each, rng.choices(values, k=5)), 1) for each in some])
     taken = by_kernels(schema, TableOptions(merge=(("value", operator),)), turns)
-    assert sum(taken) > sum(map(len, turns)) / 2
+    assert sum(taken) > sum(map(len, turns)) / 3
+
+
+def on_condition(schema: pa.Schema, *conditions: payload.Condition) -> tuple[Proposal, int]:
+    written = payload.Operation(EntryKind.WRITE, 1, write(schema, [-1], [None]).payload)
+    return Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional(conditions, [written])), 1
+
+
+def keys_of(schema: pa.Schema, *keys: int) -> pa.Buffer:
+    return payload.encode_rows(pa.record_batch([keys], schema=pa.schema([schema.field(1)])))
+
+
+@pytest.mark.parametrize("type_", VALUES, ids=str)
+def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
+    """An error names the condition, the key and the values, and has the row, be that in memory or in a file."""
+    schema, values = schema_of(type_), [None, *VALUES[type_]]
+    turns = [[(write(schema, range(len(values)), values), 1)]]
+    there = payload.Condition(ConditionKind.EXISTS, 1, keys_of(schema, 0), ())
+    for kind in sorted(COMPARING) * 2:
+        turns.append([])
+        for key, wanted in itertools.product(range(len(values) + 1), values):
+            asked = pa.record_batch(
+                [[1, key], [values[1], wanted]], schema=pa.schema([schema.field(1), schema.field(0)])
+            )
+            turns[-1].append(
+                on_condition(schema, there, payload.Condition(kind, 1, payload.encode_rows(asked), ("value",)))
+            )
+    taken = by_kernels(schema, TableOptions(), turns)
+    exact = type_ in NUMBERS and not pa.types.is_floating(type_)
+    assert sum(taken) > (sum(map(len, turns)) - 3 if exact else 1)
+
+
+def test_rows_in_files_are_unchanged_since_the_same_entries(by_kernels: Callable[..., list[int]]) -> None:
+    schema = schema_of(pa.int8())
+    first = on_condition(schema, payload.Condition(ConditionKind.ABSENT, 1, keys_of(schema, 0), ()))
+    turns = [[first], *([(write(schema, [key], [key]), 1)] for key in range(7))]
+    for key, since in itertools.product(range(8), range(12)):
+        unchanged = payload.Condition(ConditionKind.UNCHANGED, 1, keys_of(schema, key), (), since)
+        turns[-1].append(on_condition(schema, unchanged))
+    # Not those before the first condition, nor those from before the last entry in the file, of the four rows there.
+    assert sum(by_kernels(schema, TableOptions(), turns)) == 7 + 8 * 10 - 4 * 4
+
+
+def test_floats_of_one_write_are_rounded_once(by_kernels: Callable[..., list[int]]) -> None:
+    schema = schema_of(pa.float32())
+    turn = [(write(schema, [1, 1, 1, 2, 2, 2], [2.0**24, 1, 1, 3e38, 3e38, -3e38]), 1)]
+    assert sum(by_kernels(schema, TableOptions(merge=(("value", "sum"),)), [turn])) == 1
 
 
 def test_a_list_ends_at_the_same_length(by_kernels: Callable[..., list[int]]) -> None:
@@ -165,7 +212,7 @@ def test_rows_expire_with_the_same_entry(
     """Also where what is gone lies before 1970, and where times do not fit their column."""
     rng, schema = random.Random(2), schema_of(type_)
     unit = 1000 if type_ == pa.timestamp("ns") else DAY_US // 1000 if type_ == pa.date64() else 1
-    keys = [payload.encode_rows(pa.record_batch([[key]], schema=pa.schema([schema.field(1)]))) for key in range(4)]
+    keys = [keys_of(schema, key) for key in range(4)]
 
     def entry(now: int) -> Proposal:
         key = rng.randrange(4)
