@@ -44,8 +44,9 @@ constexpr uint32_t kGet = 128;     // Kinds below are those of entries.
 constexpr uint32_t kFollow = 129;  // Has an answer each time that tables have changed.
 constexpr uint32_t kScan = 130;    // small_scan.hpp
 constexpr uint32_t kDefinition = 131;
+constexpr uint32_t kIndexScan = 132;  // Its payload is a ticket.
 
-inline bool IsRead(const Call& call) { return call.kind == kGet || call.kind == kScan || call.kind == kDefinition; }
+inline bool IsRead(const Call& call) { return call.kind == kGet || call.kind == kScan || call.kind == kDefinition || call.kind == kIndexScan; }
 
 constexpr uint64_t kFollowAheadMax = 256 << 10;  // Bytes that who follows is sent without having taken others, and one answer.
 
@@ -54,7 +55,7 @@ constexpr uint32_t kElsewhere = 1;  // Nothing was done: ask in another way, or 
 constexpr uint32_t kFailed = 2;     // The payload says why, as an ack of a write does (marble/transport/wire/acks.py).
 constexpr uint32_t kWritten = 3;    // `number` and `index` are a `PartAnswer`.
 constexpr uint32_t kQuiet = 4;      // A kFollow has its answer still to come: nothing has happened up to `index`.
-constexpr uint32_t kTooMany = 5;    // The rows of a kScan need a stream.
+constexpr uint32_t kTooMany = 5;    // The rows of a scan need a stream.
 constexpr uint64_t kHello = 0;      // The number of the first answer, which says that calls are taken; `kElsewhere`: no longer.
 
 // `payload` may be a few bytes short of the whole number that it takes.

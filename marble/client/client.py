@@ -51,6 +51,7 @@ from marble.config import parse_url
 from marble.database import Database
 from marble.database.backend import RETRIED, Begun
 from marble.database.entries import USUAL_BYTES_MAX
+from marble.database.write_gathering import size_of
 from marble.errors import (
     CorruptionError,
     ForbiddenError,
@@ -498,6 +499,8 @@ class RemoteBackend:
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
         if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
             return None
+        if sum(size_of(part.batch) for part in (*changes, *conditions) if part.batch is not None) >= LONG_BYTES:
+            return None  # Who sends it encodes it.
         kind, body = payload.encode_together(changes, conditions)
         stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
         answer = None if stamp is None else calls.change_async(kind, self._group, stamp.session, stamp.sequence, body)

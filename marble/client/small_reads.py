@@ -26,12 +26,13 @@ from marble.runtime.deadlines import left_s, until
 from marble.runtime.settling import is_telling
 from marble.transport.stream._calls import CallStream, CallTable
 from marble.transport.wire.tables import decode_tables
+from marble.transport.wire.tickets import encode_ticket
 
 KEYS_MAX: Final = 16_384
 """More are looked up in a stream of their own, where their rows need not be in one message."""
 
 BOUNDS_BYTES_MAX: Final = 16 * 1024
-"""Of the two ends of a scan's keys."""
+"""Of the two ends of a scan's keys, and those of its ranges in an index."""
 
 ELSEWHERE_S: Final = 0.2
 """For how long a table is read in another way when a node has refused that."""
@@ -139,11 +140,13 @@ class SmallReads:
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches | None:
         """The rows that a `request` without a filter asks for, if they are few."""
         lower, upper = request.lower or b"", request.upper or b""
-        special = request.at_index is not None or request.moment is not None or request.entries is not None
-        if special or len(lower) + len(upper) > BOUNDS_BYTES_MAX:
+        # Between two keys no node looks into an index.
+        entries = None if lower and upper else request.entries
+        ends = [lower, upper, *(end or b"" for pair in (entries.ranges if entries else ()) for end in pair)]
+        if request.at_index is not None or request.moment is not None or sum(map(len, ends)) > BOUNDS_BYTES_MAX:
             return None
         limit = _NO_LIMIT if request.limit is None else min(request.limit, _NO_LIMIT)
-        whole, now = not lower and request.upper is None and limit == _NO_LIMIT, time.monotonic()
+        whole, now = not (lower or entries) and request.upper is None and limit == _NO_LIMIT, time.monotonic()
         # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
         seeks = not whole and now >= self._leaderless_until
         place, calls = self._way(
@@ -157,11 +160,13 @@ class SmallReads:
             if min(columns, default=-1) < 0:
                 return None
             schema = pa.schema([schema.field(column) for column in columns])
-        head = _SCAN.pack(
-            limit, request.reverse | (request.upper is not None) << 1, len(columns), len(lower), len(upper)
-        )
-        payload = head + struct.pack(f"<{len(columns)}I", *columns) + lower + upper
-        found = calls.scan(place.table, payload, schema, self._patience_s())
+        if entries is None:
+            flags = request.reverse | (request.upper is not None) << 1
+            head = _SCAN.pack(limit, flags, len(columns), len(lower), len(upper))
+            payload = head + struct.pack(f"<{len(columns)}I", *columns) + lower + upper
+        else:
+            payload = encode_ticket(table.name, request)
+        found = calls.scan(place.table, payload, entries is not None, schema, self._patience_s())
         if found is None:
             self._refused(place)
             return None

@@ -47,6 +47,7 @@ class ClientCalls:
       does not come before `index`, or None in its place if the next two are to be asked; or None if the table is not to be read here;
     - ``find(group, table, keys, index)`` gives the rows of these encoded keys and the index of their state, or None;
     - ``scan(group, table, asked, index)`` does the same for the arguments of `scan_small`, with None for rows that need a stream;
+    - ``scan_index(group, table, ticket, index)`` does so for a ticket that names entries of an index;
     - ``definition(group, name, index)`` gives that of a table as JSON, without a name the catalog's mark, or None. ``open`` is asked about
       table 0 for it;
     - ``open_changed(group, table, session, kind)`` is as ``open_line`` of `PartitionWrites`, for whatever else changes a table; one that

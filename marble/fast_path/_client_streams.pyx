@@ -98,7 +98,7 @@ cdef extern from "client_calls.hpp" namespace "marble" nogil:
         void Tell(const CCallAnswer& answer, string_view payload)
         void Stop()
 
-    const uint32_t kGet, kScan, kDefinition
+    const uint32_t kGet, kScan, kDefinition, kIndexScan
 
     CStatus ReadKeys(const CBuffer& payload, vector[string]* keys)
     cbool ReadScan(const CBuffer& payload, CScanOptions* options)
@@ -217,6 +217,8 @@ cdef CReadAnswer on_read(void* self, const CCall& call, const CBuffer& payload, 
     elif call.kind == kScan and ReadScan(payload, &scan):
         asked = scan.columns, scan.lower, <bytes>scan.upper if scan.has_upper else None, scan.reverse, scan.limit
         found = owner.scan(call.group, call.table, asked, index)
+    elif call.kind == kIndexScan:
+        found = owner.scan_index(call.group, call.table, payload.ToString().rstrip(b"\0"), index)
     if found is None:
         return answer
     if found[0] is not None:

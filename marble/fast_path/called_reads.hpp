@@ -166,6 +166,7 @@ class CalledReads {
   ReadAnswer Read(const Open& open) {
     const auto& [call, payload, group, read] = open;
     if (call.kind == kDefinition) return callbacks_.read(callbacks_.self, call, *payload, group->LastWrite(read.index, {}));
+    if (call.kind == kIndexScan) return callbacks_.read(callbacks_.self, call, *payload, read.index);
     std::vector<std::string> keys;
     ScanOptions scan;
     if (call.kind == kGet ? !ReadKeys(*payload, &keys).ok() : !ReadScan(*payload, &scan)) return {};

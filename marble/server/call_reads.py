@@ -10,6 +10,7 @@ import logging
 import secrets
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final, ParamSpec, TypeVar
 
 import pyarrow as pa
@@ -24,16 +25,22 @@ from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView, expired_rows, here
+from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.node.held_reads import holding
 from marble.node.local import LocalBackend
 from marble.transport.port.authentication import demand
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.tables import encode_tables
+from marble.transport.wire.tickets import decode_ticket
 from marble.types import INDEX_MAX
 
 DEFINITIONS_MAX: Final = 64
 """That are kept as one client was told them."""
+
+INDEXED_ROWS_MAX: Final = 1024
+SCAN_BYTES_MAX: Final = 256 * 1024
+"""Of a scan by an index, for which other calls of its client wait."""
 
 Scan = tuple[list[int], bytes, bytes | None, bool, int]
 """Columns by their places, the two ends of the keys, whether from the last one down, and how many rows at most."""
@@ -95,6 +102,11 @@ class CallReads:
         return None if view.info.held else _scan(view, *asked), view.index
 
     @or_elsewhere
+    def scan_index(self, group: int, table: int, ticket: bytes, index: int) -> tuple[pa.RecordBatch | None, int]:
+        view = self._view(group, table, index)
+        return None if view.info.held else _scan_index(view, decode_ticket(ticket).request), view.index
+
+    @or_elsewhere
     def definition(self, group: int, name: bytes, index: int) -> bytes | None:
         catalog = self._machine(group, index).catalog
         if not name:
@@ -151,3 +163,28 @@ def _scan(
         if rows.num_rows < most or living.num_rows >= limit:
             return living.select(range(len(columns))).slice(0, min(limit, living.num_rows))
     return None
+
+
+def _scan_index(view: TableView, request: ScanRequest) -> pa.RecordBatch | None:
+    """The rows that an index names for `request`; None if they are many, or only a scan of the table finds them."""
+    special = request.at_index is not None or request.moment is not None or (request.lower and request.upper)
+    if special or request.entries is None or view.keys_for is None:
+        return None
+    # As for a scan that ends with its first row, for which few keys are worth gathering.
+    keys = view.keys_for(view.info, None, request.entries, 1)
+    if keys is None or keys.row_count > INDEXED_ROWS_MAX:
+        return None
+    found = replace(view, keys_for=lambda *_: keys).scan(
+        request.columns,
+        keys=KeyRange(request.lower or b"", request.upper),
+        reverse=request.reverse,
+        limit=request.limit,
+        batch_bytes_max=SCAN_BYTES_MAX // 4,
+        entries=request.entries,
+    )
+    batches, nbytes = [], 0
+    for batch in found:
+        batches.append(batch)
+        if (nbytes := nbytes + batch.nbytes) > SCAN_BYTES_MAX:
+            return None
+    return pa.concat_batches(batches) if batches else pa.RecordBatch.from_pylist([], found.schema)

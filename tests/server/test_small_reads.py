@@ -23,8 +23,11 @@ import marble.aio
 from marble.client.client import RemoteBackend
 from marble.client.small_reads import SmallReads
 from marble.errors import UnavailableError, UsageError
+from marble.lsm.indexes import entries_for, shapes_of
+from marble.model.requests import ScanRequest
 from marble.runtime.deadlines import within
 from marble.transport.wire import tables as wire
+from marble.transport.wire.tickets import encode_ticket
 
 T = TypeVar("T")
 
@@ -77,7 +80,9 @@ def some_scan(table: marble.Table, chance: random.Random) -> marble.database.Sca
     where = [{}, {"prefix": user}, {"prefix": user, "between": (number, 12)}, {"between": (None, (user, number))}]
     return table.scan(
         chance.choice([None, chance.sample(EVENTS.names, chance.randint(1, 4))]),
-        chance.choice([None, None, pc.field("number") > number, pc.field("user") == user]),
+        chance.choice(
+            [None, None, pc.field("number") > number, pc.field("user") == user, pc.field("number") == number]
+        ),
         reverse=chance.random() < 0.5,
         limit=chance.choice([None, None, 0, 1, 7, 10**9]),
         **chance.choice(where),
@@ -87,7 +92,10 @@ def some_scan(table: marble.Table, chance: random.Random) -> marble.database.Sca
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "expiring": {"ttl": datetime.timedelta(hours=1), "ttl_column": "at"},
+    "indexed": {"index": ["number"]},
+    "indexed_expiring": {"index": ["number"], "ttl": datetime.timedelta(hours=1), "ttl_column": "at"},
     "hashed": {"partitions": 3},
+    "indexed_ranged": {"index": ["number"], "partitions": 3, "partition_by": marble.ranges},
     "ranged": {"partitions": 3, "partition_by": marble.ranges},
 }
 
@@ -110,7 +118,7 @@ def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> N
                 seen += found.num_rows
             for server in shared.servers.values():
                 server.take_snapshot()
-    assert seen > 500
+    assert seen > 300
 
 
 def test_a_small_scan_says_which_state_it_has_read(shared: Cluster, table: str) -> None:
@@ -140,6 +148,34 @@ def test_what_would_hold_other_calls_up_comes_whole_by_a_stream(
         assert len(streams) == 1
 
 
+@pytest.mark.parametrize("why", ["many rows", "long rows", "no index"])
+def test_what_an_index_does_not_find_at_once_comes_whole_by_a_stream(
+    shared: Cluster, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schema = pa.schema([("id", pa.int64()), ("group", pa.int8()), ("text", pa.string())])
+    count, text = {"many rows": (1025, ""), "long rows": (30, "x" * 10_000), "no index": (2, "")}[why]
+    with connect(shared) as db, connect(shared) as other:
+        table = db.create_table(why.replace(" ", "_"), schema, ["id"], index=["group"])
+        table.write([{"id": id_, "group": min(id_, 1), "text": text} for id_ in range(count + 1)])
+        assert by_call(table.scan(filter=pc.field("group") == 0).to_table).num_rows == 1
+        if why == "no index":
+            other.drop_index(table.name, ["group"])
+        streams, begin = [], RemoteBackend._begin_scan
+        monkeypatch.setattr(RemoteBackend, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
+        assert table.scan(filter=pc.field("group") == 1).to_table()["id"].to_pylist() == list(range(1, count + 1))
+        assert len(streams) == 1
+
+
+def test_an_index_has_what_others_were_told_is_written(shared: Cluster) -> None:
+    with connect(shared) as db, connect(shared) as other:
+        table = db.create_table("named", SCHEMA, ["id"], index=["name"])
+        writer = other.table("named")
+        for number in range(30):
+            writer.write({"id": number % 3, "name": f"n{number}"})
+            scan = table.scan(filter=pc.field("name") == f"n{number}")
+            assert by_call(scan.to_table)["id"].to_pylist() == [number % 3]
+
+
 def test_local_reads_follow_their_replica_and_need_no_other(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     follower = cluster.follower()
@@ -156,13 +192,19 @@ def test_local_reads_follow_their_replica_and_need_no_other(make_cluster: Callab
         assert by_call(table.scan(consistency="local").to_table).num_rows == 1
 
 
-@pytest.mark.parametrize("read", ["scan", "table", "tables"])
+@pytest.mark.parametrize("read", ["scan", "index", "table", "tables"])
 def test_a_leader_without_the_others_answers_no_read(make_cluster: Callable[..., Cluster], read: str) -> None:
     cluster = make_cluster(**PATIENT)
     cluster.create_table("t")
     with connect(cluster) as db:
+        db.create_index("t", ["name"])
         table = db.table("t")
-        asked = {"scan": table.scan(limit=1).to_table, "table": lambda: db.table("t"), "tables": db.tables}[read]
+        asked = {
+            "scan": table.scan(limit=1).to_table,
+            "index": table.scan(filter=pc.field("name") == "x").to_table,
+            "table": lambda: db.table("t"),
+            "tables": db.tables,
+        }[read]
         by_call(lambda: (table.get(1), asked()))
         for node in cluster.servers.keys() - {cluster.leader()}:
             cluster.stop_node(node)
@@ -276,7 +318,7 @@ def test_transactions_of_tasks_neither_fetch_nor_open_all_tables(
     assert opened == {table}
 
 
-@pytest.mark.parametrize("kind", ["plain", "expiring"])
+@pytest.mark.parametrize("kind", ["plain", "expiring", "indexed"])
 def test_any_payload_gets_an_answer(shared: Cluster, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     """Sound scans with bytes changed or cut off, as any kind of read."""
     chance = random.Random(kind)
@@ -285,13 +327,17 @@ def test_any_payload_gets_an_answer(shared: Cluster, kind: str, caplog: pytest.L
         table.write([{"user": f"u{number}", "number": number, "tags": [], "at": None} for number in range(50)])
         shared.servers[shared.leader()].take_snapshot()
         table.delete(("u1", 1))
+    entries = next(iter(entries_for(pc.field("number") > 3, table.info, shapes_of(table.info))), None)
+    ticket = encode_ticket(table.name, ScanRequest(("tags", "user"), lower=b"u2", limit=9, entries=entries))
     calls, numbers = [], range(1, 4001)
     for number in numbers:
         payload = bytearray(SCAN.pack(9, 2, 3, 2, 2) + struct.pack("<3I", 2, 0, 1) + b"u1u4")
+        read, id_ = chance.choice([128, 130, 130, 130, 131, 132]), chance.choice([*[table.info.id] * 4, 0, 10**6])
+        if read == 132:
+            payload = bytearray(ticket + bytes(-len(ticket) % 8))
         for _ in range(chance.randrange(4)):
-            payload[chance.randrange(len(payload))] = chance.choice([0, 1, 3, 4, 127, 128, 255])
-        payload = payload[: chance.choice([40, 40, 40, 32, 24, 8, 0])]
-        read, id_ = chance.choice([128, 130, 130, 130, 131]), chance.choice([*[table.info.id] * 4, 0, 10**6])
+            payload[chance.randrange(len(payload))] = chance.choice([0, 1, 3, 4, 65, 127, 128, 255])
+        payload = payload[: chance.choice([None, None, None, 32, 24, 8, 0])]
         calls.append(CALL.pack(number, 0, 0, 0, id_, read, len(payload), 0) + payload)
     outcomes = {}
     with fl.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as client:

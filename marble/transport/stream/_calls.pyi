@@ -57,9 +57,12 @@ class CallStream:
         """A row for each of these keys, all null where there is none, and the index of their state. None as False of `get_row`."""
 
     def scan(
-        self, table: CallTable, payload: bytes, schema: pa.Schema, patience_s: float
+        self, table: CallTable, payload: bytes, by_index: bool, schema: pa.Schema, patience_s: float
     ) -> tuple[pa.RecordBatch | None, int] | None:
-        """The rows of `schema` that `payload` asks for, or None if they need a stream, and the index of their state. None as `get_many`."""
+        """The rows of `schema` that `payload` asks for, or None if they need a stream, and the index of their state. None as `get_many`.
+
+        `by_index`: `payload` is a ticket that names entries of an index.
+        """
 
     def definition(self, group: int, name: bytes, local: bool, patience_s: float) -> bytes | None:
         """The table of this name, as the action ``tables`` tells it, or without a name the catalog's mark. None as `get_many`."""

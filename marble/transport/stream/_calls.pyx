@@ -57,7 +57,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         int64_t value
         uint32_t outcome
 
-    const uint32_t kDone, kFailed, kAllRows, kScan, kDefinition
+    const uint32_t kDone, kFailed, kAllRows, kScan, kDefinition, kIndexScan
 
     CCall NoCall "marble::Call"()
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
@@ -290,10 +290,11 @@ cdef class CallStream:
             caller.get().Wait()
         return asked if self._wait(caller.get(), patience_s) else shared_ptr[CAsked]()
 
-    def scan(self, CallTable table not None, bytes payload not None, schema, double patience_s):
+    def scan(self, CallTable table not None, bytes payload not None, cbool by_index, schema, double patience_s):
         cdef CCall head = NoCall()
         cdef shared_ptr[CSchema] columns
-        head.kind, head.group, head.table, head.local = kScan, table.core.get().group, table.core.get().id, table.core.get().local
+        head.kind = kIndexScan if by_index else kScan
+        head.group, head.table, head.local = table.core.get().group, table.core.get().id, table.core.get().local
         cdef shared_ptr[CAsked] asked = self._ask(head, payload, patience_s)
         if asked.get() == NULL or asked.get().state < 0:
             return None
