@@ -31,6 +31,7 @@ constexpr uint8_t kStep = 72;
 constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
 
 constexpr int64_t kPartsMax = 64;  // Of more it does not matter who looks at them.
+constexpr size_t kColumnsMax = 1024;  // COLUMNS_MAX
 
 struct ChangePart {
   uint8_t kind = 0;
@@ -56,6 +57,7 @@ inline const std::shared_ptr<Schema>& SchemaOfParts(bool conditional) {
 inline Status FindColumns(const arrow::ListArray& lists, int64_t row, ChangePart* part) {
   const auto& names = static_cast<const arrow::StringArray&>(*lists.values());
   for (int64_t at = lists.value_offset(row); at < lists.value_offset(row + 1); ++at) part->columns.push_back(names.GetString(at));
+  if (part->columns.size() > kColumnsMax) return Status::Invalid("a part names ", part->columns.size(), " columns");
   return part->names_columns() == part->columns.empty() ? Status::Invalid("a part does not say which columns it means") : Status::OK();
 }
 

@@ -55,11 +55,11 @@ struct FailedCondition {
   size_t change = 0;  // which of its run
   int number = 0;     // which of its change
   uint32_t table = 0;
-  std::shared_ptr<RecordBatch> asked;  // the key, and behind it the values that are demanded
-  int column = -1;                     // see `Breach`
-  std::shared_ptr<RecordBatch> row = nullptr;  // null: there is none
   uint8_t kind = 0;
-  uint64_t since = 0, written = 0;  // of a kUnchanged
+  std::shared_ptr<RecordBatch> asked;          // the key, and behind it the values that are demanded
+  int column = -1;                             // see `Breach`
+  uint64_t since = 0, written = 0;             // of a kUnchanged
+  std::shared_ptr<RecordBatch> row = nullptr;  // null: there is none
 };
 
 class ChangeRun {
@@ -139,11 +139,11 @@ class ChangeRun {
   // A part of the change that is being looked at.
   struct Step {
     ChangePart part;
-    std::shared_ptr<RecordBatch> rows;  // or keys, and what they are compared with, or what is added to their rows
-    std::vector<std::string> keys;      // encoded; of writes only where somebody asks for them
-    std::vector<bool> in_files;         // which of them have a row there
-    Source files;                       // these rows
-    std::shared_ptr<RecordBatch> left;  // the rows that it writes
+    std::shared_ptr<RecordBatch> rows;      // or keys, and what they are compared with, or what is added to their rows
+    std::vector<std::string> keys;          // encoded; of writes only where somebody asks for them
+    std::vector<bool> in_files;             // which of them have a row there
+    Source files;                           // these rows
+    std::shared_ptr<RecordBatch> left;      // the rows that it writes, or the keys that it deletes
     std::shared_ptr<RecordBatch> replaced;  // if the table keeps these
     bool tells = false;                     // A condition has failed on a row in a file, of which the error tells all.
   };
@@ -307,9 +307,9 @@ class ChangeRun {
     const bool merges = step->part.kind == kWrite && !table.table.operators.empty();
     step->left = step->rows;
     if (NeedsRows(*step, table)) {
-      // What a merge replaces is kept in an order that Arrow chooses.
-      const bool alone = table.before != nullptr && merges ? there.size() == 1 : merges || !HasTwice(step->keys);
-      if (!alone || FollowsOthers(*step)) return Status::Invalid("a change that is not for here");
+      // Only a merge knows what a key that stands twice does, and what it replaces is kept in an order that Arrow chooses.
+      const bool known = merges ? table.before == nullptr || there.size() == 1 : !HasTwice(step->keys);
+      if (!known || FollowsOthers(*step)) return Status::Invalid("a change that is not for here");
       if (table.before != nullptr) ARROW_RETURN_NOT_OK(GatherRows(table.before, there).Value(&step->replaced));
       if (merges) ARROW_RETURN_NOT_OK(Merged(table.table, *step->rows, step->keys, there).Value(&step->left));
       if (step->part.kind == kAdd) ARROW_RETURN_NOT_OK(AddUp(*step, table, there).Value(&step->left));
@@ -388,11 +388,11 @@ class ChangeRun {
     if (batch_ == nullptr || !IsExact(part, table.table)) return Stop::kOthers;
     if (step->in_files[breach->key] && !std::exchange(step->tells, true)) return Prepare(step, /*reads_files=*/true);
     const FoundRow found = there[breach->key];
-    FailedCondition failure{rows_.size(), part.number, part.table, step->rows->Slice(static_cast<int64_t>(breach->key), 1), breach->column};
-    failure.kind = part.kind;
+    const auto asked = step->rows->Slice(static_cast<int64_t>(breach->key), 1);
+    FailedCondition failure{rows_.size(), part.number, part.table, part.kind, asked, breach->column, part.since};
     if (found.source != nullptr) {
       if (!GatherRows(table.table.schema, {found}).Value(&failure.row).ok() || !Affords(AboutBytes(*failure.row))) return Stop::kOthers;
-      if (part.kind == kUnchanged) failure.since = part.since, failure.written = found.source->IndexOf(found.row);
+      failure.written = found.source->IndexOf(found.row);
     }
     failures_.push_back(std::move(failure));
     return Stop::kEnd;

@@ -27,6 +27,9 @@ from marble.errors import UsageError
 
 import_pyarrow()
 
+# Of entries whose changes are made with Python's lock: to merge their rows may take some ms.
+cdef int64_t LOCKED_BYTES_MAX = 256 * 1024
+
 
 cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
     int64_t TotalBufferSize(const CRecordBatch& batch)
@@ -246,9 +249,10 @@ def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, uint64_t t
     batch_of(entries, &batch)
     cdef _Run run = _Run(find, is_held)
     run.core.reset(new CChangeRun(batch, row, end, dated_from, time_us))
+    run.reads_files = TotalBufferSize(batch.get()[0]) > LOCKED_BYTES_MAX
     while True:
         if run.reads_files:
-            # A file may keep its reader waiting.
+            # A file may keep its reader waiting, and many rows take their time.
             with nogil:
                 stop = run.core.get().Go(True)
         else:

@@ -499,8 +499,9 @@ class RemoteBackend:
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
         if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
             return None
-        if sum(size_of(part.batch) for part in (*changes, *conditions) if part.batch is not None) >= LONG_BYTES:
-            return None  # Who sends it encodes it.
+        batches = [part.batch for parts in (changes, conditions) for part in parts if part.batch is not None]
+        if sum(map(size_of, batches)) >= LONG_BYTES:
+            return None  # It would be encoded here, and again on its other way.
         kind, body = payload.encode_together(changes, conditions)
         stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
         answer = None if stamp is None else calls.change_async(kind, self._group, stamp.session, stamp.sequence, body)

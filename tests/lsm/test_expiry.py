@@ -202,4 +202,4 @@ def test_one_row_is_gone_when_it_is_gone_among_many(
         many = view.get_many(rows.select(key)).to_pylist()
         assert [None if row["k"] is None else row for row in many] == expected
         each = [view.get_row(("at", "k"), tuple(row.values())) for row in rows.select(key).to_pylist()]
-        assert each == (expected if key == ["k"] else [False] * len(days))
+        assert each == (expected if key == ["k"] or type_ != pa.date64() else [False] * len(days))

@@ -20,6 +20,7 @@ from marble.lsm.merge import LIST_ITEMS_MAX
 from marble.lsm.write_runs import apply_changes
 from marble.model.conditions import COMPARING, ConditionKind
 from marble.model.machine import Result
+from marble.model.schema import COLUMNS_MAX
 from marble.model.table_options import TTL_US_MAX, TableOptions
 from marble.runtime.memory_files import MemoryFiles
 from marble.types import EntryKind
@@ -172,6 +173,14 @@ def test_rows_in_files_are_unchanged_since_the_same_entries(by_kernels: Callable
         turns[-1].append(on_condition(schema, unchanged))
     # Not those before the first condition, nor those from before the last entry in the file, of the four rows there.
     assert sum(by_kernels(schema, TableOptions(), turns)) == 7 + 8 * 10 - 4 * 4
+
+
+def test_what_is_no_transaction_fails_no_condition(by_kernels: Callable[..., list[int]]) -> None:
+    schema = schema_of(pa.int8())
+    failing = payload.Condition(ConditionKind.EXISTS, 1, keys_of(schema, 0), ())
+    endless = payload.Condition(ConditionKind.EQUALS, 1, keys_of(schema, 0), ("value",) * (COLUMNS_MAX + 1))
+    turn = [on_condition(schema, failing), on_condition(schema, failing, endless), on_condition(schema, failing)]
+    assert sum(by_kernels(schema, TableOptions(), [turn])) == 1
 
 
 def test_floats_of_one_write_are_rounded_once(by_kernels: Callable[..., list[int]]) -> None:
