@@ -18,6 +18,15 @@ struct FoundRow {
   uint32_t row = 0;
 };
 
+// `rows`, which entry `index` has written.
+inline Source SourceOf(const arrow::RecordBatch& rows, uint64_t index = 0) {
+  Source source;
+  source.rows = rows.num_rows();
+  source.index = index;
+  for (const auto& column : rows.column_data()) AddColumn(&source, column);
+  return source;
+}
+
 inline RowPlan PlanOf(const std::vector<FoundRow>& rows) {
   RowPlan plan;
   for (const auto& [source, row] : rows) {

@@ -141,9 +141,7 @@ class ColumnMerge {
 // One row for each key of `rows`, which are written into `table`. Of each of them: its encoded key, and what is `there` for that.
 inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> Merged(const PlainTable& table, const arrow::RecordBatch& rows,
                                                                  const std::vector<std::string>& keys, const std::vector<FoundRow>& there) {
-  Source written;
-  written.rows = rows.num_rows();
-  for (const auto& column : rows.column_data()) AddColumn(&written, column);
+  const Source written = SourceOf(rows);
   std::vector<MergedRows> groups;
   std::unordered_map<std::string_view, size_t> places;
   for (size_t row = 0; row < keys.size(); ++row) {

@@ -25,7 +25,7 @@ def is_free(table: TableInfo) -> bool:
 
 def free_table(table: TableInfo) -> PlainTable | None:
     """As `plain_table`, for rows that are in their partition, and that nobody holds."""
-    return checked_table(table) if _is_as_given(table) else None
+    return checked_table(table) if is_as_given(table) else None
 
 
 def checked_table(table: TableInfo) -> PlainTable | None:
@@ -58,7 +58,8 @@ def plain_keys(table: TableInfo) -> PlainTable | None:
     return PlainTable(table.id, table.key_schema, key, key, *_taken(table), deletes=True)
 
 
-def _is_as_given(table: TableInfo) -> bool:
+def is_as_given(table: TableInfo) -> bool:
+    """Whether its rows are written as they are: neither merged nor stamped."""
     return not (table.options.merge or table.options.ttl_stamped)
 
 
@@ -71,7 +72,7 @@ def _expiry(table: TableInfo) -> tuple[int, int, int, bool] | None:
 
 
 def _lacking(table: TableInfo) -> pa.RecordBatch | None:
-    if _is_as_given(table):
+    if is_as_given(table):
         return None
     name = table.key[0]
     return fill(pa.record_batch({name: pa.nulls(1)}), table.schema, table.options).drop_columns([name])

@@ -206,10 +206,7 @@ class ChangeRun {
   static Status LearnWrites(Changes* changes) {
     for (; changes->known < changes->written.size(); ++changes->known) {
       const auto& [rows, index] = changes->written[changes->known];
-      auto source = std::make_unique<Source>();
-      source->rows = rows->num_rows();
-      source->index = index;
-      for (const auto& column : rows->column_data()) AddColumn(source.get(), column);
+      auto source = std::make_unique<Source>(SourceOf(*rows, index));
       arrow::ArrayDataVector columns;
       for (const int column : changes->table->table.key) columns.push_back(rows->column_data(column));
       ARROW_ASSIGN_OR_RAISE(const auto keys, EncodeKeysOf(*changes->table, columns, rows->num_rows()));

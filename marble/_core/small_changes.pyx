@@ -197,15 +197,15 @@ cdef class _Run:
     cdef unique_ptr[CChangeRun] core
     cdef object find, is_held
     cdef list held
-    cdef cbool reads_files
+    cdef cbool unlocked  # It goes on without Python's lock, and so may read files.
 
     def __cinit__(self, find not None, is_held=None):
-        self.find, self.is_held, self.held, self.reads_files = find, is_held, [], False
+        self.find, self.is_held, self.held, self.unlocked = find, is_held, [], False
 
     cdef cbool goes_on(self, Stop stop) except *:
         """Whether what was missing is there now."""
         if stop == Stop.kFiles:
-            self.reads_files = True
+            self.unlocked = True
             return True
         if stop == Stop.kLease and self.is_held is not None:
             name, token = self.core.get().lease()
@@ -249,9 +249,9 @@ def apply_run(entries, int64_t row, int64_t end, uint64_t dated_from, uint64_t t
     batch_of(entries, &batch)
     cdef _Run run = _Run(find, is_held)
     run.core.reset(new CChangeRun(batch, row, end, dated_from, time_us))
-    run.reads_files = TotalBufferSize(batch.get()[0]) > LOCKED_BYTES_MAX
+    run.unlocked = TotalBufferSize(batch.get()[0]) > LOCKED_BYTES_MAX
     while True:
-        if run.reads_files:
+        if run.unlocked:
             # A file may keep its reader waiting, and many rows take their time.
             with nogil:
                 stop = run.core.get().Go(True)
@@ -271,7 +271,7 @@ def apply_step(payload, uint64_t index, uint64_t dated_from, uint64_t time_us, f
     cdef _Run run = _Run(find)
     run.core.reset(new CChangeRun(dated_from, time_us))
     while True:
-        if run.reads_files:
+        if run.unlocked:
             with nogil:
                 stop = run.core.get().Try(wanted, True)
         else:

@@ -334,7 +334,7 @@ class Table:
         if small is not None and fits(small, bytes_max, bytes_of_buffers(small)):
             cut: Iterable[pa.RecordBatch] = [small]
         else:
-            batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
+            batches = (each for each in to_batches(rows_for(info, data)) if each.num_rows)
             fitting = (row_batch(info, part) for each in batches for part in parts(each, bytes_max))
             cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
         for number, rows in enumerate(cut, 1):

@@ -28,7 +28,7 @@ import pyarrow.compute as pc
 
 from marble._core.lsm import Reader
 from marble._core.memtable import Memtable, Snapshot
-from marble._core.plain import checked_table, free_table
+from marble._core.plain import checked_table, is_as_given
 from marble._core.plain_table import PlainTable
 from marble._core.small_changes import ChangedTable, TableOutcome
 from marble._core.sstable import SSTable
@@ -256,7 +256,7 @@ class Tree:
         """Be the table `info`."""
         self.info = info
         self._checked = checked_table(info)
-        self.plain = None if info.held else free_table(info)
+        self.plain = self._checked if is_as_given(info) and not info.held else None
 
     def _new_memtable(self) -> Memtable:
         info = self.info

@@ -75,6 +75,11 @@ ADDENDS = {
     "at": [-3000, 3000],
     "price": [Decimal("0.1"), Decimal("-0.1")],
 }
+HISTORIES = [
+    *((seed, "plain") for seed in (0, 1, 3, 4, 5, 7)),
+    *zip((1, 3, 3, 0, 0, 0, 0, 11), [*OPTIONS][1:], strict=True),
+]
+"""Seeds that give kernels enough to do."""
 
 
 def rows(rng: random.Random, schema: pa.Schema = SCHEMA) -> pa.Buffer:
@@ -221,7 +226,7 @@ def bits(rows: pa.RecordBatch) -> list[list[object]]:
 
 
 @pytest.mark.parametrize("stored", [False, True])
-@pytest.mark.parametrize(("seed", "kind"), [*enumerate(["plain"] * 3 + [*OPTIONS])])
+@pytest.mark.parametrize(("seed", "kind"), HISTORIES)
 def test_changes_do_the_same_whoever_makes_them(
     seed: int, kind: str, stored: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -242,11 +247,11 @@ def test_changes_do_the_same_whoever_makes_them(
         patch.setattr(machine, "apply_changes", counted)
         patch.setattr(machine, "apply_step", stepped)
         together = History(seed, kind, stored, together=True)
-    assert sum(taken) > 0.1 * len(together.results)
+    assert sum(taken) > 0.15 * len(together.results)
     assert max(taken) >= 3
     assert len(refused) > 5
-    assert bool(added) != bool(OPTIONS[kind].merge)
-    if seed < 2:
+    assert not added if OPTIONS[kind].merge else sum(added) > 10
+    if kind == "plain":
         assert sum(each is not None for each in steps) > 1
         assert sum(result.error_code == UnavailableError.code for result in together.results) > 5
     # Python's way, one by one.

@@ -110,7 +110,7 @@ def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> N
             keys = [(f"u{chance.randrange(10)}", chance.randrange(20)) for _ in range(100)]
             table.write([{"user": u, "number": n, "tags": [u] * (n % 3), "at": chance.choice(times)} for u, n in keys])
             table.delete(keys[:20])
-            for _ in range(30):
+            for _ in range(45):
                 scan = some_scan(table, chance)
                 # A scan of everything looks for no leader.
                 found = by_call(lambda scan=scan: (table.scan(limit=1).to_table(), scan.to_table())[1])
@@ -118,7 +118,7 @@ def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> N
                 seen += found.num_rows
             for server in shared.servers.values():
                 server.take_snapshot()
-    assert seen > 300
+    assert seen > 500
 
 
 def test_a_small_scan_says_which_state_it_has_read(shared: Cluster, table: str) -> None:
