@@ -155,7 +155,9 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         processes = {}
         for node, directory in directories.items():
             config = tmp_path / f"node-{node}.toml"
-            config.write_text(CONFIG.format(node=node, directory=directory, endpoints=endpoints))
+            # The log stays whole, also when a long run fills a memtable, which takes a snapshot.
+            kept = f"changes_bytes_max = {1 << 30}\n"
+            config.write_text(CONFIG.format(node=node, directory=directory, endpoints=endpoints) + kept)
             processes[node] = NodeProcess(f"node {node}", serve_command(config), tmp_path / f"node-{node}.log")
         return Nodes(processes)
 
