@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import pyarrow as pa
-import pyarrow.types as pt
 
 from marble._core.plain_table import PlainTable
-from marble.model.schema import TableInfo, has_required_child
+from marble.model.schema import TableInfo
 from marble.model.table_options import MERGE_OPERATORS, fill, unit_ns
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
-    """What kernels must know of `table`; None if more than nulls can be wrong with its rows, or applying them has more to do.
+    """What kernels must know of `table`; None if applying its rows has more to do than to write them.
 
     What fits is acknowledged before it is applied, so this knows every reason for which applying refuses rows.
     """
@@ -19,29 +18,22 @@ def plain_table(table: TableInfo) -> PlainTable | None:
 
 
 def is_free(table: TableInfo) -> bool:
-    """Whether its rows are in this group, and no transaction over several groups holds any."""
-    return not table.held and table.partitioning is None
+    """Whether its rows are in this group, no transaction over several groups holds any, and no alteration bounds their values."""
+    return not table.held and table.partitioning is None and table.promised is None
 
 
 def free_table(table: TableInfo) -> PlainTable | None:
     """As `plain_table`, for rows that are in their partition, and that nobody holds."""
-    return checked_table(table) if is_as_given(table) else None
+    return checked_table(table) if is_as_given(table) and table.promised is None else None
 
 
-def checked_table(table: TableInfo) -> PlainTable | None:
+def checked_table(table: TableInfo) -> PlainTable:
     """The same, also where applying merges or stamps rows. What fits there is acknowledged when it has been applied."""
-    if table.promised is not None:
-        return None
-    for field in table.schema:
-        if has_required_child(field.type) or (field.name in table.key and pt.is_floating(field.type)):
-            return None
-    required = [i for i, field in enumerate(table.schema) if not field.nullable or field.name in table.key]
     key = [table.schema.get_field_index(name) for name in table.key]
     numbers = {name: MERGE_OPERATORS.index(operator) + 1 for name, operator in table.options.merge}
     return PlainTable(
         table.id,
         table.schema,
-        required,
         key,
         *_taken(table),
         expiry=_expiry(table),
@@ -52,10 +44,9 @@ def checked_table(table: TableInfo) -> PlainTable | None:
 
 def plain_keys(table: TableInfo) -> PlainTable | None:
     """As `plain_table`, for deletes from `table`."""
-    if not is_free(table) or checked_table(table) is None:
+    if not is_free(table):
         return None
-    key = range(len(table.key))
-    return PlainTable(table.id, table.key_schema, key, key, *_taken(table), deletes=True)
+    return PlainTable(table.id, table.key_schema, range(len(table.key)), *_taken(table), deletes=True)
 
 
 def is_as_given(table: TableInfo) -> bool:

@@ -15,6 +15,7 @@
 #include "arrow/api.h"
 #include "expiry.hpp"
 #include "partition.hpp"
+#include "row_rules.hpp"
 
 namespace marble {
 
@@ -48,8 +49,7 @@ struct PlainTable {
   uint32_t id = 0;
   uint8_t kind = kWrite;
   std::shared_ptr<arrow::Schema> schema;
-  std::vector<int> required;  // columns without nulls
-  std::vector<int> key;       // in the key's order
+  std::vector<int> key;  // in the key's order
   std::shared_ptr<const KeyCodec> codec;
   std::optional<std::string> lower, upper;  // The keys that a partition takes; without `lower` all.
   Expiry expiry;
@@ -76,8 +76,12 @@ struct PlainTable {
   // Whether `rows`, which have this schema, are right.
   bool Holds(const arrow::RecordBatch& rows) const {
     if (rows.num_rows() == 0 || !rows.ValidateFull().ok()) return false;
-    for (const int column : required) {
-      if (rows.column_data(column)->GetNullCount() != 0) return false;
+    for (const int column : key) {
+      if (BreaksKey(*rows.column_data(column))) return false;
+    }
+    const auto& columns = rows.column_data();
+    for (size_t i = 0; i < columns.size(); ++i) {
+      if (HasForbiddenNull(*schema->fields()[i], *columns[i], 0, rows.num_rows())) return false;
     }
     return TakesKeys(rows, key);
   }
@@ -86,7 +90,7 @@ struct PlainTable {
     if (rows.num_rows() == 0 || !rows.ValidateFull().ok()) return false;
     std::vector<int> places;
     for (int i = 0; i < static_cast<int>(key.size()); ++i) {
-      if (rows.column_data(i)->GetNullCount() != 0) return false;
+      if (BreaksKey(*rows.column_data(i))) return false;
       places.push_back(i);
     }
     return TakesKeys(rows, places);

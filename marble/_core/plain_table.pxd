@@ -23,7 +23,6 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         uint32_t id
         uint8_t kind
         shared_ptr[CSchema] schema
-        vector[int] required
         vector[int] key
         shared_ptr[CPlainCodec] codec
         optional[string] lower, upper

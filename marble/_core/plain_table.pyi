@@ -7,8 +7,8 @@ import pyarrow as pa
 
 @final
 class PlainTable:
-    """What is written into it, or deleted: its id, its columns, the positions of those without nulls and of the key's; and if not all
-    keys are taken, the range that is. See `marble._core.plain.plain_table`.
+    """What is written into it, or deleted: its id, its columns, the positions of the key's; and if not all keys are taken, the range
+    that is. See `marble._core.plain.plain_table`.
 
     Parameters
     ----------
@@ -25,7 +25,6 @@ class PlainTable:
         cls,
         table: int,
         schema: pa.Schema,
-        required: Sequence[int],
         key: Sequence[int],
         lower: bytes | None = None,
         upper: bytes | None = None,

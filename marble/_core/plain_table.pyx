@@ -62,7 +62,7 @@ cdef object made(const CResult[shared_ptr[CRecordBatch]]& batch):
 
 @cython.final
 cdef class PlainTable:
-    def __cinit__(self, uint32_t table, schema, required, key, bytes lower=None, bytes upper=None, *,
+    def __cinit__(self, uint32_t table, schema, key, bytes lower=None, bytes upper=None, *,
                   deletes=False, expiry=None, operators=(), lacking=None):
         self.core.id = table
         if expiry is not None:
@@ -76,7 +76,7 @@ cdef class PlainTable:
         schema_of(schema, &self.core.schema)
         self.names = tuple(schema.names)
         schema_of(pa.schema([schema.field(column) for column in key]), &self.key_schema)
-        self.core.required, self.core.key = required, key
+        self.core.key = key
         raise_status(make_codec(self.key_schema, &self.core.codec))
         if lower is not None:
             self.core.lower = <string>lower

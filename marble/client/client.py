@@ -26,7 +26,6 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
-from marble._core.plain import checked_table
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -295,10 +294,8 @@ class RemoteBackend:
             self._watchdog.start()
         return stream
 
-    def _sharing(self, table: TableInfo, kind: EntryKind) -> Callable[[], Shared | None] | None:
+    def _sharing(self, table: TableInfo, kind: EntryKind) -> Callable[[], Shared | None]:
         """As `share` of `WriteStream`."""
-        if checked_table(table) is None:
-            return None
 
         def share() -> Shared | None:
             leader = self._tracker.leader

@@ -45,12 +45,10 @@ class RemoteWriter:
         self._deletes: WriteStream | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        stream = None if is_telling() else self._ready()
-        return 0 if stream is None or self._plain is None else stream.write_plain(self._plain, batch, timeout_s)
+        return 0 if is_telling() else self._ready().write_plain(self._plain, batch, timeout_s)
 
     def write_async(self, batch: object) -> Future[int] | None:
-        stream = self._ready()
-        return None if stream is None or self._plain is None else stream.write_plain_async(self._plain, batch)
+        return self._ready().write_plain_async(self._plain, batch)
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         self._check_open()
@@ -61,9 +59,7 @@ class RemoteWriter:
             self._deletes = self._open_deletes()
         return self._deletes.write(keys, timeout_s)
 
-    def _ready(self) -> WriteStream | None:
-        if self._plain is None:
-            return None
+    def _ready(self) -> WriteStream:
         self._check_open()
         if self._stream is None:
             self._stream = self._open()

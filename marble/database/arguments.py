@@ -111,9 +111,9 @@ def key_values(table: TableInfo, key: dict[str, object]) -> tuple[object, ...] |
     return values if len(values) == len(key) == len(table.key) else None
 
 
-def keys_for(table: TableInfo, plain: PlainTable | None, keys: object) -> pa.RecordBatch:
+def keys_for(table: TableInfo, plain: PlainTable, keys: object) -> pa.RecordBatch:
     """One key, or what `key_batch` takes, as that gives it. `plain`: what kernels know of `table`."""
-    quickly = None if plain is None else plain.keys_of(keys)
+    quickly = plain.keys_of(keys)
     return key_batch(table, [keys] if is_one_key(table, keys) else keys) if quickly is None else quickly
 
 
@@ -219,7 +219,7 @@ def conditions_of(
     at_most: object = None,
     unchanged_since: int | None = None,
 ) -> list[TableCondition]:
-    """What `Transaction.require` demands of the row with `key`: one condition, or several of one row. `plain`: as for `keys_for`."""
+    """What `Transaction.require` demands of the row with `key`: one condition, or several of one row. `plain`: as for `rows_for`."""
     comparisons = [
         (kind, given)
         for kind, given in (
@@ -281,7 +281,7 @@ def _check_bounds(table: TableInfo, bounds: Mapping[str, pa.Array]) -> None:
 def addition(
     table: TableInfo, key: object, addends: Mapping[str, object], plain: PlainTable | None = None
 ) -> TableChange:
-    """What `Transaction.add` does. `plain`: as for `keys_for`."""
+    """What `Transaction.add` does. `plain`: as for `rows_for`."""
     asked = plain.asked_of(EntryKind.ADD, key, addends) if plain is not None and type(addends) is dict else None
     if asked is not None:
         return TableChange(EntryKind.ADD, table, asked)

@@ -124,7 +124,7 @@ class SingleRows:
         return {number: rows for number, rows in found.items() if rows is not None}
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if self._plain is None or self._plain.rows_of(batch) is None:
+        if self._plain.rows_of(batch) is None:
             return 0
         return self._change(batch, lambda writer: writer.write(batch, timeout_s))
 

@@ -113,7 +113,7 @@ class Table:
     def _know(self, info: TableInfo) -> None:
         """The table is as `info` says. Who reads `info` reads it once: another thread may alter the table.
 
-        `plain` is that with what kernels know of it, if they can take its rows.
+        `plain` is that with what kernels know of it.
         """
         self.info = info
         self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
@@ -329,7 +329,7 @@ class Table:
 
     def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
         index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
-        small = None if plain is None else plain.rows_of(data)
+        small = plain.rows_of(data)
         # The keys are in the entry once more.
         if small is not None and fits(small, bytes_max, bytes_of_buffers(small)):
             cut: Iterable[pa.RecordBatch] = [small]

@@ -134,7 +134,7 @@ class Transaction:
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
         """Upsert rows, as `Table.write` does; several batches are joined into one."""
         info, plain = self._table(table)
-        rows = None if plain is None else plain.rows_of(data)
+        rows = plain.rows_of(data)
         if rows is None:
             batch = one_batch(rows_for(info, data))
             if not batch.num_rows:
@@ -183,7 +183,7 @@ class Transaction:
         """Delete a range of keys, as `Table.delete_range` does."""
         self._add(delete_range(self._table(table)[0], prefix, between))
 
-    def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable | None]:
+    def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable]:
         self._latest = table if isinstance(table, Table) else self._named(table)
         info, plain = self._latest.plain
         whole = self._latest.whole

@@ -143,8 +143,8 @@ class Replicator:
 
         Parameters
         ----------
-        schema, required, known_at
-            The table's, and which columns have no nulls, as it was when entry `known_at` had been applied here.
+        table, known_at
+            The table as it was when entry `known_at` had been applied here.
         entry_bytes_max
             What an entry may have.
         session, sequence

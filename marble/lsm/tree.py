@@ -255,7 +255,7 @@ class Tree:
     def _take(self, info: TableInfo) -> None:
         """Be the table `info`."""
         self.info = info
-        self._checked = checked_table(info)
+        self._checked = checked_table(info) if info.promised is None else None
         self.plain = self._checked if is_as_given(info) and not info.held else None
 
     def _new_memtable(self) -> Memtable:

@@ -25,7 +25,7 @@ def leader() -> FastPathLeader:
 
 
 def write(table: int, ids: list[int] | None) -> list[int]:
-    return slots_of_change(PlainTable(table, IDS, [0], [0]), ids and pa.record_batch([ids], IDS))
+    return slots_of_change(PlainTable(table, IDS, [0]), ids and pa.record_batch([ids], IDS))
 
 
 def read(table: int, ids: list[int] | None) -> list[int]:
@@ -78,7 +78,7 @@ def test_a_write_and_a_look_up_mean_the_same_by_a_key(type_: pa.DataType, value:
     """The key's columns lie elsewhere in a row, and in another order."""
     schema = pa.schema([("more", pa.int64()), ("second", pa.int32()), ("first", type_)])
     rows, log = pa.record_batch([[0, 1], [0, 7], [value] * 2], schema).slice(1), leader()
-    index = log.append(ENTRY, 0, True, slots_of_change(PlainTable(1, schema, [1, 2], [2, 1]), rows))
+    index = log.append(ENTRY, 0, True, slots_of_change(PlainTable(1, schema, [2, 1]), rows))
     keys = rows.select(["first", "second"])
     codec = KeyCodec(keys.schema)
     for key in {*codec.encode(keys).to_pylist(), codec.encode_values((value, 7))} - {None}:

@@ -51,10 +51,12 @@ LISTS: dict[pa.DataType, list[Any]] = {
     pa.list_(pa.int32()): [[], [1], [None, 2]],
     pa.list_(pa.bool_()): [[], [True, False, None]],
     pa.large_list(pa.string()): [[], ["a", None], [""]],
+    pa.list_(pa.field("item", pa.int8(), nullable=False)): [[], [1], [2, 3]],
 }
 OTHERS: dict[pa.DataType, list[Any]] = {
     pa.bool_(): [False, True],
     pa.struct([("a", pa.int8()), ("b", pa.string())]): [{"a": 1, "b": None}, {"a": None, "b": "x"}],
+    pa.struct([pa.field("a", pa.int8(), nullable=False)]): [{"a": 1}, {"a": 2}],
 }
 VALUES = ORDERED | LISTS | OTHERS
 MERGES = [
@@ -66,13 +68,13 @@ MERGES = [
 ]
 
 
-def write(schema: pa.Schema, keys: Sequence[int], values: Sequence[Any]) -> Proposal:
-    rows = pa.record_batch([pa.array(values, schema.field(0).type), pa.array(keys)], schema=schema)
+def write(schema: pa.Schema, keys: Sequence[float], values: Sequence[Any]) -> Proposal:
+    rows = pa.record_batch([values, keys], schema=schema)
     return Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))
 
 
-def schema_of(type_: pa.DataType) -> pa.Schema:
-    return pa.schema([("value", type_), pa.field("id", pa.int64(), nullable=False)])
+def schema_of(type_: pa.DataType, key: pa.DataType | None = None) -> pa.Schema:
+    return pa.schema([("value", type_), pa.field("id", key or pa.int64(), nullable=False)])
 
 
 def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tuple[Proposal, int]]]) -> list[object]:
@@ -89,7 +91,7 @@ def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tu
         values = rows["value"].combine_chunks()
         if pa.types.is_floating(values.type) or pa.types.is_temporal(values.type):
             values = values.view(pa.int32() if values.type.bit_width == 32 else pa.int64())
-        seen.append((results, rows["id"].to_pylist(), values.to_pylist()))
+        seen.append((results, repr(rows["id"].to_pylist()), values.to_pylist()))
         if number % 5 == 4:
             tables.spill = True
             list(tables.capture().batches())
@@ -140,7 +142,7 @@ def on_condition(schema: pa.Schema, *conditions: payload.Condition) -> tuple[Pro
     return Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional(conditions, [written])), 1
 
 
-def keys_of(schema: pa.Schema, *keys: int) -> pa.Buffer:
+def keys_of(schema: pa.Schema, *keys: float) -> pa.Buffer:
     return payload.encode_rows(pa.record_batch([keys], schema=pa.schema([schema.field(1)])))
 
 
@@ -162,6 +164,34 @@ def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: 
     taken = by_kernels(schema, TableOptions(), turns)
     exact = type_ in NUMBERS and not pa.types.is_floating(type_)
     assert sum(taken) > (sum(map(len, turns)) - 3 if exact else 1)
+
+
+@pytest.mark.parametrize("key", [pa.float32(), pa.float64()], ids=str)
+@pytest.mark.parametrize(
+    "options", [TableOptions(), TableOptions(keep_before=True), TableOptions(merge=(("value", "sum"),))], ids=str
+)
+def test_floats_are_the_same_keys(
+    key: pa.DataType, options: TableOptions, by_kernels: Callable[..., list[int]]
+) -> None:
+    """The two zeros are one key, and a row has the sign that was written last. NaN is none."""
+    rng, schema = random.Random(3), schema_of(pa.int64(), key)
+
+    def entry(number: int) -> tuple[Proposal, int]:
+        keys = rng.choices([0.0, -0.0, 0.1, -inf, nan], [4, 4, 2, 2, 1], k=rng.choice([1, 1, 2]))
+        kind = rng.choice([ConditionKind.ABSENT, ConditionKind.EXISTS])
+        written = write(schema, keys, [number] * len(keys)), 1
+        deleted = Proposal(EntryKind.DELETE, 1, keys_of(schema, *keys)), 1
+        demanded = on_condition(schema, payload.Condition(kind, 1, keys_of(schema, *keys), ()))
+        return rng.choice([written, written, deleted, demanded])
+
+    turns = [[entry(4 * turn + number) for number in range(4)] for turn in range(60)]
+    assert sum(by_kernels(schema, options, turns)) > 150
+
+
+def test_a_null_that_is_forbidden_in_a_list_is_refused_alone(by_kernels: Callable[..., list[int]]) -> None:
+    schema = schema_of(pa.list_(pa.field("item", pa.int8(), nullable=False)))
+    turn = [(write(schema, [key], [value]), 1) for key, value in enumerate([[1], [2, None], None, [3]])]
+    assert sum(by_kernels(schema, TableOptions(), [turn])) == 3
 
 
 def test_rows_in_files_are_unchanged_since_the_same_entries(by_kernels: Callable[..., list[int]]) -> None:

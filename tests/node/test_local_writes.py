@@ -124,7 +124,7 @@ def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(db: Data
 def test_gathered_writes_wait_within_bounds_and_nothing_passes_them() -> None:
     taken: list[GatheredWrites[LazyFuture]] = []
     inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-    table = PlainTable(1, SCHEMA, [0], [0])
+    table = PlainTable(1, SCHEMA, [0])
     batch = pa.record_batch([pa.array(range(500)), pa.array(range(500))], schema=SCHEMA)
 
     def write_until_full() -> None:
@@ -145,7 +145,7 @@ def test_gathered_writes_wait_within_bounds_and_nothing_passes_them() -> None:
 
 def test_a_write_waits_all_the_while_that_the_engine_takes_it() -> None:
     inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-    inbox.gather(PlainTable(1, SCHEMA, [0], [0]), row(1, 1), lambda taken: None)
+    inbox.gather(PlainTable(1, SCHEMA, [0]), row(1, 1), lambda taken: None)
     gathered = inbox.gathered
     assert gathered is not None
 

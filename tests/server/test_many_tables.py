@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from math import nan
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, Cluster
+from server.cluster import PATIENT, Cluster, eventually
 
 import marble
+from marble.errors import UsageError
 from marble.lsm.snapshot import GATHERED_FROM
 from marble.model.schema import COLUMNS_MAX, nearest
 
@@ -36,6 +38,28 @@ def test_one_client_writes_into_all_of_them_without_a_thread_for_each(tmp_path: 
             assert threading.active_count() - before < len(NAMES) // 4
     finally:
         cluster.stop()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "said"), [({"at": nan, "vector": [1]}, "is NaN"), ({"at": 2.0, "vector": [None]}, "must not be null")]
+)
+def test_floats_in_the_key_and_items_that_are_required_cost_no_thread(
+    shared: Cluster, table: str, wrong: dict[str, object], said: str
+) -> None:
+    schema = pa.schema([("at", pa.float64()), ("vector", pa.list_(pa.field("item", pa.int8(), nullable=False)))])
+    row = {"at": 0.5, "vector": [1, 2]}
+
+    def threads() -> list[str]:
+        return [each.name for each in threading.enumerate() if points.name in each.name]
+
+    with marble.connect("grpc://" + ",".join(shared.config.endpoints.values())) as db:
+        points = db.create_table(f"{table}_points", schema, ["at"])
+        shared.await_fast_path(lambda: points.write(row))
+        eventually(lambda: points.write(row) and not threads(), "an end of its thread")
+        for rows in (wrong, pa.RecordBatch.from_pylist([row, wrong], schema)):
+            with pytest.raises(UsageError, match=said):
+                points.write(rows)
+        assert points.scan().to_table().to_pylist() == [row]
 
 
 def test_a_catalog_that_is_as_it_was_is_not_written_or_read_again(

@@ -6,6 +6,7 @@ A node that finds otherwise stops.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 from collections.abc import Callable
@@ -81,6 +82,35 @@ def answer_to(number: int, reader: fl.FlightStreamReader) -> tuple[int, int]:
             if answered == number:
                 return index, outcome
             said = said[ANSWER.size + size :]
+
+
+@pytest.mark.parametrize("kind", CHANGES)
+def test_nan_in_a_key_and_null_in_a_list_are_not_acknowledged(make_cluster: Callable[..., Cluster], kind: int) -> None:
+    server = make_cluster(1, **PATIENT).servers[1]
+    schema = pa.schema([("at", pa.float32()), ("vector", pa.list_(pa.field("item", pa.int8(), nullable=False)))])
+    table = server.database.create_table("t", schema, ["at"])
+    with fl.connect(f"grpc://{server.endpoint}") as client:
+        session, numbers = open_session(client, monotonic() + WAIT_S), itertools.count(1)
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), fl.FlightCallOptions(timeout=WAIT_S))
+        writer.begin(pa.schema([]))
+        reader.read_chunk()
+
+        def is_taken(at: float, vector: list[int | None]) -> bool:
+            rows = pa.record_batch([[at], [vector]], schema=schema)
+            body, about = payload.encode_rows(rows.select([0]) if kind == EntryKind.DELETE else rows), table.info.id
+            if kind == EntryKind.TRANSACTION:
+                body, about = encode_parts([payload.Operation(EntryKind.WRITE, about, body)]), 0
+            number = next(numbers)
+            writer.write_metadata(CALL.pack(number, session, number, 0, about, kind, len(body), 1) + bytes(body))
+            index, outcome = answer_to(number, reader)
+            return outcome in (0, 3) and index < 2**63
+
+        eventually(lambda: is_taken(1, [1]), "a change that is taken")
+        assert not is_taken(float("nan"), [1])
+        assert is_taken(2, [None]) == (kind == EntryKind.DELETE)
+        writer.close()
+    assert table.count_rows() == (kind != EntryKind.DELETE)
+    assert server.failure is None
 
 
 def test_what_is_acknowledged_takes_effect(make_cluster: Callable[..., Cluster]) -> None:
