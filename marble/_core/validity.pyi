@@ -2,11 +2,14 @@
 
 import pyarrow as pa
 
-def fault_of(batch: pa.RecordBatch) -> str:
+def mended(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """`batch` so that Arrow's own functions bear it: see ``empty_children.hpp``. Mostly the same object."""
+
+def fault_of(batch: pa.RecordBatch, full: bool = True) -> str:
     """What is wrong with `batch`, in Arrow's words; empty if nothing is.
 
     Looked for are wrong lengths and offsets, text that is not UTF-8, dictionary indexes without a value, decimals that are
-    too long, as by ``pyarrow.RecordBatch.validate(full=True)``.
+    too long, as by ``pyarrow.RecordBatch.validate(full=True)``. Unless `full`, only lengths, and the first and last offsets.
 
     Raises
     ------

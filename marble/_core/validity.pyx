@@ -2,7 +2,7 @@
 """Whether a batch keeps Arrow's own promises, which nothing that reads it checks again.
 
 Layout: none of its own. Ownership: the batch is the caller's. Thread safety: pure.
-Invariants: the answer is that of ``pyarrow.RecordBatch.validate(full=True)``, which gives the GIL back even for one row; here
+Invariants: the answer is that of ``pyarrow.RecordBatch.validate``, which gives the GIL back even for one row; here
 that happens only where it pays (``gil.hpp``).
 """
 from cpython.pystate cimport PyThreadState
@@ -11,7 +11,7 @@ from libcpp.memory cimport shared_ptr
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch
 
-from marble._core.arrow_face cimport batch_of, import_pyarrow
+from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, unwrap_batch, wrap_batch
 from marble._core.gil cimport release_gil, take_gil
 
 
@@ -19,15 +19,27 @@ cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
     int64_t TotalBufferSize(const CRecordBatch& batch)
 
 
+cdef extern from "empty_children.hpp" namespace "marble":
+    shared_ptr[CRecordBatch] MendEmptyChildren(shared_ptr[CRecordBatch] batch)
+
+
 import_pyarrow()
 
 
-def fault_of(batch):
+def mended(batch):
+    """`batch` so that Arrow's own functions bear it: see ``empty_children.hpp``."""
+    cdef CResult[shared_ptr[CRecordBatch]] given = unwrap_batch(batch)
+    raise_status(given.status())
+    cdef shared_ptr[CRecordBatch] made = MendEmptyChildren(given.ValueOrDie())
+    return batch if made == given.ValueOrDie() else wrap_batch(made)
+
+
+def fault_of(batch, bint full=True):
     """What is wrong with `batch`, in Arrow's words; empty if nothing is."""
     cdef shared_ptr[CRecordBatch] value
     cdef CStatus status
     batch_of(batch, &value)
-    cdef PyThreadState* released = release_gil(TotalBufferSize(value.get()[0]))
-    status = value.get().ValidateFull()
+    cdef PyThreadState* released = release_gil(TotalBufferSize(value.get()[0]) if full else 0)
+    status = value.get().ValidateFull() if full else value.get().Validate()
     take_gil(released)
     return "" if status.ok() else status.message().decode("utf-8", "replace")

@@ -11,6 +11,7 @@ from typing import Final, Protocol, runtime_checkable
 import pyarrow as pa
 
 from marble._core.plain_table import bytes_of_buffers
+from marble._core.validity import mended
 from marble.database.values import ENTRY_BYTES_MAX, pieces
 
 USUAL_BYTES_MAX: Final = 16 << 20
@@ -32,7 +33,7 @@ class LimitedBackend(Protocol):
 
 def fits(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> bool:
     """Whether an entry of `bytes_max` bytes holds `batch`, and `more` bytes beside it."""
-    if bytes_of_buffers(batch) + more <= bytes_max // 2 or batch.nbytes + more <= bytes_max // 2:
+    if bytes_of_buffers(batch) + more <= bytes_max // 2 or mended(batch).nbytes + more <= bytes_max // 2:
         return True
     return bool(pa.ipc.get_record_batch_size(batch) + more + min(FRAME_BYTES, bytes_max // 8) <= bytes_max)
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.validity import fault_of
+from marble._core.validity import fault_of, mended
 from marble.database.values import cast, durations, is_midnight, is_number, is_text
 from marble.errors import UsageError
 from marble.model.alteration import carried, with_added
@@ -71,12 +71,18 @@ def conform_keys(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
     return conformed
 
 
+def check_valid(batch: pa.RecordBatch, where: str, *, full: bool = True) -> pa.RecordBatch:
+    """Return `batch` so that Arrow's functions may follow its offsets, or raise UsageError. `full`: as for `fault_of`."""
+    if fault := fault_of(batch, full):
+        raise UsageError(f"{where}: the batch is not valid Arrow data: {fault}")
+    return mended(batch)
+
+
 def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: str) -> pa.RecordBatch:
     where = f"table {table.name!r}"
     if batch.num_rows == 0:
         raise UsageError(f"{where}: the batch is empty: give at least one {noun}")
-    if fault := fault_of(batch):
-        raise UsageError(f"{where}: the batch is not valid Arrow data: {fault}")
+    batch = check_valid(batch, where)
     if batch.schema.equals(schema, check_metadata=True):
         return batch
     _check_same_names(batch.schema.names, schema.names, where, noun)
@@ -164,8 +170,9 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
         return pa.StructArray.from_arrays(columns, fields=fields, mask=column.is_null())
     if pt.is_map(wanted):
         offsets, first, count = _extent(column)
-        keys = conform_column(column.keys.slice(first, count), wanted.key_field, where)
-        items = conform_column(column.items.slice(first, count), wanted.item_field, where)
+        pairs = column.values.slice(first, count)  # `keys` and `items` overlook where these begin.
+        keys = conform_column(pairs.field(0), wanted.key_field, where)
+        items = conform_column(pairs.field(1), wanted.item_field, where)
         return pa.MapArray.from_arrays(offsets, keys, items, type=wanted, mask=column.is_null())
     if pt.is_fixed_size_list(wanted):
         size = wanted.list_size

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from marble._core.validity import mended
 from marble.errors import UsageError
 
 ENTRY_BYTES_MAX: Final = 4 << 20
@@ -45,7 +46,7 @@ def pieces(
         else:
             yield batch
 
-    return pa.RecordBatchReader.from_batches(schema, (each for batch in batches for each in cut(batch)))
+    return pa.RecordBatchReader.from_batches(schema, (each for batch in batches for each in cut(mended(batch))))
 
 
 def _is_shared(type_: pa.DataType) -> bool:

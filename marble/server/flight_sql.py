@@ -19,6 +19,7 @@ import pyarrow.flight as flight
 import marble.transport.wire.flight_sql as wire
 from marble.config.sql import SqlConfig
 from marble.database import Backend
+from marble.database.rows import check_valid
 from marble.database.sql import described, read, run
 from marble.database.sql_changes import UPDATE_ATTEMPTS
 from marble.errors import ConditionError, ProtocolError, UnavailableError, UsageError
@@ -439,9 +440,9 @@ def _parameters(reader: Any) -> pa.Table | None:
         raise UsageError(
             f"a statement is run for at most {PARAMETER_ROWS_MAX:,} rows of parameters: ingest rows instead"
         )
+    table = pa.Table.from_batches([check_valid(each, "the parameters") for each in table.to_batches()], table.schema)
     return table if table.num_columns and table.num_rows else None
 
 
 def _rows(table: pa.Table) -> list[list[object]]:
-    table.validate(full=True)
     return [list(row) for row in zip(*(column.to_pylist() for column in table.columns), strict=True)]

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 
 from marble.database.divisions import division_beside
-from marble.database.rows import conform_rows
+from marble.database.rows import check_valid, conform_rows
 from marble.database.values import as_column, pieces
 from marble.errors import UsageError
 from marble.lsm import payload
@@ -118,7 +118,7 @@ def fitted(reader: Any, table: TableInfo, entry_bytes_max: int) -> Iterator[pa.R
         batch = chunk.data
         if batch is None or batch.num_rows == 0:
             continue
-        batch.validate(full=True)
+        batch = check_valid(batch, f"table {table.name!r}")
         columns = [
             as_column(pa.chunked_array([column]), known.get(field.name, field), f"table {table.name!r}")
             for field, column in zip(batch.schema, batch.columns, strict=True)

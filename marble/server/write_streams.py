@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from marble.database.entries import fits, parts
-from marble.database.rows import conform_keys, conform_rows
+from marble.database.rows import check_valid, conform_keys, conform_rows
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.node.engine import NodeStoppedError
@@ -101,6 +101,7 @@ class WriteStreams:
         """
         name, verb = path
         wire.check_texts(reader.schema)
+        has_children = any(each.num_fields or pa.types.is_dictionary(each) for each in reader.schema.types)
         write = self._backend.write_entry if verb == wire.UPSERT else self._backend.delete_entry
 
         headers: CallHeaders = context.get_middleware(CallHeaders.KEY) or CallHeaders(True)
@@ -142,10 +143,12 @@ class WriteStreams:
                         raise UsageError(f"table {name!r}: there is a message without rows in the stream")
                     stamp = None if chunk.app_metadata is None else acks.decode_stamp(chunk.app_metadata)
                     still()
+                    # Before it is measured or passed on. Of flat columns that takes no more than their ends.
+                    rows = check_valid(chunk.data, f"table {name!r}", full=has_children)
                 except MarbleError as error:
                     receiver.refuse(error)
                 else:
-                    receiver.take(chunk.data, stamp)
+                    receiver.take(rows, stamp)
                 if plain is not None and stamp is not None and plain.worth_trying and receiver.wait_answered():
                     chunk = plain.take(stamp, definition)
                 else:
@@ -197,7 +200,7 @@ def chunks_of(reader: Any) -> Iterator[Any]:
 def _cut(batch: pa.RecordBatch, table: TableInfo, verb: str, bytes_max: int) -> Iterator[pa.RecordBatch]:
     """Parts of `batch` that an entry holds. What rows share, as in dictionaries, is written out before they are measured."""
     conform = conform_rows if verb == wire.UPSERT else conform_keys
-    for part in parts(batch, bytes_max):
+    for part in parts(check_valid(batch, f"table {table.name!r}"), bytes_max):
         yield from parts(conform(part, table), bytes_max)
 
 

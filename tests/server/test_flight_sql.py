@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import struct
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -253,6 +254,26 @@ def test_a_table_is_made_for_rows_that_it_can_have(cluster: Cluster) -> None:
             assert ("made" in [info.name for info in db.tables()]) is not fails
         assert db.table("made").count_rows() == 3
         db.drop_table("made")
+
+
+@pytest.mark.parametrize("ingested", [False, True])
+def test_lists_that_end_beyond_their_items_are_refused(cluster: Cluster, ingested: bool) -> None:
+    ends = bytearray(struct.pack("<2i", 0, 2))
+    lists = pa.Array.from_buffers(pa.list_(pa.string()), 1, [None, pa.py_buffer(ends)], children=[pa.array(["a", "b"])])
+    damaged = pa.record_batch({"id": [1], "value": lists})
+    ends[4:] = struct.pack("<i", 2**30)
+    if ingested:
+        command = wire.make("CommandStatementIngest", table="damaged")
+        command.table_definition_options.if_not_exist = 1
+        command.options.add(key="key", value="id")
+    else:
+        handle = b'{"query": "select ?, ?", "parameters": ""}'
+        command = wire.make("CommandPreparedStatementQuery", prepared_statement_handle=handle)
+    with flight.connect(f"grpc://{cluster.config.endpoints[1]}") as client:
+        writer, _ = client.do_put(flight.FlightDescriptor.for_command(wire.pack(command)), damaged.schema)
+        writer.write_batch(damaged)
+        with pytest.raises(flight.FlightError, match="not valid Arrow data"):
+            writer.close()
 
 
 def test_what_there_is(connection: adbc.Connection) -> None:
