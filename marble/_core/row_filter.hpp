@@ -7,6 +7,7 @@
 #include "gather.hpp"
 #include "key_codec.hpp"
 
+#include <arrow/array/concatenate.h>
 #include <arrow/compute/api_vector.h>
 #include <arrow/compute/expression.h>
 #include <arrow/datum.h>
@@ -43,6 +44,12 @@ void CopyPassing(const Value* from, const uint8_t* bits, int64_t rows, Value* to
     if (rows - first < 64) word &= (uint64_t{1} << (rows - first)) - 1;
     for (; word != 0; word &= word - 1) *to++ = from[first + std::countr_zero(word)];
   }
+}
+
+// Whether Arrow's filter is wrong about a slice of such a column: see marble/model/selection.py.
+inline bool HasMatrix(const arrow::DataType& type) {
+  const auto is_fixed = [](const arrow::DataType& each) { return each.id() == arrow::Type::FIXED_SIZE_LIST; };
+  return std::ranges::any_of(type.fields(), [&](const auto& child) { return (is_fixed(type) && is_fixed(*child->type())) || HasMatrix(*child->type()); });
 }
 
 class RowFilter {
@@ -94,7 +101,9 @@ class RowFilter {
     for (const auto& column : wanted.column_data()) {
       const int64_t width = column->GetNullCount() == 0 ? FixedBits(*column->type) : 0;
       if (width != 64 && width != 32) {
-        ARROW_ASSIGN_OR_RAISE(const arrow::Datum some, arrow::compute::Filter(arrow::Datum(column), passes));
+        auto values = arrow::MakeArray(column);
+        if (HasMatrix(*column->type)) ARROW_RETURN_NOT_OK(arrow::Concatenate({values}).Value(&values));
+        ARROW_ASSIGN_OR_RAISE(const arrow::Datum some, arrow::compute::Filter(values, passes));
         columns.push_back(some.array());
         continue;
       }

@@ -23,6 +23,7 @@ from marble.aio.calls import Calls
 from marble.database import Changes
 from marble.errors import UsageError
 from marble.model.changes import INDEX
+from marble.model.selection import filter_rows
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 KEPT_STEPS_MAX: Final = 4096
@@ -273,7 +274,7 @@ class Listener:
                     continue
                 batch = step.batch
                 if self._index is not None and self._index > step.before:
-                    batch = batch.filter(pc.greater(batch.column(INDEX), self._index))
+                    batch = filter_rows(batch, pc.greater(batch.column(INDEX), self._index))
                 self._index = step.index
             if batch is not None and batch.num_rows:
                 return batch, self._index

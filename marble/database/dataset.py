@@ -26,6 +26,7 @@ from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.filters import first_rows
 from marble.model.schema import nearest, with_dictionaries
+from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
 
 BATCH_ROWS_MAX: Final = 131_072
@@ -129,7 +130,7 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
 
     def sort_by(self, sorting: object, **options: Any) -> ds.InMemoryDataset:
         """All rows in this order, in memory."""
-        return ds.InMemoryDataset(self.to_table().sort_by(sorting, **options))
+        return ds.InMemoryDataset(unsliced(self.to_table()).sort_by(sorting, **options))
 
     def join(self, right_dataset: ds.Dataset, *given: Any, **options: Any) -> ds.InMemoryDataset:
         """As of `pyarrow.dataset.Dataset`; both sides are read into memory."""
@@ -217,7 +218,7 @@ class TableScanner:
 
     def take(self, indices: object) -> pa.Table:
         """The rows with these numbers, counted by key."""
-        return self.to_table().take(indices)
+        return take_rows(self.to_table(), indices)
 
     def count_rows(self) -> int:
         """How many there are."""

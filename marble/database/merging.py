@@ -16,6 +16,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec, KeyColumn
+from marble.model.selection import take_rows
 
 PIECE_BYTES: Final = 8 * 1024 * 1024
 """About so much is put in order at a time: the batches of hundreds of streams are more than a column of texts can hold."""
@@ -87,7 +88,8 @@ def _give(held: Held, order: npt.NDArray[np.int64], schema: pa.Schema) -> Genera
         parts = [held[at][1].slice(given[at], counts[at]) for at in np.flatnonzero(counts)]
         if len(parts) > 1:
             shifts = np.cumsum(counts) - counts - firsts - given
-            parts = pa.Table.from_batches(parts, schema).take(places + shifts[sources]).combine_chunks().to_batches()
+            merged = take_rows(pa.Table.from_batches(parts, schema), places + shifts[sources])
+            parts = merged.combine_chunks().to_batches()
         yield from parts
         given += counts
     rest = zip(held, given.tolist(), strict=True)

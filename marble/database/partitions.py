@@ -61,6 +61,7 @@ from marble.model.partition_tables import as_there
 from marble.model.partitioning import Partitioning
 from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
+from marble.model.selection import take_rows
 from marble.model.table_options import TableOptions
 from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
@@ -269,7 +270,7 @@ class Partitions:
         order, parts = self._divided(table, batch, ranges)
         if len(parts) == 1:
             return {next(iter(parts)): batch}
-        rows = batch.take(order)
+        rows = take_rows(batch, order)
         return {number: rows.slice(start, end - start) for number, (start, end) in parts.items()}
 
     def divide(self, table: TableInfo, rows: pa.RecordBatch) -> Sequence[pa.RecordBatch]:
@@ -611,7 +612,7 @@ class Partitions:
 
         found = pa.concat_batches(self._alike(table, ask_all))
         places = pc.sort_indices(order)  # the way back
-        return found.take(places)
+        return take_rows(found, places)
 
     @in_time
     def get_many_indexed(

@@ -26,6 +26,7 @@ from marble.errors import ConditionError, InvariantError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
+from marble.model.selection import filter_rows, take_rows
 from marble.sql.calls import begin_change
 from marble.sql.engine import Ask, Parameters
 from marble.sql.statements import ROW, Delete, Rows, Update, quoted
@@ -190,7 +191,7 @@ class _Change:
     def _plan(self, keys: pa.RecordBatch) -> Plan | None:
         """What is to be done with the rows that have these keys, which are in one partition; None: nothing."""
         rows, index = read_rows(self._backend, self._info, keys)
-        rows = rows.filter(rows.column(self._info.key[0]).is_valid())
+        rows = filter_rows(rows, rows.column(self._info.key[0]).is_valid())
         rows, values = judged(self._info, self._rows, rows, self._asking)
         if rows.num_rows == 0:
             return None
@@ -276,7 +277,7 @@ def judged(
     places = found.column(0).combine_chunks()
     if len(places.unique()) < len(places):
         raise UsageError(f"update {info.name}: there are several new values for one row: give one for each")
-    return rows.take(places), found.columns[1:]
+    return take_rows(rows, places), found.columns[1:]
 
 
 def new_values(

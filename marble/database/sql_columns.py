@@ -20,6 +20,7 @@ from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
@@ -75,7 +76,8 @@ def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
             ]
             found = batch.cast(pa.schema(fields))
             if late:
-                yield from pa.Table.from_batches([found]).filter(request.filter).select(list(names)).to_batches()
+                if (kept := filter_rows(found, request.filter)).num_rows:
+                    yield kept.select(list(names))
             else:
                 yield found
 

@@ -32,6 +32,7 @@ from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
 from marble.errors import UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
+from marble.model.selection import filter_rows, take_rows
 from marble.sql.calls import begin_change
 from marble.sql.parameters import values_for
 from marble.sql.statements import Conflict, Insert
@@ -136,7 +137,7 @@ class _Conflicting:
             raise UsageError(
                 f"{self._what}: several rows have the same key, and each may change only once: give one for each"
             )
-        return batch.take(first.combine_chunks().sort())
+        return take_rows(batch, first.combine_chunks().sort())
 
     def _plan(self, rows: pa.RecordBatch) -> Plan | None:
         """What is to be done with `rows`, which are in one partition; None: nothing."""
@@ -144,10 +145,10 @@ class _Conflicting:
         there, index = read_rows(self._backend, info, keys)
         known = there.column(info.key[0]).is_valid()
         written, conditions = [], []
-        if (new := rows.filter(pc.invert(known))).num_rows:
+        if (new := filter_rows(rows, pc.invert(known))).num_rows:
             written.append(new)
             conditions.append(TableCondition(ConditionKind.ABSENT, info, keys.filter(pc.invert(known))))
-        changed = self._changed(there.filter(known), rows.filter(known))
+        changed = self._changed(filter_rows(there, known), filter_rows(rows, known))
         if changed is not None:
             written.append(changed)
             old = key_batch(info, changed.select(list(info.key)))

@@ -29,8 +29,10 @@ import numpy as np
 import pyarrow as pa
 
 from marble._core.plain_table import bytes_of_buffers
+from marble._core.validity import mended
 from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
+from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites
 from marble.runtime.threads import Thread, has_begun
@@ -281,7 +283,7 @@ class WriteGathering:
         for write in writes:
             # Whoever gets the rows now answers in the place of who refused them.
             write.answer.count -= write.refused
-        rows = batch if len(places) == 1 else batch.take(order)
+        rows = batch if len(places) == 1 else take_rows(batch, order)
         with self._changed:
             round_.number, round_.owed = next(self._numbers), len(places)
             self._open.add(round_)
@@ -341,7 +343,7 @@ class WriteGathering:
         parts = (
             [rows]
             if whose is None
-            else [rows.filter(pa.array(whose == each)) for each in dict.fromkeys(whose.tolist())]
+            else [filter_rows(rows, pa.array(whose == each)) for each in dict.fromkeys(whose.tolist())]
         )
         again = [
             (round_.number, write._replace(batch=part, refused=True)) for write, part in zip(writes, parts, strict=True)
@@ -369,4 +371,4 @@ def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> in
     `pyarrow.RecordBatch.nbytes` lets other threads run. If it did so with each write, hardly any would go out together.
     """
     most = bytes_of_buffers(batch)
-    return most if most <= small_bytes_max else batch.nbytes
+    return most if most <= small_bytes_max else mended(batch).nbytes

@@ -32,6 +32,7 @@ from marble.model.additions import added, addend_type
 from marble.model.alteration import carried, renamed
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import time_value
 from marble.types import EntryKind
 
@@ -258,11 +259,11 @@ class _TransactionOverlay:
         """The rows that have one of `keys`, which differ."""
         rows, found = self._find(keys)
         if self._since is None:
-            return rows.filter(found)
+            return filter_rows(rows, found)
         newer, known = self._since.snapshot().get_many(keys)
         there = pc.and_not(known, pc.fill_null(newer.column(_GONE), False))
-        old = rows.filter(pc.and_not(found, known))
-        new = newer.filter(there).select(rows.schema.names)
+        old = filter_rows(rows, pc.and_not(found, known))
+        new = filter_rows(newer, there).select(rows.schema.names)
         return pa.concat_batches([old, pa.RecordBatch.from_arrays(new.columns, schema=old.schema)])
 
     def look_up(self, keys: pa.RecordBatch) -> pa.RecordBatch:
@@ -278,7 +279,7 @@ class _TransactionOverlay:
             places = pc.if_else(known, pc.if_else(there, behind, pa.scalar(None, pa.int64())), places)
             columns = newer.select(rows.schema.names).columns
             rows = pa.concat_batches([rows, pa.RecordBatch.from_arrays(columns, schema=rows.schema)])
-        return rows.take(places)
+        return take_rows(rows, places)
 
     def rows_in(self, keys: KeyRange) -> Iterator[pa.RecordBatch]:
         """All rows whose keys lie in `keys`, in order."""
@@ -294,7 +295,7 @@ class _TransactionOverlay:
                 there.upsert(part, 1)
         for part in there.snapshot().scan(RANGE_ROWS, names, b"", None):
             rows = self.look_up(part)
-            yield rows.filter(rows.column(names[0]).is_valid())
+            yield filter_rows(rows, rows.column(names[0]).is_valid())
 
     def _find(self, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.BooleanArray]:
         """What was there before the transaction, and for which of `keys` that still counts, unless it changed them since."""

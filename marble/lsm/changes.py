@@ -28,6 +28,7 @@ from marble.lsm.replaced import null_rows
 from marble.model.alteration import carried, column_numbers, default_of
 from marble.model.changes import ALTER, DELETE, DELETE_RANGE, DROP, WRITE, change_schema
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows
 from marble.types import EntryKind
 
 _INDEX_TYPE: Final = pa.int64()
@@ -110,7 +111,7 @@ class TableChanges:
         """`rows` were written as they are, or merged with those that they `replaced`."""
         if self.info.options.merge and rows.num_rows:
             there = replaced.take(len(first_places(rows.select(list(self.info.key)))))
-            rows = merge(self.info, there.filter(there.column(self.info.key[0]).is_valid()), rows)
+            rows = merge(self.info, filter_rows(there, there.column(self.info.key[0]).is_valid()), rows)
             self._add(WRITE, rows, index, there)
         else:
             self.add_rows(rows, index, replaced)
@@ -236,7 +237,7 @@ def _add_run(
     indexes = _indexes(written_at, rows)
     if refused:
         taken = pa.array(~np.isin(indexes.to_numpy(), np.fromiter(refused, np.int64, len(refused))))
-        rows, indexes = rows.filter(taken), indexes.filter(taken)
+        rows, indexes = filter_rows(rows, taken), indexes.filter(taken)
     if rows.num_rows:
         changes.add_rows(rows, indexes, replaced)
 

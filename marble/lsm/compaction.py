@@ -27,6 +27,7 @@ from marble.lsm.files import Compression, TableFile, Versions
 from marble.lsm.levels import Levels
 from marble.lsm.view import expired_rows
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows
 
 _MIB: Final = 1024 * 1024
 _ALWAYS: Final = -(2**63)
@@ -149,7 +150,7 @@ def _expire(versions: Versions, info: TableInfo, expired_until: int, drop: bool)
     if not drop:
         return batch, indexes, gone
     kept = pc.invert(gone)
-    return batch.filter(kept), indexes.filter(kept), gone.filter(kept)
+    return filter_rows(batch, kept), indexes.filter(kept), gone.filter(kept)
 
 
 def _all_live(file: TableFile, expired_until: int) -> bool:

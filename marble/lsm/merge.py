@@ -32,6 +32,7 @@ import pyarrow.types as pt
 
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
+from marble.model.selection import take_rows
 
 LIST_ITEMS_MAX: Final = 64 * 1024
 """Items of one list that is appended to. A state that grows without end belongs into rows of its own."""
@@ -98,7 +99,7 @@ def _merged(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> 
         ordered, ends = rows, np.array([rows.num_rows])
     else:
         groups = _grouped(rows.select(list(info.key)), [("place", "list")]).column("place_list").combine_chunks()
-        ordered = rows.take(groups.flatten())
+        ordered = take_rows(rows, groups.flatten())
         ends = np.cumsum(groups.value_lengths().to_numpy(zero_copy_only=False), dtype=np.int64)
     merged = []
     for field, column in zip(info.schema, ordered.columns, strict=True):
@@ -125,9 +126,9 @@ def _group_key(column: pa.Array) -> pa.Array:
 def _merge_column(operator: str, column: pa.Array, ends: _Places, where: str) -> pa.Array:
     """One value for each group of `column`: group i ends before ``ends[i]``, where the next one begins. No group is empty."""
     if not operator:
-        return column.take(pa.array(ends - 1))
+        return take_rows(column, pa.array(ends - 1))
     if operator == "last":
-        return column.take(_last_valid(column, ends))
+        return take_rows(column, _last_valid(column, ends))
     if operator == "append":
         return _append(column, ends, where)
     if operator in ("min", "max"):

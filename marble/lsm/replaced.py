@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
 from marble.model.schema import TableInfo
+from marble.model.selection import take_rows
 
 RANGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Of the rows of one range that is deleted. Those of a larger one are not kept, and changes with what was before begin behind it."""
@@ -29,7 +30,7 @@ def before_write(there: pa.RecordBatch, rows: pa.RecordBatch, info: TableInfo) -
     if places is None:
         return there
     written = pa.RecordBatch.from_arrays(rows.columns, schema=there.schema)
-    return pa.concat_batches([there, written]).take(places)
+    return take_rows(pa.concat_batches([there, written]), places)
 
 
 def before_delete(there: pa.RecordBatch, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
@@ -37,7 +38,8 @@ def before_delete(there: pa.RecordBatch, keys: pa.RecordBatch, info: TableInfo) 
     places = _former_places(keys, info)
     if places is None:
         return there
-    return there.take(pa.array([place if place < keys.num_rows else None for place in places.to_pylist()], pa.int64()))
+    known = [place if place < keys.num_rows else None for place in places.to_pylist()]
+    return take_rows(there, pa.array(known, pa.int64()))
 
 
 def before_merge(there: pa.RecordBatch, merged: pa.RecordBatch) -> pa.RecordBatch:

@@ -60,6 +60,7 @@ from marble.model.features import LATEST_LEVEL
 from marble.model.leases import STATE_SCHEMA, Leases
 from marble.model.machine import FILES, FILES_SCHEMA, SNAPSHOT_SCHEMA, FileRef, Pace
 from marble.model.schema import TableInfo, check_index
+from marble.model.selection import filter_rows, take_rows
 from marble.model.sessions import SESSIONS_SCHEMA, Sessions
 from marble.model.whole_numbers import FloatPromise
 from marble.types import NO_NODE
@@ -240,7 +241,7 @@ class TableState:
         deleted = []
         for batch, indexes, gone in memtable_versions([data.active], drop_tombstones=not levels):
             living = pc.invert(gone)
-            yield from self._rows(info, batch.filter(living), indexes.filter(living))
+            yield from self._rows(info, filter_rows(batch, living), indexes.filter(living))
             keys = batch.select(list(info.key)).filter(gone)
             if keys.num_rows:
                 deleted.append(pa.RecordBatch.from_arrays(keys.columns, schema=info.key_schema))
@@ -516,7 +517,7 @@ class _Builder:
         ends = pc.run_end_encode(written.take(order), run_end_type=pa.int32())
         start = 0
         for index, end in zip(ends.values.to_pylist(), ends.run_ends.to_pylist(), strict=True):
-            tree.write(together.take(order.slice(start, end - start)), index)
+            tree.write(take_rows(together, order.slice(start, end - start)), index)
             start = end
 
     def finish(self) -> Restored:

@@ -25,6 +25,7 @@ from marble.model.filters import columns_read
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, with_dictionaries
+from marble.model.selection import filter_rows, take_rows
 from marble.model.whole_numbers import is_float_of, unfit, whole_max
 
 KEYS_AT_ONCE: Final = 4096
@@ -107,7 +108,7 @@ class TableView:
             living = pc.and_not(found, gone)
             # Nothing of a row that is gone may be seen: its place is taken by a null of every column.
             places = pc.if_else(living, pa.array(range(len(living)), pa.int64()), pa.scalar(None, pa.int64()))
-            rows, found = rows.take(places), living
+            rows, found = take_rows(rows, places), living
         columns = rows.columns
         if found.true_count < len(found):
             for name in self.info.key:
@@ -244,7 +245,7 @@ class TableView:
                 rows, there = reader.get_many(keys.slice(start, count), columns)
                 start += count
                 if there.true_count:
-                    yield rows.filter(there)
+                    yield filter_rows(rows, there)
                 count = max(1, min(4 * count, KEYS_AT_ONCE, bytes_max * rows.num_rows // max(1, rows.nbytes)))
 
     def check_floats(self, wanted: pa.Schema) -> None:

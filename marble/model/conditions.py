@@ -19,6 +19,7 @@ import pyarrow.types as pt
 
 from marble.errors import ConditionError
 from marble.model.schema import TableInfo
+from marble.model.selection import without_nulls
 
 ROW_CHARACTERS_MAX: Final = 500
 """Of the row that comes with an error, as text: all of a usual row. The whole error has to fit into an answer's trailer."""
@@ -77,7 +78,7 @@ def same_values(one: pa.Array, other: pa.Array) -> bool:
         return True  # Arrow finds no more equal than rule 1 does: NaN it does not.
     if len(one) != len(other) or not one.is_valid().equals(other.is_valid()):
         return False
-    one, other = one.drop_null(), other.drop_null()
+    one, other = without_nulls(one), without_nulls(other)
     type_ = one.type
     if pt.is_struct(type_):
         return all(same_values(a, b) for a, b in zip(one.flatten(), other.flatten(), strict=True))

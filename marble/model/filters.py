@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.model.batches import Batches
+from marble.model.selection import filter_rows
 
 
 def filter_batches(
@@ -34,7 +35,7 @@ def filter_batches(
 
     def kept() -> Iterator[pa.RecordBatch]:
         for batch in source:
-            rows = batch.filter(filter)
+            rows = filter_rows(batch, filter)
             if rows.num_rows:
                 yield pa.RecordBatch.from_arrays([rows.column(name) for name in names], schema=schema)
 

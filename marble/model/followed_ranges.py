@@ -22,6 +22,7 @@ import pyarrow.compute as pc
 
 from marble.model.changes import DELETE_RANGE, END, KEY, OPERATION, ChangeStep
 from marble.model.key_ranges import KeyRanges, KeySpan
+from marble.model.selection import filter_rows
 
 NOT_YET: Final = 0
 """The position of a partition whose source has not said its last word."""
@@ -113,7 +114,7 @@ def unfollowed(spans: Mapping[int, KeySpan], ranges: KeyRanges) -> list[int]:
 
 def _before(batch: pa.RecordBatch, end: bytes) -> pa.RecordBatch | None:
     """What of a state is about keys before `end`."""
-    batch = batch.filter(pc.less(batch[KEY], pa.scalar(end, pa.binary())))
+    batch = filter_rows(batch, pc.less(batch[KEY], pa.scalar(end, pa.binary())))
     if not batch.num_rows:
         return None
     ends = pc.if_else(pc.equal(batch[OPERATION], DELETE_RANGE), pa.scalar(end, pa.binary()), batch[END])

@@ -24,6 +24,7 @@ from marble.errors import UsageError, check
 from marble.model.joint_changes import HeldPart
 from marble.model.key_ranges import KeySpan
 from marble.model.partitioning import Partitioning, group_of
+from marble.model.selection import without_nulls
 from marble.model.table_options import DEFAULT_OPTIONS, TableOptions
 from marble.model.whole_numbers import FloatPromise
 
@@ -176,7 +177,7 @@ class TableInfo:
         # Apply goes through many small batches: it passes over columns that may hold anything, and a count of nulls
         # says enough of the others, unless the flag is set.
         checked = [(i, field) for i, field in enumerate(self.schema) if field.name in self.key or _is_required(field)]
-        flags = [has_required_child(field.type) or pt.is_floating(field.type) for _, field in checked]
+        flags = [_has_required_child(field.type) or pt.is_floating(field.type) for _, field in checked]
         keep("_checked", tuple((i, field, flag) for (i, field), flag in zip(checked, flags, strict=True)))
 
     @property
@@ -482,12 +483,12 @@ def _check_column(column: pa.Array, field: pa.Field, table: TableInfo) -> None:
             raise wrong("is in the key and is NaN", column.is_nan(), "NaN has no order")
     elif not field.nullable and column.null_count:
         raise wrong("must not be null, but is", column.is_null(), "fill it")
-    if has_required_child(field.type):
+    if _has_required_child(field.type):
         _check_children(column, f"table {table.name!r}: column {field.name!r}")
 
 
 def _is_required(field: pa.Field) -> bool:
-    return not field.nullable or has_required_child(field.type)
+    return not field.nullable or _has_required_child(field.type)
 
 
 def _first(mask: pa.BooleanArray) -> int:
@@ -501,23 +502,25 @@ def _children(type_: pa.DataType) -> list[pa.Field]:
     return [type_.field(i) for i in range(type_.num_fields)]
 
 
-def has_required_child(type_: pa.DataType) -> bool:
+def _has_required_child(type_: pa.DataType) -> bool:
     return any(_is_required(child) for child in _children(type_))
 
 
 def _check_children(column: pa.Array, where: str) -> None:
     """Look for nulls where a nested field forbids them, below rows that are themselves there."""
+    if len(column) == 0:
+        return  # Its one offset may point anywhere: Arrow writes it so, finds that valid, and aborts in `flatten`.
     if pt.is_struct(column.type):
-        values = column.flatten() if column.null_count == 0 else column.drop_null().flatten()
+        values = without_nulls(column).flatten()
     elif pt.is_map(column.type):
-        entries = column.drop_null()
-        values = [entries.items.slice(*_span(entries))]
+        entries = without_nulls(column)
+        values = [entries.values.field(1).slice(*_span(entries))]
     else:
-        values = [column.drop_null().flatten()]
+        values = [without_nulls(column).flatten()]
     for child, below in zip(_children(column.type), values, strict=True):
         if not child.nullable and below.null_count:
             raise UsageError(f"{where}: the nested field {child.name!r} must not be null, but is: fill it")
-        if has_required_child(child.type):
+        if _has_required_child(child.type):
             _check_children(below, where)
 
 

@@ -27,6 +27,7 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView, expired_rows, here
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows
 from marble.node.held_reads import holding
 from marble.node.local import LocalBackend
 from marble.transport.port.authentication import demand
@@ -159,7 +160,7 @@ def _scan(
         rows = scan_small(_reader_of(view), read, keys.lower, keys.upper, reverse, most)
         if rows is None:
             break
-        living = rows.filter(pc.invert(expired_rows(rows, info, view.expired_until)))
+        living = filter_rows(rows, pc.invert(expired_rows(rows, info, view.expired_until)))
         if rows.num_rows < most or living.num_rows >= limit:
             return living.select(range(len(columns))).slice(0, min(limit, living.num_rows))
     return None
