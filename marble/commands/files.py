@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble.database.values import TICKS_PER_S, is_binary, is_text, with_leaves
+from marble.database.values import TICKS_PER_S, is_binary, is_text, loosened, with_leaves
 from marble.errors import UsageError
 
 FORMULA: Final = "^'*[=+\\-@\t\r＝＋－＠]"
@@ -62,11 +62,11 @@ def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch],
 
 @contextlib.contextmanager
 def csv_writer(file: IO[bytes], schema: pa.Schema, plain: bool = False) -> Iterator[Write]:
-    """Comma-separated UTF-8 with a header; lists and structs as JSON. Null is nothing, and empty text is ``""``."""
+    """Comma-separated UTF-8 with a header; lists, structs and intervals as JSON. Null is nothing, and empty text is ``""``."""
     import pyarrow.csv
 
     def as_text(column: pa.Array, type_: pa.DataType) -> pa.Array:
-        if pt.is_nested(column.type):
+        if pt.is_nested(column.type) or pt.is_interval(column.type):
             return pa.array([None if value is None else _json(value) for value in as_python(column)], type_)
         if is_binary(column.type):
             return pa.array([None if value is None else value.hex() for value in column.to_pylist()], type_)
@@ -100,7 +100,8 @@ def _no_formula(column: pa.Array) -> pa.Array:
 
 def _csv_type(type_: pa.DataType) -> pa.DataType:
     local = pt.is_timestamp(type_) and type_.tz not in (None, "UTC")
-    return pa.string() if pt.is_nested(type_) or is_binary(type_) or pt.is_string_view(type_) or local else type_
+    spelled = pt.is_nested(type_) or pt.is_interval(type_) or is_binary(type_) or pt.is_string_view(type_)
+    return pa.string() if spelled or local else type_
 
 
 def _local_times(moments: pa.Array) -> pa.Array:
@@ -155,9 +156,9 @@ def as_python(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """The values of `column`; times that Python's own types cannot hold, such as those of nanoseconds, as text."""
     spoken = with_leaves(column.type, lambda type_: pa.string() if _is_finer(type_) else type_)
     try:
-        return (column.cast(spoken) if spoken != column.type else column).to_pylist()  # type: ignore[no-any-return]
+        return (column.cast(loosened(spoken)) if spoken != column.type else column).to_pylist()  # type: ignore[no-any-return]
     except (ValueError, OverflowError):
-        return column.cast(with_leaves(column.type, _without_times)).to_pylist()  # type: ignore[no-any-return]
+        return column.cast(loosened(with_leaves(column.type, _without_times))).to_pylist()  # type: ignore[no-any-return]
 
 
 def _is_finer(type_: pa.DataType) -> bool:
@@ -181,7 +182,11 @@ def _plain_value(value: Any) -> object:
 def _parquet_writer(file: IO[bytes], schema: pa.Schema, plain: bool) -> Iterator[Write]:
     import pyarrow.parquet
 
-    with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd") as writer:
+    try:
+        writer = pyarrow.parquet.ParquetWriter(file, schema, compression="zstd")
+    except pa.ArrowNotImplementedError as error:
+        raise UsageError(f"Parquet cannot hold all of these columns: write an .arrow file ({error})") from None
+    with writer:
         yield writer.write_batch
 
 

@@ -22,6 +22,7 @@ import pyarrow.dataset as ds
 from marble._core.expression import columns_in
 from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import alike
+from marble.database.values import cast_rows
 from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.filters import first_rows
@@ -194,7 +195,7 @@ class TableScanner:
     def _projected(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         try:
             chosen = batch.select(self._names)
-            return chosen if chosen.schema.equals(self.projected_schema) else chosen.cast(self.projected_schema)
+            return chosen if chosen.schema.equals(self.projected_schema) else cast_rows(chosen, self.projected_schema)
         except (KeyError, ValueError, pa.ArrowException) as error:
             raise UsageError(
                 f"table {self._table!r} has other columns than its dataset ({error.args[0]}): make that anew, by db.table(name).dataset()"

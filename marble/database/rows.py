@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble._core.validity import fault_of, mended
-from marble.database.values import cast, durations, is_midnight, is_number, is_text
+from marble.database.values import cast, durations, is_midnight, is_number, is_text, loosened
 from marble.errors import UsageError
 from marble.model.alteration import carried, with_added
 from marble.model.schema import TableInfo, check_keys, check_rows, nearest, shown
@@ -177,13 +177,13 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
     if pt.is_fixed_size_list(wanted):
         size = wanted.list_size
         try:
-            column = column.cast(pa.list_(column.type.value_type, size))
+            column = column.cast(pa.list_(loosened(column.type.value_type), size))
         except pa.ArrowException as error:
             raise UsageError(f"{where}: each list must have {size} values: {error}") from None
         items = conform_column(column.values.slice(column.offset * size, len(column) * size), wanted.value_field, where)
         return pa.FixedSizeListArray.from_arrays(items, type=wanted, mask=column.is_null())
     kind, like = (pa.LargeListArray, pa.large_list) if pt.is_large_list(wanted) else (pa.ListArray, pa.list_)
-    column = column.cast(like(column.type.value_type))
+    column = column.cast(like(loosened(column.type.value_type)))
     offsets, first, count = _extent(column)
     items = conform_column(column.values.slice(first, count), wanted.value_field, where)
     return kind.from_arrays(offsets, items, type=wanted, mask=column.is_null())

@@ -20,7 +20,7 @@ from marble.database.sql_adjustments import adjustment
 from marble.database.sql_columns import check_told_apart, in_sql, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
-from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column, is_text
+from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column, cast_rows, is_text
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, InvariantError, UsageError
 from marble.model.conditions import ConditionKind
@@ -268,11 +268,11 @@ def judged(
     """
     if rows.num_rows == 0:
         return rows, ()
-    shown = pa.table(rows).cast(in_sql(info).lookup_schema)
+    shown = pa.table(cast_rows(rows, in_sql(info).lookup_schema))
     shown = shown.append_column(ROW, pa.array(range(rows.num_rows), pa.int64()))
     if excluded is not None:
         fields = [in_sql(info).lookup_schema.field(name) for name in excluded.schema.names]
-        shown = shown.append_column("excluded", excluded.cast(pa.schema(fields)).to_struct_array())
+        shown = shown.append_column("excluded", cast_rows(excluded, pa.schema(fields)).to_struct_array())
     found = asking.ask(wanted.query(ROW), asking.parameters, {wanted.table: shown})
     places = found.column(0).combine_chunks()
     if len(places.unique()) < len(places):

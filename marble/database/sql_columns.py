@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble._core.expression import columns_in
-from marble.database.values import as_column, durations, with_leaves
+from marble.database.values import as_column, cast_rows, durations, loosened, with_leaves
 from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
@@ -45,7 +45,8 @@ def check_told_apart(info: TableInfo, named: Sequence[str]) -> None:
 
 def in_sql(info: TableInfo) -> TableInfo:
     """`info` with the types that its columns have in SQL."""
-    fields = [field.with_type(with_leaves(field.type, _known)) for field in info.schema]
+    known = [(field, with_leaves(field.type, _known)) for field in info.schema]
+    fields = [field if type_ == field.type else field.with_type(loosened(type_)) for field, type_ in known]
     return info if fields == list(info.schema) else dataclasses.replace(info, schema=pa.schema(fields))
 
 
@@ -74,7 +75,7 @@ def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
             fields = [
                 shown.schema.field(name) if name in changed else batch.schema.field(name) for name in batch.schema.names
             ]
-            found = batch.cast(pa.schema(fields))
+            found = cast_rows(batch, pa.schema(fields))
             if late:
                 if (kept := filter_rows(found, request.filter)).num_rows:
                     yield kept.select(list(names))

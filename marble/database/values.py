@@ -126,6 +126,25 @@ def with_leaves(type_: pa.DataType, change: Callable[[pa.DataType], pa.DataType]
     return pa.large_list(items) if pt.is_large_list(type_) or pt.is_large_list_view(type_) else pa.list_(items)
 
 
+def loosened(type_: pa.DataType) -> pa.DataType:
+    """`type_` with nulls allowed at any depth. Arrow casts to no other, if a required field lies below a null."""
+    if pt.is_struct(type_):
+        return pa.struct([(field.name, loosened(field.type)) for field in type_])
+    if pt.is_map(type_):
+        return pa.map_(loosened(type_.key_type), loosened(type_.item_type))
+    if pt.is_fixed_size_list(type_):
+        return pa.list_(loosened(type_.value_type), type_.list_size)
+    if pt.is_list(type_) or pt.is_large_list(type_):
+        return (pa.list_ if pt.is_list(type_) else pa.large_list)(loosened(type_.value_type))
+    return type_
+
+
+def cast_rows(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """As Arrow's `cast`, but columns that have their type stay as they are: see `loosened`."""
+    pairs = zip(rows.columns, schema.types, strict=True)
+    return pa.RecordBatch.from_arrays([each if each.type == to else each.cast(to) for each, to in pairs], schema=schema)
+
+
 def _is_written(type_: pa.DataType) -> bool:
     """Whether text can say a value of this type."""
     return bool(

@@ -93,7 +93,7 @@ def _merged(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> 
         given = written.column(field.name)
         if operators.get(field.name) == "count":
             given = pa.repeat(pa.scalar(1, field.type), len(given))
-        columns.append(pa.concat_arrays([mine.cast(field.type), given]))
+        columns.append(pa.concat_arrays([mine if mine.type == field.type else mine.cast(field.type), given]))
     rows = pa.RecordBatch.from_arrays(columns, schema=pa.schema([field.with_nullable(True) for field in info.schema]))
     if written.num_rows == 1:
         ordered, ends = rows, np.array([rows.num_rows])

@@ -154,6 +154,26 @@ def test_a_file_is_there_whole_or_as_it_was(tmp_path: Path) -> None:
     assert (path.read_text(), len(list(tmp_path.iterdir()))) == ("before", 1)
 
 
+def test_intervals_are_written_or_refused_in_words(tmp_path: Path) -> None:
+    rows = pa.record_batch({"id": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
+    write_file(tmp_path / "a.csv", rows.schema, iter([rows]))
+    assert pyarrow.csv.read_csv(tmp_path / "a.csv")["span"].to_pylist() == ["[1, 2, 3]"]
+    with pytest.raises(UsageError, match=r"write an \.arrow file"):
+        write_file(tmp_path / "a.parquet", rows.schema, iter([rows]))
+
+
+def test_a_file_that_breaks_off_among_its_rows_is_named(
+    capfd: pytest.CaptureFixture[str], data: str, tmp_path: Path
+) -> None:
+    path = tmp_path / "rows.arrows"
+    with pa.ipc.new_stream(path, SCHEMA) as writer:
+        writer.write_table(ROWS)
+    path.write_bytes(path.read_bytes()[: len(SCHEMA.serialize()) + 20])
+    status, _, said = run(capfd, "load", data, "orders", str(path))
+    assert status == 2
+    assert "rows.arrows: cannot be read as Arrow" in said
+
+
 def test_text_cannot_move_the_cursor() -> None:
     day = str(datetime.date(2024, 1, 2))
     lines = list(as_lines(("a", "b"), [("x\x1b[31m\n", "1"), ("東京", day)], (False, True)))

@@ -360,7 +360,7 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
         if isinstance(column.type, pa.BaseExtensionType) and column.type != field.type:
             column = stored(column, as_text=is_text(field.type))
         try:
-            return column.cast(field.type)
+            return column if column.type == field.type else column.cast(field.type)
         except pa.ArrowException as error:
             raise UsageError(
                 f"{name}: column {field.name!r} is {column.type}, and cannot be {field.type}: {error}"
@@ -373,18 +373,24 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
     return Rows(schema, batches, rows.where, untyped)
 
 
+@contextlib.contextmanager
+def _reading(name: str, what: str, open_: Open) -> Iterator[IO[bytes]]:
+    try:
+        with open_() as file:
+            yield file
+    except (OSError, pa.ArrowException) as error:
+        raise UsageError(f"{name}: cannot be read as {what}: {error}") from None
+
+
 def _parquet(name: str, open_: Open) -> Rows:
     import pyarrow.parquet
 
     def batches() -> Iterator[pa.RecordBatch]:
-        with open_() as file:
+        with _reading(name, "Parquet", open_) as file:
             yield from pyarrow.parquet.ParquetFile(file).iter_batches()
 
-    try:
-        with open_() as file:
-            return Rows(pyarrow.parquet.ParquetFile(file).schema_arrow, batches, _by_row(name))
-    except (OSError, pa.ArrowException) as error:
-        raise UsageError(f"{name}: cannot be read as Parquet: {error}") from None
+    with _reading(name, "Parquet", open_) as file:
+        return Rows(pyarrow.parquet.ParquetFile(file).schema_arrow, batches, _by_row(name))
 
 
 def _batches_of(file: IO[bytes]) -> Iterator[pa.RecordBatch]:
@@ -400,14 +406,11 @@ def _batches_of(file: IO[bytes]) -> Iterator[pa.RecordBatch]:
 
 def _arrow(name: str, open_: Open, is_file: bool) -> Rows:
     def batches() -> Iterator[pa.RecordBatch]:
-        with open_() as file:
+        with _reading(name, "Arrow", open_) as file:
             if is_file:
                 yield from _batches_of(file)
             else:
                 yield from pa.ipc.open_stream(file)
 
-    try:
-        with open_() as file:
-            return Rows((pa.ipc.open_file if is_file else pa.ipc.open_stream)(file).schema, batches, _by_row(name))
-    except (OSError, pa.ArrowException) as error:
-        raise UsageError(f"{name}: cannot be read as Arrow: {error}") from None
+    with _reading(name, "Arrow", open_) as file:
+        return Rows((pa.ipc.open_file if is_file else pa.ipc.open_stream)(file).schema, batches, _by_row(name))
