@@ -187,7 +187,9 @@ class Plan:
     """Followers, too, have reads confirmed by who borrows their logs. That changes all that follows in a history, so only one plan has
     it: planted bugs and former faults need the others' histories as they are."""
     row_reads: bool = False
-    """A read at such a leader waits only until the writes of its row are applied. One plan has it, for the same reason."""
+    """A read at such a leader waits only until the writes of its row are applied. Few plans have it, for the same reason."""
+    all_calls: bool = False
+    """Such a leader also takes deletes, additions, merged writes and writes of sessions, and answers when they are applied. One has it."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0
@@ -337,6 +339,21 @@ PLANS: Final[dict[str, Plan]] = {
             load=Load(clients=2, purchases=8.0),
             tables=TableFiles(load=2.0, retention=8),
             snapshot_distance=20,
+        ),
+        # All kinds of changes come as calls, most with sessions, and their leaders crash between commit and answer.
+        replace(
+            _CALM,
+            name="calls",
+            network=NetworkFaults(500, cuts=0.2, cut_us=2_000_000),
+            process=ProcessFaults(0.15, 0.05, 500_000, elections=0.2),
+            operations=Operations(transfers=0.2),
+            load=Load(clients=8, think_us=30_000, timeout_us=500_000, keys=4, deletes=0.2, exact=0.8, purchases=8.0),
+            tables=TableFiles(load=8.0, retention=8),
+            apply_us=30 * MILLISECOND,
+            lending=0.9,
+            older=0.0,
+            row_reads=True,
+            all_calls=True,
         ),
         # Files that are damaged or gone, at one node at a time: found before they are believed, and fetched from a peer that has them.
         replace(

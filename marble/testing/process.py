@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import slots_of_change
-from marble._core.plain import plain_table
+from marble._core.plain import checked_table, is_as_given, plain_keys, plain_table
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -51,6 +51,9 @@ PIECE_BYTES_MAX: Final = 512
 
 CALLED: Final = frozenset({EntryKind.TRANSACTION, EntryKind.CONDITIONAL, EntryKind.LEASE})
 """What clients' streams of calls bring without Python (``marble/fast_path/called_changes.hpp``)."""
+
+ALL_CALLED: Final = CALLED | {EntryKind.WRITE, EntryKind.DELETE, EntryKind.ADJUSTMENT}
+"""And in lines (``write_lines.hpp``); see `marble.testing.plan.Plan.all_calls`."""
 
 LOG_BYTES_MAX: Final = 96 * 1024
 """Three segments: a group that seldom writes has to let go of the log."""
@@ -228,12 +231,18 @@ class SimulatedProcess:
     def propose(self, group: int, proposal: Proposal, future: Future[Committed]) -> None:
         """Take a client's write."""
         borrower = self._borrowers.get(group)
+        all_calls = self._context.plan.all_calls
         plain = proposal.kind is EntryKind.WRITE and not proposal.session
-        called = proposal.kind in CALLED and self._knows(group, proposal.kind)
+        if plain and all_calls:
+            info = self.replicas[group].machine.catalog.by_id.get(proposal.table)
+            plain = info is not None and is_as_given(info)
+        called = proposal.kind in (ALL_CALLED if all_calls else CALLED) and self._knows(group, proposal.kind)
         if borrower is not None and (plain or called) and self._loop.chance(0.5):
             self._groups.settle()
             if borrower.write(proposal, future, until_applied=not plain, slots=self._slots(group, proposal)):
                 self._context.injected["writes taken by borrowers"] += 1
+                if all_calls and not plain:
+                    self._context.injected[f"calls of kind {proposal.kind.name}"] += 1
                 return
         self.replicas[group].offers.append((proposal, future))
         self._pump_soon()
@@ -244,14 +253,17 @@ class SimulatedProcess:
             return []
         assert proposal.payload is not None
         infos = self.replicas[group].machine.catalog.by_id
-        written = proposal.kind is EntryKind.WRITE
-        operations = [] if written else payload.operations_done(proposal.kind, proposal.payload)
-        slots: list[int] = []
-        for table in [proposal.table] if written else [each.table for each in operations]:
-            if table not in infos or (plain := plain_table(infos[table])) is None:
-                return []
-            slots += slots_of_change(plain, payload.decode_rows(proposal.payload, infos[table]) if written else None)
-        return slots
+        if proposal.kind in payload.TOGETHER:
+            tables = [infos.get(each.table) for each in payload.operations_done(proposal.kind, proposal.payload)]
+            known = [plain for info in tables if info is not None and (plain := plain_table(info)) is not None]
+            return [slot for plain in known for slot in slots_of_change(plain)] if len(known) == len(tables) else []
+        info = infos.get(proposal.table)
+        if info is None or info.id != proposal.table:
+            return []
+        if proposal.kind is EntryKind.WRITE:
+            return slots_of_change(checked_table(info), payload.decode_rows(proposal.payload, info))
+        keys = plain_keys(info)
+        return [] if keys is None else slots_of_change(keys, payload.decode_keys(proposal.payload, info))
 
     def changes_at_commit(
         self, group: int, since: int, tables: Sequence[int]

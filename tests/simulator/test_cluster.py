@@ -57,6 +57,12 @@ def test_no_call_is_forgotten_by_a_leader_that_rebuilds_its_tables() -> None:
     assert simulate(SWARM_FILES, 686254302, 10_000).acknowledged > 10
 
 
+def test_each_kind_of_change_comes_as_a_call() -> None:
+    injected = simulate("calls", 1, STEPS).injected
+    kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
+    assert [kind for kind in kinds if not injected.get(f"calls of kind {kind}")] == []
+
+
 def test_a_refused_write_keeps_no_files() -> None:
     """In this history one is applied together with the entry behind which a snapshot is taken."""
     assert simulate(SWARM_FILES, 2514048142, 10_000).injected["conditions that did not hold"] > 0
