@@ -15,7 +15,7 @@
 #include "arrow/io/memory.h"
 #include "arrow/ipc/api.h"
 #include "arrow/util/bit_util.h"
-#include "empty_children.hpp"
+#include "empty_columns.hpp"
 
 namespace marble {
 
@@ -90,7 +90,7 @@ inline Result<std::shared_ptr<RecordBatch>> DecodePayload(std::shared_ptr<Buffer
   auto metadata = arrow::SliceBuffer(buffer, 8, metadata_length);
   auto body = arrow::SliceBuffer(buffer, 8 + metadata_length);
   static thread_local AlikeMessages alike;
-  if (auto known = alike.Read(*metadata, body, schema)) return MendEmptyChildren(std::move(known));
+  if (auto known = alike.Read(*metadata, body, schema)) return MendEmptyColumns(std::move(known));
   ARROW_ASSIGN_OR_RAISE(auto message, arrow::ipc::Message::Open(metadata, body));
   if (message->type() != arrow::ipc::MessageType::RECORD_BATCH) return Status::Invalid("a payload without record batch");
   if (message->metadata_version() != arrow::ipc::MetadataVersion::V5) return Status::Invalid("a payload not of IPC V5");
@@ -105,7 +105,7 @@ inline Result<std::shared_ptr<RecordBatch>> DecodePayload(std::shared_ptr<Buffer
                                                                 arrow::ipc::IpcReadOptions::Defaults()));
   alike.Learn(*metadata, *body, body_length, *batch);
   ARROW_RETURN_NOT_OK(batch->Validate());
-  return MendEmptyChildren(std::move(batch));
+  return MendEmptyColumns(std::move(batch));
 }
 
 // The encapsulated IPC message of `batch`, its end filled with zeros to a whole number of 64 bytes.

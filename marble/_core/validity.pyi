@@ -3,7 +3,7 @@
 import pyarrow as pa
 
 def mended(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """`batch` so that Arrow's own functions bear it: see ``empty_children.hpp``. Mostly the same object."""
+    """`batch` so that Arrow's own functions bear it: see ``empty_columns.hpp``. Mostly the same object."""
 
 def fault_of(batch: pa.RecordBatch, full: bool = True) -> str:
     """What is wrong with `batch`, in Arrow's words; empty if nothing is.

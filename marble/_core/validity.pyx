@@ -19,18 +19,18 @@ cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
     int64_t TotalBufferSize(const CRecordBatch& batch)
 
 
-cdef extern from "empty_children.hpp" namespace "marble":
-    shared_ptr[CRecordBatch] MendEmptyChildren(shared_ptr[CRecordBatch] batch)
+cdef extern from "empty_columns.hpp" namespace "marble":
+    shared_ptr[CRecordBatch] MendEmptyColumns(shared_ptr[CRecordBatch] batch)
 
 
 import_pyarrow()
 
 
 def mended(batch):
-    """`batch` so that Arrow's own functions bear it: see ``empty_children.hpp``."""
+    """`batch` so that Arrow's own functions bear it: see ``empty_columns.hpp``."""
     cdef CResult[shared_ptr[CRecordBatch]] given = unwrap_batch(batch)
     raise_status(given.status())
-    cdef shared_ptr[CRecordBatch] made = MendEmptyChildren(given.ValueOrDie())
+    cdef shared_ptr[CRecordBatch] made = MendEmptyColumns(given.ValueOrDie())
     return batch if made == given.ValueOrDie() else wrap_batch(made)
 
 

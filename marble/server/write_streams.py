@@ -101,7 +101,7 @@ class WriteStreams:
         """
         name, verb = path
         wire.check_texts(reader.schema)
-        has_children = any(each.num_fields or pa.types.is_dictionary(each) for each in reader.schema.types)
+        has_children = any(map(_has_children, reader.schema.types))
         write = self._backend.write_entry if verb == wire.UPSERT else self._backend.delete_entry
 
         headers: CallHeaders = context.get_middleware(CallHeaders.KEY) or CallHeaders(True)
@@ -195,6 +195,10 @@ def chunks_of(reader: Any) -> Iterator[Any]:
             yield reader.read_chunk()
         except StopIteration:
             return
+
+
+def _has_children(type_: pa.DataType) -> bool:
+    return bool(type_.num_fields) or isinstance(type_, pa.DictionaryType | pa.BaseExtensionType)
 
 
 def _cut(batch: pa.RecordBatch, table: TableInfo, verb: str, bytes_max: int) -> Iterator[pa.RecordBatch]:

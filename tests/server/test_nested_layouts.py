@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.types as pt
 import pytest
 from nested_columns import some_column, some_field, values_of
@@ -78,14 +79,19 @@ def filled(db: marble.Database, rng: Random, name: str, **options: object) -> di
     """The rows of a new table, which are read in each way."""
     schema = pa.schema([("id", pa.int64()), some_field(rng, "value", rng.choice([1, 2, 2, 3]))])
     table = db.create_table(name, schema, ["id"], keep_before=rng.random() < 0.5, **options)
+    is_odd = pc.bit_wise_and(pc.field("id"), 1) == 1
     since, rows = table.delete([0]), {}
     for _ in range(12):
         rows |= write_some(db, table, rng)
         assert rows_of(table) == rows
+        odd = table.scan(filter=is_odd, between=(1, 5)).to_table()
+        assert odd["value"].to_pylist() == [rows[key] for key in (1, 3, 5) if key in rows]
         assert table.get_many([*rows])["value"].to_pylist() == [*rows.values()]
     if not table.partitions:
         changes = table.changes(since, until=table.delete([-1]), before=table.info.options.keep_before)
         assert {row["id"]: row["value"] for each in changes for row in each.to_pylist() if row["id"] >= 0} == rows
+    db.sql(f"update {name} set value = value where id % 2 = 0")
+    assert rows_of(table) == rows
     return rows
 
 
@@ -120,6 +126,19 @@ def test_any_client_of_flight_may_send_them(shared: Cluster, node: int, table: s
         assert not any(ack.error() for ack in shared.put(node, [name], batches))
         wanted = [value for each in batches for value in values_of(each["value"])]
         assert shared.get(node, name.encode())["value"].to_pylist() == wanted
+
+
+@pytest.mark.parametrize("place", ["column", "dictionary", "extension"])
+def test_the_offset_of_an_empty_list_is_followed_nowhere(shared: Cluster, node: int, table: str, place: str) -> None:
+    offset, items = pa.py_buffer(struct.pack("<i", 2**30)), pa.array([], pa.string())
+    lists = pa.Array.from_buffers(pa.list_(pa.string()), 0, [None, offset], children=[items])
+    if place == "dictionary":
+        lists = pa.DictionaryArray.from_arrays(pa.array([None], pa.int32()), lists)
+    elif place == "extension":
+        lists = pa.ListArray.from_arrays([0, 0], pa.ExtensionArray.from_storage(pa.opaque(lists.type, "a", "b"), lists))
+    rows = pa.record_batch({"id": pa.array(range(len(lists)), pa.int64()), "other": lists})
+    [ack] = shared.put(node, [table], [rows])
+    assert type(ack.error()) is marble.UsageError
 
 
 def test_lists_that_end_beyond_their_items_are_refused(shared: Cluster, node: int, table: str) -> None:

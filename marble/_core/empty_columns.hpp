@@ -1,4 +1,4 @@
-// Nested lists and texts without rows, made harmless.
+// Lists and texts without rows, at any depth, made harmless.
 //
 // Arrow demands nothing of the one offset of such a column: it may be missing, or point anywhere, and Arrow's own writer leaves it so. Yet `nbytes` and
 // `flatten` follow it, and end the process. Rows that come from outside, or out of the log, go through here.
@@ -19,17 +19,17 @@
 namespace marble {
 
 inline bool HasStrayOffset(const arrow::ArrayData& column) {
-  const auto type = column.type->id();
-  const bool has_offsets = arrow::is_base_binary_like(type) || arrow::is_var_length_list(type);
-  if (column.length != 0 || !has_offsets || column.buffers.size() < 2 || column.offset < 0) return false;
+  if (column.length != 0 || column.buffers.size() < 2 || column.offset < 0) return false;
+  const auto type = column.type->storage_id();
+  if (!arrow::is_base_binary_like(type) && !arrow::is_var_length_list(type)) return false;
   const int64_t width = arrow::offset_bit_width(type) / 8;
   if (column.buffers[1] == nullptr || column.buffers[1]->size() / width <= column.offset) return true;
   const uint8_t* first = column.buffers[1]->data() + column.offset * width;
   return std::any_of(first, first + width, [](uint8_t byte) { return byte != 0; });
 }
 
-inline bool HasStrayChild(const std::shared_ptr<arrow::ArrayData>& column) {
-  return std::ranges::any_of(column->child_data, [](const auto& child) { return HasStrayOffset(*child) || HasStrayChild(child); });
+inline bool NeedsMending(const std::shared_ptr<arrow::ArrayData>& column) {
+  return column != nullptr && (HasStrayOffset(*column) || NeedsMending(column->dictionary) || std::ranges::any_of(column->child_data, NeedsMending));
 }
 
 inline std::shared_ptr<arrow::ArrayData> MendOffsets(const arrow::ArrayData& column) {
@@ -40,11 +40,12 @@ inline std::shared_ptr<arrow::ArrayData> MendOffsets(const arrow::ArrayData& col
     mended->offset = 0;
   }
   for (auto& child : mended->child_data) child = MendOffsets(*child);
+  if (column.dictionary != nullptr) mended->dictionary = MendOffsets(*column.dictionary);
   return mended;
 }
 
-inline std::shared_ptr<arrow::RecordBatch> MendEmptyChildren(std::shared_ptr<arrow::RecordBatch> batch) {
-  if (std::ranges::none_of(batch->column_data(), HasStrayChild)) return batch;
+inline std::shared_ptr<arrow::RecordBatch> MendEmptyColumns(std::shared_ptr<arrow::RecordBatch> batch) {
+  if (std::ranges::none_of(batch->column_data(), NeedsMending)) return batch;
   auto columns = batch->column_data();
   for (auto& column : columns) column = MendOffsets(*column);
   return arrow::RecordBatch::Make(batch->schema(), batch->num_rows(), std::move(columns));
