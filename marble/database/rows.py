@@ -25,7 +25,7 @@ _STRINGS: Final = (pa.string(), pa.large_string(), pa.string_view())
 _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view())
 
 _DECODED_BYTES_MAX: Final = 1 << 30
-"""Of a dictionary column, written out: far above any entry, and below what a few bytes could be made to grow to."""
+"""Of a dictionary column, or one of views of lists, written out: far above any entry, and below what a few bytes could be made to grow to."""
 
 
 def conform(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
@@ -174,6 +174,8 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
         keys = conform_column(pairs.field(0), wanted.key_field, where)
         items = conform_column(pairs.field(1), wanted.item_field, where)
         return pa.MapArray.from_arrays(offsets, keys, items, type=wanted, mask=column.is_null())
+    if pt.is_list_view(column.type) or pt.is_large_list_view(column.type):
+        column = _unviewed(column, where)
     if pt.is_fixed_size_list(wanted):
         size = wanted.list_size
         try:
@@ -187,6 +189,17 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
     offsets, first, count = _extent(column)
     items = conform_column(column.values.slice(first, count), wanted.value_field, where)
     return kind.from_arrays(offsets, items, type=wanted, mask=column.is_null())
+
+
+def _unviewed(views: pa.Array, where: str) -> pa.LargeListArray:
+    """Views of lists, written out. Arrow's cast takes their offsets for those of lists, and makes others, or invalid ones."""
+    lengths = views.value_lengths().cast(pa.int64()).fill_null(0)
+    ends = pa.concat_arrays([pa.array([0], pa.int64()), pc.cumulative_sum(lengths)])
+    # Views may share their items.
+    nbytes = ends[-1].as_py() * max(1, views.values.nbytes // max(1, len(views.values)))
+    if nbytes > _DECODED_BYTES_MAX:
+        raise UsageError(f"{where}: its lists have about {nbytes:,} bytes when written out: write fewer rows at a time")
+    return pa.LargeListArray.from_arrays(ends, views.flatten(), mask=views.is_null())
 
 
 def _extent(column: pa.Array) -> tuple[pa.Array, int, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import datetime
 import decimal
+from collections.abc import Callable
 
 import numpy as np
 import pyarrow as pa
@@ -296,6 +297,26 @@ def test_dictionaries_are_written_out() -> None:
     batch = rows(id=np.arange(2_000), name=large, score=np.zeros(2_000))
     with pytest.raises(UsageError, match="column 'name' cannot be read as string: it is 2,000,000,000 bytes"):
         conform(batch, table())
+
+
+@pytest.mark.parametrize("view", [pa.list_view, pa.large_list_view])
+@pytest.mark.parametrize("wanted", [pa.list_(pa.int8()), pa.large_list(pa.int64()), pa.list_(pa.int8(), 2)], ids=str)
+@pytest.mark.parametrize("places", [[0, 1, 2, 3], [0, 2], [3, 0, 0, 1], [1, 3]])
+def test_views_of_lists_are_written_out(
+    view: Callable[[pa.DataType], pa.DataType], wanted: pa.DataType, places: list[int]
+) -> None:
+    """They may be in any order, leave items out, and share them."""
+    lists = pa.array([[1, 2], None, [3, None], [5, 6]], view(pa.int8())).take(places)
+    found = conform(rows(id=places, v=lists), table(pa.schema([("id", pa.int64()), ("v", wanted)])))
+    found.validate(full=True)
+    assert found["v"].to_pylist() == lists.to_pylist()
+
+
+def test_views_that_share_much_are_refused() -> None:
+    starts, items = np.zeros(2_000, np.int32), pa.array(np.zeros(125_000))
+    batch = rows(id=np.arange(2_000), v=pa.ListViewArray.from_arrays(starts, starts + len(items), items))
+    with pytest.raises(UsageError, match="column 'v': its lists have about 2,000,000,000 bytes"):
+        conform(batch, table(pa.schema([("id", pa.int64()), ("v", pa.list_(pa.float64()))])))
 
 
 def test_conform_refuses_what_a_cast_cannot_hold() -> None:
