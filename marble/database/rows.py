@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
@@ -25,7 +26,7 @@ _STRINGS: Final = (pa.string(), pa.large_string(), pa.string_view())
 _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view())
 
 _DECODED_BYTES_MAX: Final = 1 << 30
-"""Of a dictionary column, or one of views of lists, written out: far above any entry, and below what a few bytes could be made to grow to."""
+"""Of dictionaries or views of lists, written out: far above any entry, and below what a few bytes could be made to grow to."""
 
 
 def conform(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
@@ -193,12 +194,13 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
 
 def _unviewed(views: pa.Array, where: str) -> pa.LargeListArray:
     """Views of lists, written out. Arrow's cast takes their offsets for those of lists, and makes others, or invalid ones."""
-    lengths = views.value_lengths().cast(pa.int64()).fill_null(0)
-    ends = pa.concat_arrays([pa.array([0], pa.int64()), pc.cumulative_sum(lengths)])
-    # Views may share their items.
-    nbytes = ends[-1].as_py() * max(1, views.values.nbytes // max(1, len(views.values)))
-    if nbytes > _DECODED_BYTES_MAX:
-        raise UsageError(f"{where}: its lists have about {nbytes:,} bytes when written out: write fewer rows at a time")
+    lengths = views.value_lengths().cast(pa.int64()).fill_null(0).to_numpy()
+    starts = views.offsets.to_numpy()[lengths > 0]
+    ended_before = np.searchsorted(np.sort(starts + lengths[lengths > 0]), np.sort(starts), "right")
+    sharing = int((np.arange(1, len(starts) + 1) - ended_before).max(initial=0))  # Most views of one item.
+    if sharing > 1 and (nbytes := sharing * views.values.nbytes) > _DECODED_BYTES_MAX:
+        raise UsageError(f"{where}: its lists have up to {nbytes:,} bytes when written out: write fewer rows at a time")
+    ends = pa.array(np.concatenate([[0], np.cumsum(lengths)]))
     return pa.LargeListArray.from_arrays(ends, views.flatten(), mask=views.is_null())
 
 

@@ -39,12 +39,20 @@ def without_nulls(column: pa.Array) -> pa.Array:
 def unsliced(rows: Rows) -> Rows:
     """The same values, for Arrow's functions that take rows."""
     if isinstance(rows, pa.Array):
-        return pa.concat_arrays([rows]) if _has_matrix(rows.type) else rows
+        return pa.concat_arrays([rows]) if _has_matrix(rows.type) and _is_sliced(rows) else rows
     if not any(map(_has_matrix, rows.schema.types)):
         return rows
     if isinstance(rows, pa.Table):
         return pa.Table.from_batches(map(unsliced, rows.to_batches()), rows.schema)
     return pa.RecordBatch.from_arrays([unsliced(column) for column in rows.columns], schema=rows.schema)
+
+
+def _is_sliced(column: pa.Array) -> bool:
+    if column.offset or not column.type.num_fields:
+        return bool(column.offset)
+    if pt.is_struct(column.type):
+        return any(_is_sliced(column.field(place)) for place in range(column.type.num_fields))
+    return _is_sliced(column.values)
 
 
 def _has_matrix(type_: pa.DataType) -> bool:

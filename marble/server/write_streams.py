@@ -101,7 +101,6 @@ class WriteStreams:
         """
         name, verb = path
         wire.check_texts(reader.schema)
-        has_children = any(map(_has_children, reader.schema.types))
         write = self._backend.write_entry if verb == wire.UPSERT else self._backend.delete_entry
 
         headers: CallHeaders = context.get_middleware(CallHeaders.KEY) or CallHeaders(True)
@@ -139,12 +138,9 @@ class WriteStreams:
             while chunk is not None:
                 stamp = None
                 try:
-                    if chunk.data is None:
-                        raise UsageError(f"table {name!r}: there is a message without rows in the stream")
+                    rows = _measurable(chunk.data, f"table {name!r}")
                     stamp = None if chunk.app_metadata is None else acks.decode_stamp(chunk.app_metadata)
                     still()
-                    # Before it is measured or passed on. Of flat columns that takes no more than their ends.
-                    rows = check_valid(chunk.data, f"table {name!r}", full=has_children)
                 except MarbleError as error:
                     receiver.refuse(error)
                 else:
@@ -195,6 +191,13 @@ def chunks_of(reader: Any) -> Iterator[Any]:
             yield reader.read_chunk()
         except StopIteration:
             return
+
+
+def _measurable(batch: pa.RecordBatch | None, where: str) -> pa.RecordBatch:
+    """The rows of a message, checked as far as it takes to measure them or pass them on: of flat columns only their ends."""
+    if batch is None:
+        raise UsageError(f"{where}: there is a message without rows in the stream")
+    return check_valid(batch, where, full=any(map(_has_children, batch.schema.types)))
 
 
 def _has_children(type_: pa.DataType) -> bool:

@@ -315,7 +315,7 @@ def test_views_of_lists_are_written_out(
 def test_views_that_share_much_are_refused() -> None:
     starts, items = np.zeros(2_000, np.int32), pa.array(np.zeros(125_000))
     batch = rows(id=np.arange(2_000), v=pa.ListViewArray.from_arrays(starts, starts + len(items), items))
-    with pytest.raises(UsageError, match="column 'v': its lists have about 2,000,000,000 bytes"):
+    with pytest.raises(UsageError, match="column 'v': its lists have up to 2,000,000,000 bytes"):
         conform(batch, table(pa.schema([("id", pa.int64()), ("v", pa.list_(pa.float64()))])))
 
 

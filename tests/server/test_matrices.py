@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Iterable
+from random import Random
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
+from nested_columns import some_column, some_field, values_of
 
 import marble
-from marble.model.selection import PLAN_ROWS_MAX, filter_rows
+from marble._core.validity import mended
+from marble.model.selection import PLAN_ROWS_MAX, filter_rows, take_rows
 
 MATRIX = pa.list_(pa.list_(pa.int32(), 2), 3)
 SCHEMA = pa.schema(
@@ -76,6 +79,17 @@ def test_who_follows_is_given_what_was_there(db: marble.Database, way: str) -> N
     changes = [each for batch in table.changes(since, until=until, before=True) for each in batch.to_pylist()]
     assert len(changes) >= 6
     assert [each["m"] for each in changes] == [row(each["id"], each["n"])["m"] for each in changes]
+
+
+def test_a_slice_is_found_at_any_depth() -> None:
+    rng = Random(1)
+    for _ in range(400):
+        inner = pa.list_(pa.list_(some_field(rng, "item", rng.choice([0, 0, 1])), 2), 2)
+        type_ = rng.choice([inner, pa.list_(inner), pa.struct([("m", inner)]), pa.map_(pa.int32(), inner)])
+        column = mended(pa.record_batch({"m": some_column(rng, type_, 3, rng.choice([0, 0, 0.1]))}))["m"]
+        values = values_of(column)
+        assert take_rows(column, [2, 0]).to_pylist() == [values[2], values[0]]
+        assert filter_rows(column, pa.array([False, True, True])).to_pylist() == values[1:]
 
 
 def test_an_expression_leaves_the_right_ones_of_many() -> None:
