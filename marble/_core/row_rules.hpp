@@ -16,13 +16,16 @@
 
 namespace marble {
 
+// Whether `column`, which has no nulls, is one of floats, of which one `is` so.
+template <typename Is>
+bool HasFloat(const arrow::ArrayData& column, Is is) {
+  const auto has = [&]<typename Float>(Float) { return std::ranges::any_of(std::span(column.GetValues<Float>(1), static_cast<size_t>(column.length)), is); };
+  return column.type->id() == arrow::Type::FLOAT ? has(float{}) : column.type->id() == arrow::Type::DOUBLE && has(double{});
+}
+
 // Whether `column` has what no key may have: a null, or NaN, which has no order.
 inline bool BreaksKey(const arrow::ArrayData& column) {
-  const auto has_nan = [&]<typename Float>(Float) {
-    return std::ranges::any_of(std::span(column.GetValues<Float>(1), static_cast<size_t>(column.length)), [](Float each) { return std::isnan(each); });
-  };
-  if (column.GetNullCount() != 0) return true;
-  return column.type->id() == arrow::Type::FLOAT ? has_nan(float{}) : column.type->id() == arrow::Type::DOUBLE && has_nan(double{});
+  return column.GetNullCount() != 0 || HasFloat(column, [](double each) { return std::isnan(each); });
 }
 
 // Whether `field`, or one that is nested in it, forbids nulls. The keys of a map are Arrow's to check.

@@ -250,6 +250,7 @@ class ChangeRun {
     }
     // Nobody asks for the keys of what is only written.
     const bool asks = step->part.kind != kWrite || NeedsRows(*step, table);
+    if (asks && HasZeroKey(*step, table)) return Stop::kOthers;
     if ((asks || !table.held.empty()) && !FindKeys(step, table)) return Stop::kOthers;
     std::vector<FoundRow> there;
     if (const Stop stop = asks ? Find(step, &changes, reads_files, &there) : Stop::kEnd; stop != Stop::kEnd) return stop;
@@ -262,6 +263,12 @@ class ChangeRun {
     std::vector<int> places = table.table.key;
     if (step.part.kind != kWrite) std::iota(places.begin(), places.end(), 0);
     return places;
+  }
+
+  // 0.0 and -0.0 are one key. The row that others find for it has the sign that was asked for; the one found here, that which was written.
+  static bool HasZeroKey(const Step& step, const ChangedTable& table) {
+    const auto is_zero = [](double each) { return each == 0; };
+    return std::ranges::any_of(KeyPlaces(step, table), [&](int place) { return HasFloat(*step.rows->column_data(place), is_zero); });
   }
 
   // Sets `keys`, if they are not known. False: others are to look at them, since somebody holds one.

@@ -141,8 +141,12 @@ def loosened(type_: pa.DataType) -> pa.DataType:
 
 def cast_rows(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
     """As Arrow's `cast`, but columns that have their type stay as they are: see `loosened`."""
-    pairs = zip(rows.columns, schema.types, strict=True)
-    return pa.RecordBatch.from_arrays([each if each.type == to else each.cast(to) for each, to in pairs], schema=schema)
+    columns = []
+    for column, field in zip(rows.columns, schema, strict=True):
+        if column.null_count and not field.nullable:
+            raise ValueError(f"column {field.name!r} has nulls")
+        columns.append(column if column.type == field.type else column.cast(field.type))
+    return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
 def _is_written(type_: pa.DataType) -> bool:

@@ -67,7 +67,7 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
   const Callbacks callbacks{&news, [](void* self) { ++*static_cast<std::atomic<int>*>(self); }, [](void*) { return false; },
                             [](void*, const char* what) { Check(false, what); }};
   Replicator replicator(group, 1, nullptr, 0, segment, callbacks);
-  const PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+  const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
   // Its fingerprint is made when it is first compared. Arrow guards that, unseen by the sanitizer.
   Check(table.schema->Equals(*Row(0)->schema(), true), "another schema");
   std::atomic<int> writing = kWriters;
@@ -223,7 +223,7 @@ struct Node {
   std::vector<std::unique_ptr<Replicator>> groups;
   bool lent[kGroups] = {};  // guarded as the group
   int slow = 0;
-  PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+  PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
 
   // As the engine does it. What becomes of every third nobody can tell.
   uint64_t Write(const SlowWrite& write) {
@@ -402,7 +402,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   server.groups[kGroups]->Lead(1, 1, 1, 1, 1 << 20);
   server.groups[kGroups]->Accept(true, 1);
   const auto open_line = [](void* self, const PartWrite& asked, uint32_t) {
-    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
     return OpenedLine{static_cast<Server*>(self)->groups[asked.group].get(), {table, 1 << 20, kIndexMax, asked.session, 0, 1}, 1};
   };
   CallsCallbacks callbacks{};
@@ -457,7 +457,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     while (!stream.Read().empty()) continue;
   });
   std::atomic<int> found = 0, refused = 0, changes = 0;
-  const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}, .codec = server.codec};
+  const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .key = {0}, .codec = server.codec};
   std::thread writing([&] {
     for (int64_t key = 0; !ended; ++key) {
       LocalWrite write;
@@ -542,7 +542,7 @@ void PlayEnded(const std::shared_ptr<FrameAppender>& segment) {
   group.Lead(1, 0, 0, 1, 1 << 20);
   group.Accept(true, 1);
   const auto open = [](void* self, const PartWrite& asked, uint32_t) {
-    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}};
+    const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
     return OpenedLine{static_cast<Replicator*>(self), {table, 1 << 20, kIndexMax, asked.session, 0, 1}, 1};
   };
   CallsCallbacks callbacks{};
@@ -582,7 +582,7 @@ int main() {
   segment->set_end(end);
   // What Arrow makes when it is first used, and all threads share: the sanitizer does not see how Arrow guards that.
   ProposalData first;
-  Check(ProposalOf({.id = 1, .schema = Row(0)->schema(), .required = {0}, .key = {0}}, 1 << 20, Row(0), &first), "no plain row");
+  Check(ProposalOf({.id = 1, .schema = Row(0)->schema(), .key = {0}}, 1 << 20, Row(0), &first), "no plain row");
   std::thread other([&] { Play(5, segment); });
   const std::vector<EntryRun> runs = Play(0, segment);
   other.join();

@@ -173,18 +173,21 @@ def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: 
 def test_floats_are_the_same_keys(
     key: pa.DataType, options: TableOptions, by_kernels: Callable[..., list[int]]
 ) -> None:
-    """The two zeros are one key, and a row has the sign that was written last. NaN is none."""
+    """The two zeros are one key, and their signs are the same in rows and in errors. NaN is no key."""
     rng, schema = random.Random(3), schema_of(pa.int64(), key)
 
     def entry(number: int) -> tuple[Proposal, int]:
-        keys = rng.choices([0.0, -0.0, 0.1, -inf, nan], [4, 4, 2, 2, 1], k=rng.choice([1, 1, 2]))
+        keys = rng.choices([0.0, -0.0, 0.1, -inf, nan], [4, 4, 8, 8, 1], k=rng.choice([1, 1, 2]))
         kind = rng.choice([ConditionKind.ABSENT, ConditionKind.EXISTS])
         written = write(schema, keys, [number] * len(keys)), 1
         deleted = Proposal(EntryKind.DELETE, 1, keys_of(schema, *keys)), 1
         demanded = on_condition(schema, payload.Condition(kind, 1, keys_of(schema, *keys), ()))
-        return rng.choice([written, written, deleted, demanded])
+        addend = pa.record_batch([keys[:1], [1]], schema=pa.schema([schema.field(1), schema.field(0)]))
+        addition = payload.Operation(EntryKind.ADD, 1, payload.encode_rows(addend), ("value",))
+        added = Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional([], [addition])), 1
+        return rng.choice([written, written, deleted, demanded, added])
 
-    turns = [[entry(4 * turn + number) for number in range(4)] for turn in range(60)]
+    turns = [[entry(4 * turn + number) for number in range(4)] for turn in range(150)]
     assert sum(by_kernels(schema, options, turns)) > 150
 
 
