@@ -5,12 +5,13 @@ from __future__ import annotations
 import datetime
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.fs as pafs
 import pytest
-from server.cluster import WAIT_S, Cluster
+from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
 from marble.commands.backup import backup, restore
@@ -108,6 +109,11 @@ def _said(moment_us: int) -> str:
     return datetime.datetime.fromtimestamp(moment_us / 1e6, datetime.UTC).isoformat()
 
 
+def last_backup_s(server: marble.RaftServer) -> float:
+    (line,) = (line for line in server.get_metrics_text().splitlines() if line.startswith("marble_backup_last_success"))
+    return float(line.split()[1])
+
+
 def test_of_a_cluster_whose_metrics_tell_of_it(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     cluster, place = make_cluster(4), tmp_path / "kept"
     url = "grpc://" + ",".join(cluster.config.endpoints.values())
@@ -120,10 +126,8 @@ def test_of_a_cluster_whose_metrics_tell_of_it(make_cluster: Callable[..., Clust
         db.table("p").write(rows("two", 100))
         assert main(["backup", url, str(place)]) == 0
     for server in cluster.servers.values():
-        (line,) = (
-            line for line in server.get_metrics_text().splitlines() if line.startswith("marble_backup_last_success")
-        )
-        assert begun <= float(line.split()[1]) <= time.time()
+        # Metrics may be older than both backups, which take a moment only.
+        assert begun <= eventually(partial(last_backup_s, server), "the backup among the metrics") <= time.time()
     for name, when, value in (("now", None, "two"), ("then", then, "one")):
         restore(place, tmp_path / name, "other", {1: "127.0.0.1:1"}, moment_us=when)
         Repository(place).take_out(SystemFiles(tmp_path), f"{name}-out", str, moment_us=when)
