@@ -188,7 +188,7 @@ def test_floats_are_the_same_keys(
         return rng.choice([written, written, deleted, demanded, added])
 
     turns = [[entry(4 * turn + number) for number in range(4)] for turn in range(150)]
-    assert sum(by_kernels(schema, options, turns)) > 150
+    assert sum(by_kernels(schema, options, turns)) > 280
 
 
 def test_a_null_that_is_forbidden_in_a_list_is_refused_alone(by_kernels: Callable[..., list[int]]) -> None:
