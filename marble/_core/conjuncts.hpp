@@ -1,14 +1,12 @@
 // What a filter demands of single columns: its conjuncts that compare a column with a constant.
 //
-// A filter comes as the bytes that pyarrow pickles an expression as; Arrow reads them back. Conjuncts of any other form
-// are left out, so what is found here is necessary for a row to pass, not sufficient.
+// Conjuncts of any other form are left out, so what is found here is necessary for a row to pass, not sufficient.
 // Ownership: values are copies. Thread safety: pure functions.
 #pragma once
 
 #include "key_codec.hpp"
 
 #include <arrow/array/array_base.h>
-#include <arrow/buffer.h>
 #include <arrow/builder.h>
 #include <arrow/compute/api_scalar.h>
 #include <arrow/compute/expression.h>
@@ -33,10 +31,9 @@ struct Conjunct {
 
 class ConjunctFinder {
  public:
-  static arrow::Status Find(std::shared_ptr<arrow::Buffer> filter, std::vector<Conjunct>* out) noexcept {
+  static arrow::Status Find(const arrow::compute::Expression& filter, std::vector<Conjunct>* out) noexcept {
     return Guarded([&]() -> arrow::Status {
-      ARROW_ASSIGN_OR_RAISE(const auto expression, arrow::compute::Deserialize(std::move(filter)));
-      Add(expression, 0, out);
+      Add(filter, 0, out);
       return arrow::Status::OK();
     });
   }

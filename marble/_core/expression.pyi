@@ -29,6 +29,14 @@ def key_bounds(filter: pc.Expression, key_schema: pa.Schema) -> tuple[bytes, byt
         `key_schema` is not that of a key.
     """
 
+def conjuncts(filter: pc.Expression) -> list[tuple[str, str, pa.Scalar | pa.Array]]:  # noqa: A002
+    """What a filter demands of single columns: triples of column, operator and constant.
+
+    Operators are ``==``, ``<``, ``<=``, ``>``, ``>=``, ``starts_with`` and ``in``, whose constant is an array. Every row
+    that passes the filter fulfils all of them; constants are never null, and of the type that the filter gives them.
+    Parts of the filter that have another form are left out.
+    """
+
 def expression_type(expression: pc.Expression, schema: pa.Schema) -> pa.DataType:
     """Return the type of what `expression` gives for each row of `schema`.
 
@@ -39,7 +47,7 @@ def expression_type(expression: pc.Expression, schema: pa.Schema) -> pa.DataType
     """
 
 def columns_in(expression: pc.Expression) -> set[str] | None:
-    """Return the names of the columns that `expression` refers to, None if it refers to any by position or within another."""
+    """Return the names of the columns that `expression` looks at, or into; None if it refers to any by position."""
 
 @final
 class RowFilter:

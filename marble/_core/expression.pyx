@@ -10,10 +10,10 @@ from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.string cimport string
 from libcpp.vector cimport vector
-from marble._core.arrow_face cimport batch_of, import_pyarrow, raise_status, schema_of, wrap_batch, wrap_type
+from marble._core.arrow_face cimport batch_of, import_pyarrow, raise_status, schema_of, wrap_array, wrap_batch, wrap_type
 from pyarrow._compute cimport Expression
 from pyarrow.includes.common cimport CStatus
-from pyarrow.includes.libarrow cimport CDataType, CExpression, CRecordBatch, CSchema
+from pyarrow.includes.libarrow cimport CArray, CDataType, CExpression, CRecordBatch, CScalar, CSchema
 
 from marble.errors import UsageError
 
@@ -51,6 +51,20 @@ cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py::internal":
     int check_status(const CStatus& status) except -1
 
 
+cdef extern from "conjuncts.hpp" namespace "marble" nogil:
+    cdef cppclass CConjunct "marble::Conjunct":
+        string column
+        string op
+        shared_ptr[CScalar] value
+        shared_ptr[CArray] values
+
+    CStatus find_conjuncts "marble::ConjunctFinder::Find"(const CExpression& filter, vector[CConjunct]* out) noexcept
+
+
+cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
+    object wrap_scalar(const shared_ptr[CScalar]& scalar)
+
+
 cdef extern from "row_filter.hpp" namespace "marble" nogil:
     cdef cppclass CRowFilter "const marble::RowFilter":
         CStatus Apply(const shared_ptr[CRecordBatch]& batch, shared_ptr[CRecordBatch]* out) noexcept
@@ -71,6 +85,16 @@ def key_bounds(Expression filter not None, key_schema):
     if not find_bounds(filter.unwrap(), codec.get()[0], &bounds):
         return None
     return bounds.lower, bounds.upper if bounds.has_upper else None
+
+
+def conjuncts(Expression filter not None):
+    cdef vector[CConjunct] found
+    raise_status(find_conjuncts(filter.unwrap(), &found))
+    result = []
+    for conjunct in found:
+        value = wrap_array(conjunct.values) if conjunct.value.get() == NULL else wrap_scalar(conjunct.value)
+        result.append((conjunct.column.decode(), conjunct.op.decode(), value))
+    return result
 
 
 def expression_type(Expression expression not None, schema):

@@ -4,18 +4,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, Self, final
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from marble._core.memtable import Snapshot
 from marble._core.sstable import SSTable
-
-def conjuncts(filter: pc.Expression) -> list[tuple[str, str, pa.Scalar | pa.Array]]:  # noqa: A002
-    """What a filter demands of single columns: triples of column, operator and constant.
-
-    Operators are ``==``, ``<``, ``<=``, ``>``, ``>=``, ``starts_with`` and ``in``, whose constant is an array. Every row
-    that passes the filter fulfils all of them; constants are never null, and of the type that the filter gives them.
-    Parts of the filter that have another form are left out.
-    """
 
 @final
 class Reader:

@@ -22,7 +22,7 @@ from marble._core.point_face cimport CPointHit, ImportDatetime, encode_key, poin
 from marble._core.scan_face cimport CMergeCursor, CScanBatch, CScanOptions, column_numbers, scan_options
 from marble._core.sstable cimport CTableFile, SSTable, raise_read_status
 from pyarrow.includes.common cimport CStatus
-from pyarrow.includes.libarrow cimport CArray, CArrayData, CBuffer, CDataType, CRecordBatch, CScalar, CSchema
+from pyarrow.includes.libarrow cimport CArray, CArrayData, CBuffer, CDataType, CRecordBatch, CSchema
 
 import pyarrow as pa
 
@@ -41,7 +41,6 @@ cdef extern from "python_columns.hpp" namespace "marble":
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
     CResult[shared_ptr[CBuffer]] unwrap_buffer(object buffer)
-    object wrap_scalar(const shared_ptr[CScalar]& scalar)
 
 
 cdef extern from "arrow/array/util.h" namespace "arrow" nogil:
@@ -53,32 +52,6 @@ cdef extern from "scan_parts.hpp" namespace "marble" nogil:
         CScanParts(shared_ptr[CLsmReader] reader, CScanOptions range) except +
         cbool more() noexcept
         CStatus Next(uint64_t rows, uint64_t rest, shared_ptr[CMergeCursor]* out) noexcept
-
-
-cdef extern from "conjuncts.hpp" namespace "marble" nogil:
-    cdef cppclass CConjunct "marble::Conjunct":
-        string column
-        string op
-        shared_ptr[CScalar] value
-        shared_ptr[CArray] values
-
-    CStatus find_conjuncts "marble::ConjunctFinder::Find"(shared_ptr[CBuffer] filter, vector[CConjunct]* out) noexcept
-
-
-def conjuncts(filter):
-    cdef vector[CConjunct] found
-    cdef CStatus status
-    _, (data,) = filter.__reduce__()
-    check(isinstance(data, pa.Buffer), "pyarrow pickles an expression in a way that this marble does not know")
-    cdef shared_ptr[CBuffer] buffer = unwrap_buffer(data).ValueOrDie()
-    with nogil:
-        status = find_conjuncts(buffer, &found)
-    raise_status(status)
-    result = []
-    for conjunct in found:
-        value = wrap_array(conjunct.values) if conjunct.value.get() == NULL else wrap_scalar(conjunct.value)
-        result.append((conjunct.column.decode(), conjunct.op.decode(), value))
-    return result
 
 
 cdef int states_of(tuple snapshots, vector[shared_ptr[CState]]* out) except -1:

@@ -26,11 +26,12 @@
 
 namespace marble {
 
-// Sets `out` to the names of the columns that an expression refers to; false if it refers to any in another way.
+// Sets `out` to the names of the columns that an expression looks at, or into; false if it refers to any by position.
 inline bool ColumnsOf(const arrow::compute::Expression& expression, std::vector<std::string>* out) {
   for (const arrow::FieldRef& ref : arrow::compute::FieldsInExpression(expression)) {
-    if (ref.name() == nullptr) return false;
-    out->push_back(*ref.name());
+    const std::string* name = (ref.nested_refs() != nullptr ? ref.nested_refs()->front() : ref).name();
+    if (name == nullptr) return false;
+    out->push_back(*name);
   }
   return true;
 }

@@ -168,24 +168,26 @@ class Calls:
         self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
     ) -> int:
         """The index of `Backend.change`, without a thread where that can be. Errors come out as `told` says."""
-        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
-        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
         try:
-            if begin is not None and size <= AT_ONCE_BYTES_MAX:
-                index = await self._begun(functools.partial(begin, changes, conditions))
-                if index is not None:
-                    return index
+            if index := await self.begun(backend, changes, conditions):
+                return index
             return await self.outcome(await self.change(backend.change, changes, conditions))
         except (ConditionError, UsageError) as failed:
             raise told(failed, conditions) from None
 
-    async def _begun(self, begin: Callable[[], Begun | None]) -> int | None:
-        """The index of what `begin` sends from the loop's thread, when there is room; None if it sends nothing."""
+    async def begun(
+        self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
+    ) -> int | None:
+        """The index of a change that is sent from the loop's thread, when there is room; None if nothing was sent."""
+        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
+        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
+        if begin is None or size > AT_ONCE_BYTES_MAX:
+            return None
         await self.settle()
         here = self.here
         async with here.transactions:
             self.check_open()
-            begun = begin()
+            begun: Begun | None = begin(changes, conditions)
             if begun is None:
                 return None
             if begun.finish is None:

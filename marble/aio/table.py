@@ -7,18 +7,18 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, TypeVar, cast, overload
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble import database
-from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, elsewhere
+from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import absence, key_values, row_batch, rows_for, without_uuids
+from marble.database.arguments import absence, is_one_key, key_values, row_batch, rows_for, without_uuids
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+AT_ONCE_KEYS_MAX: Final = 1000
+"""So many are converted and sent on the loop's own thread: that takes less than a millisecond."""
 
 
 class Table:
@@ -111,6 +114,13 @@ class Table:
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
         warn_beside(self._backend, "delete")
+        if is_one_key(self.info, keys) or _are_few(keys):
+            keys = batch = self._plain._keys(keys)
+            change = TableChange(EntryKind.DELETE, self.info, batch)
+            if fits(batch, self._plain._entry_bytes_max) and (
+                index := await self._calls.begun(self._backend, [change])
+            ):
+                return index
         return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
 
     async def _send_many(self, send: Callable[[Callable[[], object]], T]) -> T:
@@ -162,23 +172,38 @@ class Table:
         read: Callable[..., Any] = self._plain.get
         if self._prompt is not None and self._prompt.is_prompt(self.info, consistency):
             return read(key, consistency=consistency, at_index=at_index, with_index=with_index)
-        if (
-            self._asking is not None
-            and consistency in ("linearizable", "local")
-            and at_index is None
-            and not with_index
-        ):
-            self._calls.check_open()
+        asking = self._asks(consistency, at_index)
+        if asking is not None and with_index:
+            if found := await self._answer(asking.ask_rows(self.info, self._plain._keys([key]), consistency)):
+                return self._plain._row_in(found[0]), found[1]
+        elif asking is not None:
             values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
-            asked = None if values is None else self._asking.ask_row(self.info, values, consistency)
+            asked = None if values is None else asking.ask_row(self.info, values, consistency)
             if asked is None and values is not None and (spelled := without_uuids(self.info, values)) is not values:
-                asked = self._asking.ask_row(self.info, spelled, consistency)
+                asked = asking.ask_row(self.info, spelled, consistency)
             row = False if asked is None else await self._calls.here.row(asked)
             if row is not False:
                 return row
         return await self._calls.run(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
 
-    get_many = elsewhere(database.Table.get_many)
+    async def get_many(
+        self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
+    ) -> pa.RecordBatch:
+        """The rows with these keys, all of one state of the table; see `marble.database.Table.get_many`."""
+        asking = self._asks(consistency, at_index)
+        if asking is not None and _are_few(keys):
+            keys = wanted = self._plain._many_keys(keys)
+            if found := await self._answer(asking.ask_rows(self.info, wanted, consistency)):
+                return found[0]
+        return await self._calls.run(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
+
+    def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
+        """Who takes such a look-up without a thread."""
+        self._calls.check_open()
+        return self._asking if at_index is None and consistency in ("linearizable", "local") else None
+
+    async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
+        return False if asked is None else await self._calls.here.row(asked)
 
     async def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
@@ -351,6 +376,11 @@ class Rows:
     async def aclose(self) -> None:
         """Read no more, and give back what is held for it."""
         self._batches, self._step = iter(()), None
+
+
+def _are_few(keys: object) -> bool:
+    """Whether it is known that there are some, and that the loop can make a batch of them."""
+    return isinstance(keys, list | pa.Array | pa.RecordBatch) and 0 < len(keys) <= AT_ONCE_KEYS_MAX
 
 
 def _only_batch(data: object) -> pa.RecordBatch | None:

@@ -26,6 +26,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
+from marble._core.filters import columns_read, filter_batches
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -64,14 +65,13 @@ from marble.errors import (
     UsageError,
 )
 from marble.lsm import payload
-from marble.lsm.indexes import entries_for, shapes_of
+from marble.lsm.indexes import IndexShape, entries_for, shapes_of
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import push_down
 from marble.model.alteration import Alteration
-from marble.model.batches import Batches
+from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.features import ADVICE
-from marble.model.filters import columns_read, filter_batches, first_rows
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.partitioning import Division
@@ -190,6 +190,7 @@ class RemoteBackend:
         self._catalog_known: tuple[object, list[TableInfo]] = None, []
         """The last list of all tables, with its mark: each statement of SQL and each transaction of a task asks."""
         self._catalog_decoder = CatalogDecoder()
+        self._shapes: dict[int, tuple[TableInfo, Sequence[IndexShape]]] = {}
         self._refreshed = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
@@ -494,11 +495,16 @@ class RemoteBackend:
         self._check_open(begins=True)
         leader = self._tracker.leader
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
-        if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
+        deletes = len(changes) == 1 and not conditions and changes[0].kind is EntryKind.DELETE
+        before = self._puts_into(_tables_of(changes, conditions), (UPSERT,) if deletes else (UPSERT, DELETE))
+        if calls is None or not all(stream.is_settled for stream in before):
             return None
         batches = [part.batch for parts in (changes, conditions) for part in parts if part.batch is not None]
         if sum(map(size_of, batches)) >= LONG_BYTES:
             return None  # It would be encoded here, and again on its other way.
+        if deletes:  # Those that are under way together share an entry.
+            table = changes[0].table
+            return Begun(self._stream(table, DELETE, table.key_schema).write_async(batches[0]))
         kind, body = payload.encode_together(changes, conditions)
         stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
         answer = None if stamp is None else calls.change_async(kind, self._group, stamp.session, stamp.sequence, body)
@@ -662,9 +668,9 @@ class RemoteBackend:
         """See `marble.database.backend.AskingBackend`."""
         return self._small_reads.ask_row(table, key, consistency)
 
-    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
-        """See `marble.database.backend.FarBackend`."""
-        return self._small_reads.ask_rows(table, keys)
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`."""
+        return self._small_reads.ask_rows(table, keys, consistency)
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
@@ -717,7 +723,7 @@ class RemoteBackend:
             limit=None,
             lower=keys.lower or None,
             upper=keys.upper,
-            entries=next(iter(entries_for(request.filter, table, shapes_of(table))), None),
+            entries=next(iter(entries_for(request.filter, table, self._shapes_of(table))), None),
         )
         source, cancel = self._unfiltered(table, asked)
         # What comes in a message begins anywhere in memory, and Arrow complains when it computes on that.
@@ -725,6 +731,12 @@ class RemoteBackend:
         kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
         rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
         return Batches(kept.schema, rows, source.index)
+
+    def _shapes_of(self, table: TableInfo) -> Sequence[IndexShape]:
+        known = self._shapes.get(table.id)
+        if known is None or known[0] is not table:  # Tables that are equal may have other indexes.
+            known = self._shapes[table.id] = table, shapes_of(table)
+        return known[1]
 
     def _unfiltered(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
         """The rows as a node gives them, and what ends them early."""

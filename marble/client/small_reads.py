@@ -6,7 +6,6 @@ Rule 2: a local read goes to the node that such a call would ask first.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import struct
 import time
@@ -120,22 +119,10 @@ class SmallReads:
         place, calls = self._way(table, consistency, None)
         return None if calls is None else calls.get_async(place.table, key)
 
-    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
-        """See `marble.database.backend.FarBackend`."""
-        place, calls = self._way(table, "linearizable", None)
-        asked = None if calls is None else calls.get_many_async(place.table, keys)
-        if asked is None:
-            return None
-        deadline = until(SILENT_S)
-
-        def wait() -> pa.RecordBatch | None:
-            with contextlib.suppress(TimeoutError):
-                if (rows := asked.result(max(0.0, deadline - time.monotonic()))) is not False:
-                    return rows
-            self._refused(place)
-            return None
-
-        return wait
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`."""
+        place, calls = self._way(table, consistency, None)
+        return None if calls is None else calls.get_many_async(place.table, keys)
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches | None:
         """The rows that a `request` without a filter asks for, if they are few."""

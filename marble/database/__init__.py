@@ -3,13 +3,13 @@
 What carries out their calls is `marble.node.local` in this process and `marble.client.client` from afar.
 """
 
+from marble._core.filters import columns_read, filter_batches
 from marble.database.backend import Backend, Consistency, check_consistency, check_scan
 from marble.database.changes import Changes, TablesChanges
 from marble.database.database import Database
 from marble.database.lease import Lease
 from marble.database.table import Scan, Table
 from marble.database.transaction import Transaction
-from marble.model.filters import columns_read, filter_batches
 
 __all__ = [
     "Backend",

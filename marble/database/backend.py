@@ -165,10 +165,14 @@ class InProcessBackend(Protocol):
 
 @runtime_checkable
 class AskingBackend(Protocol):
-    """A `Backend` that can be asked for a row without anybody waiting for it."""
+    """A `Backend` that can be asked for rows without anybody waiting for it."""
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
         """What `InProcessBackend.get_row` gives, later. None: this key must go through `Backend.get_many`."""
+        ...
+
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> Future[Any] | None:
+        """What `Backend.get_many_indexed` gives, later. None now, or False then: that must be called."""
         ...
 
 
@@ -200,14 +204,6 @@ class BeginningBackend(Protocol):
     def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
         """As `Backend.change`. None: that must be called, and nothing was done."""
         ...
-
-
-@runtime_checkable
-class FarBackend(Protocol):
-    """A partition that is asked over the network, together with others."""
-
-    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch) -> Callable[[], pa.RecordBatch | None] | None:
-        """Begin a linearizable `Backend.get_many`. What is returned waits for the rows. None, of either: that must be called."""
 
 
 class Replica(Protocol):
@@ -250,7 +246,7 @@ class JoiningBackend(Protocol):
     """Sends what is written into several partitions in few messages."""
 
     def together(self, table: TableInfo) -> AbstractContextManager[None]:
-        """What is written into partitions of `table` in here, or asked by `FarBackend.ask_rows`, goes out with its end, at the latest."""
+        """What is written into partitions of `table` in here, or asked by `ask_rows`, goes out with its end, at the latest."""
 
 
 @runtime_checkable

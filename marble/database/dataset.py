@@ -24,8 +24,7 @@ from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import alike
 from marble.database.values import cast_rows
 from marble.errors import UsageError
-from marble.model.batches import Batches
-from marble.model.filters import first_rows
+from marble.model.batches import Batches, first_rows
 from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
@@ -215,7 +214,7 @@ class TableScanner:
 
     def head(self, num_rows: int) -> pa.Table:
         """The first rows."""
-        return pa.Table.from_batches(first_rows(self._batches(), num_rows, lambda: None), self.projected_schema)
+        return pa.Table.from_batches(first_rows(self._batches(), num_rows), self.projected_schema)
 
     def take(self, indices: object) -> pa.Table:
         """The rows with these numbers, counted by key."""

@@ -51,9 +51,8 @@ from marble.database.single_rows import Part, SingleRows
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, to_promise
-from marble.model.batches import Batches
+from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
-from marble.model.filters import first_rows
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseRequest
@@ -326,6 +325,9 @@ class Partitions:
         """See `marble.database.backend.AskingBackend`."""
         rows = self.writer(table)
         return None if rows is None else rows.ask_row(key, consistency)
+
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> None:
+        """They may be in several partitions."""
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -703,7 +705,7 @@ class Partitions:
         else:
             rows = (batch for source in sources for batch in source)
         if request.limit is not None:
-            rows = first_rows(rows, request.limit, lambda: None)
+            rows = first_rows(rows, request.limit)
         if keys:
             wanted = schema.names[: -len(keys)]
             rows, schema = (batch.select(wanted) for batch in rows), pa.schema([schema.field(name) for name in wanted])
@@ -724,7 +726,7 @@ class Partitions:
         sources = self._begin_scans(table, asked, ask)
         rows: Iterator[pa.RecordBatch] = (batch for source in sources for batch in source)
         if request.limit is not None:
-            rows = first_rows(rows, request.limit, lambda: None)
+            rows = first_rows(rows, request.limit)
         return Batches(sources[0].schema, rows)
 
     def _begin_scans(

@@ -6,11 +6,12 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -20,7 +21,6 @@ from marble.database.backend import (
     AskingBackend,
     Backend,
     Consistency,
-    FarBackend,
     HostedBackend,
     InProcessBackend,
     TableWriter,
@@ -29,6 +29,10 @@ from marble.database.backend import (
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import until
+
+PATIENCE_S: Final = 1.0
+"""After so long a partition is asked in the other way, which finds out whether its node is there."""
 
 
 class Part(NamedTuple):
@@ -47,7 +51,6 @@ class _Ways(NamedTuple):
     asking: AskingBackend | None
     writer: TableWriter | None
     hosted: HostedBackend | None
-    far: FarBackend | None
 
 
 class SingleRows:
@@ -108,7 +111,7 @@ class SingleRows:
 
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
         """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""
-        here, waits = {}, {}
+        here, afar = {}, {}
         with self._together():
             for number, wanted in keys.items():
                 if (ways := self._ways_of(number)) is None:
@@ -116,11 +119,14 @@ class SingleRows:
                 info = ways.part.info
                 if replica := ways.hosted and ways.hosted.replica_for(info, consistency):
                     here[number] = replica, info, wanted
-                elif ways.far and consistency == "linearizable" and (wait := ways.far.ask_rows(info, wanted)):
-                    waits[number] = wait
-        asked = [*here.values()]
+                elif ways.asking and consistency == "linearizable":
+                    afar[number] = ways.asking.ask_rows(info, wanted, consistency)
+        deadline, asked = until(PATIENCE_S), [*here.values()]
         found = dict(zip(here, asked[0][0].get_each(asked, consistency), strict=True)) if asked else {}
-        found |= {number: wait() for number, wait in waits.items()}
+        for number, answer in afar.items():
+            with suppress(TimeoutError):
+                if answer is not None and (indexed := answer.result(max(0.0, deadline - time.monotonic()))):
+                    found[number] = indexed[0]
         return {number: rows for number, rows in found.items() if rows is not None}
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
@@ -170,6 +176,5 @@ class SingleRows:
             backend if isinstance(backend, AskingBackend) else None,
             backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
             backend if isinstance(backend, HostedBackend) else None,
-            backend if isinstance(backend, FarBackend) else None,
         )
         return ways

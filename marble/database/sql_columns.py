@@ -9,18 +9,18 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 import pyarrow as pa
 import pyarrow.types as pt
 
 from marble._core.expression import columns_in
+from marble._core.filters import filter_batches
 from marble.database.values import as_column, cast_rows, durations, loosened, with_leaves
 from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
-from marble.model.selection import filter_rows
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
@@ -70,19 +70,10 @@ def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
     schema = pa.schema([shown.schema.field(name) for name in names])
     batches = read(info, asked)
 
-    def rows() -> Iterator[pa.RecordBatch]:
-        for batch in batches:
-            fields = [
-                shown.schema.field(name) if name in changed else batch.schema.field(name) for name in batch.schema.names
-            ]
-            found = cast_rows(batch, pa.schema(fields))
-            if late:
-                if (kept := filter_rows(found, request.filter)).num_rows:
-                    yield kept.select(list(names))
-            else:
-                yield found
-
-    return Batches(schema, rows())
+    fields = [shown.schema.field(field.name) if field.name in changed else field for field in batches.schema]
+    found = pa.schema(fields)
+    rows = Batches(found, (cast_rows(batch, found) for batch in batches))
+    return filter_batches(rows, names, request.filter) if late else Batches(schema, rows)
 
 
 def stored(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:

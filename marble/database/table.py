@@ -415,6 +415,10 @@ class Table:
         """What `delete` takes, as a batch."""
         return keys_for(*self.plain, keys)
 
+    def _many_keys(self, keys: object) -> pa.RecordBatch:
+        """What `get_many` takes, as a batch."""
+        return self._keys(keys) if type(keys) is list else key_batch(self.info, keys)
+
     def _change_alone(self, kind: EntryKind, batch: pa.RecordBatch) -> int:
         """Write the rows of `batch`, or delete its keys, as one entry, and return its index; 0: that must go another way."""
         if self._writer is None or not fits(batch, self._entry_bytes_max):
@@ -514,12 +518,14 @@ class Table:
             rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
         else:
             rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
+        return (self._row_in(rows), index) if with_index else self._row_in(rows)
+
+    def _row_in(self, rows: pa.RecordBatch) -> dict[str, Any] | None:
+        """What the look-up of one key has found."""
         if rows.num_rows != 1:
             raise InvariantError(f"table {self.name!r}: asked for one key, got {rows.num_rows} rows")
-        found: dict[str, Any] | None = first_row(rows) or rows.to_pylist()[0]
-        if found is not None and found[self.key[0]] is None:
-            found = None
-        return (found, index) if with_index else found
+        found: dict[str, Any] = first_row(rows) or rows.to_pylist()[0]
+        return None if found[self.key[0]] is None else found
 
     def get_many(
         self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
@@ -544,7 +550,7 @@ class Table:
         """
         check_consistency(consistency)
         check_count(at_index, "at_index")
-        wanted = self._keys(keys) if type(keys) is list else key_batch(self.info, keys)
+        wanted = self._many_keys(keys)
         if wanted.num_rows == 0:
             return pa.RecordBatch.from_pylist([], self.info.lookup_schema)
         return self._backend.get_many(self.info, wanted, consistency, at_index)

@@ -14,6 +14,7 @@ Rule 5: an entry that names a session and a sequence is executed once (`marble.m
 
 from __future__ import annotations
 
+import math
 import threading
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -51,7 +52,7 @@ from marble.lsm.levels import Levels
 from marble.lsm.moments import Moment, Moments
 from marble.lsm.outcomes import Outcomes
 from marble.lsm.snapshot import TableState, restored
-from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy, have_expired
+from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy
 from marble.lsm.tree import ImmutableLayers, TableData, Tree
 from marble.lsm.view import TableView
 from marble.lsm.write_runs import RUN_MAX, SMALL_KINDS, apply_changes, apply_run, begins_run
@@ -124,8 +125,8 @@ class TableMachine:
         self._history = StateHistory(retention, self._lock)
         self._unplanned = False
         """Whether there may be something to compact."""
-        self._expiries: list[tuple[TableInfo, int]] = []
-        """When there will be, although nothing is written: see `Store.next_expiries`."""
+        self._expiry_us = math.inf
+        """When there will be, although nothing is written: see `Store.next_expiry_us`."""
         self._frozen_bytes = self._debt_bytes = 0
         self._live: list[FileRef] | None = None
         """What `live` gives, until files come or go: each tick may ask, and there may be thousands of tables."""
@@ -633,7 +634,7 @@ class TableMachine:
             return None
         with self._lock:
             trees, self._unplanned, time_us = list(self._trees.values()), False, self._history.present.time_us
-            self._expiries = self._store.next_expiries(trees, time_us)
+            self._expiry_us = self._store.next_expiry_us(trees, time_us)
         task = self._store.plan(trees, time_us)
         if task is not None:
             self._unplanned = True
@@ -642,7 +643,7 @@ class TableMachine:
     @property
     def compaction_due(self) -> bool:
         """Whether `compact` may find something to do."""
-        return self._unplanned or have_expired(self._expiries, self._history.present.time_us)
+        return self._unplanned or self._history.present.time_us >= self._expiry_us
 
     def compact(self, pace: Pace | None = None) -> bool:
         """Make the files fewer by one step; see `marble.model.machine.StoredMachine.compact`."""

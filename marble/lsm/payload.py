@@ -1020,8 +1020,7 @@ def _decode(
 def _decode_row(payload: pa.Buffer, schema: pa.Schema, what: str) -> dict[str, Any]:
     batch = _decode(payload, schema, what)
     row: dict[str, Any] = first_row(batch) or batch.to_pylist()[0]
-    lists = [each for each in row.values() if isinstance(each, list)]
-    nulls = any(row[field.name] is None for field in schema if not field.nullable)
-    if batch.num_rows != 1 or nulls or any(None in each for each in lists):
+    nulls = None in row.values() and any(row[field.name] is None for field in schema if not field.nullable)
+    if batch.num_rows != 1 or nulls or any(None in each for each in row.values() if type(each) is list):
         raise UsageError(f"{what}: one row without nulls expected")
     return row

@@ -15,9 +15,8 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import columns_in, key_bounds
+from marble._core.expression import columns_in, conjuncts, key_bounds
 from marble._core.key_codec import prefix_end
-from marble._core.lsm import conjuncts
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, encode_start, prefix_range
 from marble.model.schema import TableInfo
@@ -89,11 +88,8 @@ def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], s
 
 
 def _said(info: TableInfo, filter: pc.Expression) -> tuple[_Said, list[_Comparison]]:  # noqa: A002
-    """What `filter` demands of single columns, as Arrow has it and as counts here; nothing if that cannot be told."""
-    try:
-        said = conjuncts(filter)
-    except pa.ArrowNotImplementedError:  # It names columns by number, which Arrow cannot write down.
-        return [], []
+    """What `filter` demands of single columns, as Arrow has it and as counts here."""
+    said = conjuncts(filter)
     return said, [demand for found in said if (demand := _demand(info.schema, *found)) is not None]
 
 
@@ -143,9 +139,10 @@ def _exact(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Ar
     if pa.types.is_floating(value.type) and not pa.types.is_floating(type_):
         return None
     try:
-        cast = value.cast(type_)
+        alike = value.type == type_  # Each cast takes as long as a look-up.
+        cast = value if alike else value.cast(type_)
         valid = cast.is_valid if isinstance(cast, pa.Scalar) else not cast.null_count
-        same = valid and cast.cast(value.type).equals(value)
+        same = valid and (cast if alike else cast.cast(value.type)).equals(value)
     except pa.ArrowException:
         return None
     return cast if same else None

@@ -8,6 +8,7 @@ Rule 3: a file that turned out to be damaged is left alone: nothing is made from
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -25,7 +26,7 @@ from marble.lsm.tree import ImmutableLayers, TableData, Tree, memtable_versions
 from marble.memory import FreedMemory
 from marble.model.machine import Pace
 from marble.model.schema import TableInfo
-from marble.model.table_options import expired_until
+from marble.model.table_options import expired_until, expiry_us
 
 INLINE_TABLE_BYTES_MAX: Final = 64 * 1024
 """A table with less in memory is not worth a file: its rows go into the snapshot, and stay in memory."""
@@ -139,18 +140,18 @@ class Store:
                         return IndexTask(self, file, shape)
         return None
 
-    def next_expiries(self, trees: Iterable[Tree], time_us: int) -> list[tuple[TableInfo, int]]:
-        """For each table with rows that live for a time: the value of its TTL column with which there is something to do next.
+    def next_expiry_us(self, trees: Iterable[Tree], time_us: int) -> float:
+        """When rows that live for a time give something to do next; infinite if none will.
 
         What could be done by `time_us` is not counted again: it was planned.
         """
-        found = []
+        found = [math.inf]
         for tree in trees:
-            until = expired_until(tree.info.schema, tree.info.options, time_us)
-            if until is not None:
-                end = next_change(tree.below.levels, self.policy.compaction, until)
-                found += [] if end is None else [(tree.info, end)]
-        return found
+            schema, options = tree.info.schema, tree.info.options
+            until = expired_until(schema, options, time_us)
+            if until is not None and (end := next_change(tree.below.levels, self.policy.compaction, until)) is not None:
+                found.append(expiry_us(schema, options, end))
+        return min(found)
 
     def backlog_bytes(self, levels: Levels) -> int:
         """What should have been compacted long ago."""
@@ -213,11 +214,6 @@ class Store:
                 self.damaged.add(file.name)
         if not any(file.name in self.damaged for file in plan.files):
             self.damaged.update(plan.names)
-
-
-def have_expired(expiries: Iterable[tuple[TableInfo, int]], time_us: int) -> bool:
-    """Whether one of what `Store.next_expiries` gave has come about by `time_us`."""
-    return any((expired_until(info.schema, info.options, time_us) or 0) >= end for info, end in expiries)
 
 
 class IndexTask:

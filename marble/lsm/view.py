@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import RowFilter, columns_in
+from marble._core.filters import columns_read
 from marble._core.key_codec import KeyCodec
 from marble._core.lsm import Reader
 from marble._core.memtable import Snapshot
@@ -20,8 +21,7 @@ from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange
 from marble.lsm.pushdown import living_blocks, push_down
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
-from marble.model.batches import Batches
-from marble.model.filters import columns_read
+from marble.model.batches import Batches, first_rows
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, with_dictionaries
@@ -199,7 +199,7 @@ class TableView:
             filter = living if filter is None else filter & living  # noqa: A001
             if isinstance(self.snapshot, Reader) and self._has_expired(self.snapshot):
                 may_match = living_blocks(self.info, self.expired_until, may_match)
-        read = wanted if filter is None else _columns_read(schema, wanted, filter)
+        read = wanted if filter is None else columns_read(schema, wanted, filter)
         given = schema.remove_metadata() if read == schema.names else pa.schema([schema.field(name) for name in read])
         numbered = [] if keys_found is not None else self._numbered(dictionaries, read, filter)
         given = with_dictionaries(given, numbered)
@@ -230,7 +230,7 @@ class TableView:
         rows = self._typed(batches, given)
         if passes is not None:
             rows = passing(rows, passes, batch_rows_max)
-            rows = rows if limit is None else _first_rows(rows, limit)
+            rows = rows if limit is None else first_rows(rows, limit)
         return Batches(result, rows)
 
     def _rows_of(
@@ -326,18 +326,3 @@ def living_filter(info: TableInfo, until: int) -> pc.Expression:
     column = info.options.ttl_column
     time = pc.field(column)
     return (time > pa.scalar(until, info.schema.field(column).type)) | time.is_null()
-
-
-def _columns_read(schema: pa.Schema, wanted: Sequence[str], filter: pc.Expression) -> list[str]:  # noqa: A002
-    """The columns `wanted` and those that `filter` looks at, in the schema's order."""
-    named = columns_in(filter)
-    if named is None:
-        return columns_read(schema, wanted, filter)
-    return [name for name in schema.names if name in named or name in wanted]
-
-
-def _first_rows(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
-    left = limit
-    while left > 0 and (batch := next(batches, None)) is not None:
-        yield batch.slice(0, left)
-        left -= batch.num_rows

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 
 import pyarrow as pa
@@ -56,3 +56,15 @@ class Batches:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def first_rows(
+    batches: Iterable[pa.RecordBatch], limit: int, enough: Callable[[], object] = lambda: None
+) -> Iterator[pa.RecordBatch]:
+    """The first `limit` rows of `batches`; `enough` is called when no more are wanted."""
+    left = limit
+    source = iter(batches)
+    while left > 0 and (batch := next(source, None)) is not None:
+        yield batch.slice(0, left)
+        left -= batch.num_rows
+    enough()

@@ -6,16 +6,12 @@ lists. Those are copied first, so that they begin at the start of their buffers.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.types as pt
 
 Rows = TypeVar("Rows", pa.RecordBatch, pa.Table, pa.Array)
-
-PLAN_ROWS_MAX: Final = 1 << 15
-"""Arrow slices what has more before it applies an expression."""
 
 
 def take_rows(rows: Rows, places: object) -> Rows:
@@ -23,11 +19,8 @@ def take_rows(rows: Rows, places: object) -> Rows:
     return unsliced(rows).take(places)
 
 
-def filter_rows(rows: Rows, wanted: pa.Array | pc.Expression) -> Rows:
-    """Those for which `wanted` is true. Only a batch takes an expression."""
-    if isinstance(wanted, pc.Expression) and len(rows) > PLAN_ROWS_MAX and any(map(_has_matrix, rows.schema.types)):
-        pieces = (rows.slice(start, PLAN_ROWS_MAX) for start in range(0, len(rows), PLAN_ROWS_MAX))
-        return pa.concat_batches([filter_rows(each, wanted) for each in pieces])
+def filter_rows(rows: Rows, wanted: pa.Array) -> Rows:
+    """Those for which `wanted` is true. For an expression there is `marble._core.expression.RowFilter`."""
     return unsliced(rows).filter(wanted)
 
 

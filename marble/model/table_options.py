@@ -155,6 +155,11 @@ def expired_until(schema: pa.Schema, options: TableOptions, time_us: int) -> int
     return max(_INT64_MIN, min(value, _INT64_MAX))
 
 
+def expiry_us(schema: pa.Schema, options: TableOptions, value: int) -> int:
+    """From when on a row is gone that has `value` in the TTL column."""
+    return options.ttl_us - (-value * unit_ns(schema.field(options.ttl_column).type) // 1000)
+
+
 def time_value(type_: pa.DataType, time_us: int) -> pa.Scalar:
     """`time_us` as a value of a TTL column of `type_`: rounded down, and the latest that fits if it does not."""
     bits = 32 if pt.is_date32(type_) else 64

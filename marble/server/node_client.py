@@ -303,8 +303,13 @@ class NodeClient(RemoteBackend):
         )
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
-        here = self._leader() if consistency == "linearizable" else self._here()
-        return super().ask_row(table, key, consistency) if here is None else None
+        return super().ask_row(table, key, consistency) if self._reads_afar(consistency) else None
+
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
+        return super().ask_rows(table, keys, consistency) if self._reads_afar(consistency) else None
+
+    def _reads_afar(self, consistency: str) -> bool:
+        return (self._leader() if consistency == "linearizable" else self._here()) is None
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None

@@ -6,8 +6,11 @@ import asyncio
 import subprocess
 import sys
 import threading
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pyarrow as pa
@@ -19,6 +22,7 @@ from server.cluster import SCHEMA, Cluster, rows
 import marble.aio
 from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
+from marble.aio.table import AT_ONCE_KEYS_MAX
 from marble.database import Consistency
 from marble.errors import OutcomeUnknownError, UsageError
 
@@ -64,18 +68,77 @@ def test_a_look_up_that_needs_no_waiting_answers_at_once(tmp_path: Path) -> None
     run(main)
 
 
+async def without_a_thread(db: marble.aio.Database, calls: Callable[[], Iterable[Awaitable[Any]]]) -> list[Any]:
+    """What `calls` give, as soon as they need none: the first ones find the way."""
+    while True:
+        with mock.patch.object(db._calls, "submit", wraps=db._calls.submit) as submit:
+            found = await asyncio.gather(*calls())
+        if not submit.called:
+            return found
+
+
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
 def test_look_ups_from_afar_need_no_thread(cluster: Cluster, consistency: Consistency) -> None:
     async def main() -> None:
         async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
             table = await db.create_table(f"afar_{consistency}", SCHEMA, ["id"])
-            await table.write(rows(0, 2))
-            while True:  # The first finds the way.
-                with mock.patch.object(db._calls, "submit", wraps=db._calls.submit) as submit:
-                    found = await asyncio.gather(*(table.get(id_, consistency=consistency) for id_ in range(3)))
-                if not submit.called:
-                    break
-            assert found == [*rows(0, 2).to_pylist(), None]
+            index = await table.write(rows(0, 2))
+            get, wanted = partial(table.get, consistency=consistency), [*rows(0, 2).to_pylist(), None]
+            assert await without_a_thread(db, lambda: map(get, range(3))) == wanted
+            indexed = await without_a_thread(db, lambda: (get(id_, with_index=True) for id_ in range(3)))
+            assert [row for row, _ in indexed] == wanted
+            assert all(at >= index for _, at in indexed)
+            forms = [2, 1], pa.array([2, 1]), pa.record_batch({"id": [2, 1]})
+            for found in await without_a_thread(
+                db, lambda: (table.get_many(keys, consistency=consistency) for keys in forms)
+            ):
+                assert found.to_pylist() == [{"id": None, "name": None}, wanted[1]]
+
+    run(main)
+
+
+def test_deletes_from_afar_need_no_thread_and_share_entries(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
+            table = await db.create_table("deleted", SCHEMA, ["id"])
+            await table.write(rows(0, 301))
+            indexes = await without_a_thread(
+                db, lambda: (table.delete([id_] if id_ % 2 else id_) for id_ in range(300))
+            )
+            assert 0 < len(set(indexes)) < 300
+            assert (await table.scan().to_table()).to_pylist() == rows(300, 301).to_pylist()
+
+    run(main)
+
+
+def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("ordered", SCHEMA, ["id"])
+            for first in range(0, 200, 20):
+                ids = range(first, first + 20)
+                await asyncio.gather(
+                    *(table.write(rows(id_, id_ + 1)) for id_ in ids), *map(table.delete, reversed(ids))
+                )
+            assert await table.count_rows() == 0
+            await db.drop_table("ordered")
+
+    run(main)
+
+
+def test_keys_that_do_not_fit_are_refused_in_either_way(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("refusing", SCHEMA, ["id"])
+            await table.write(rows(0, 1))
+            for keys in (["a"], [None], [0] * AT_ONCE_KEYS_MAX + ["a"]):
+                for call in (table.delete, table.get_many):
+                    with pytest.raises(UsageError, match="table 'refusing'"):
+                        await call(keys)
+            assert await table.delete([]) == 0
+            assert (await table.get_many([])).num_rows == 0
+            assert await table.count_rows() == 1
+            await db.drop_table("refusing")
 
     run(main)
 
@@ -91,6 +154,10 @@ def test_a_look_up_that_gets_no_answer_is_asked_for_again(cluster: Cluster, monk
             with mock.patch.object(db._backend, "ask_row", return_value=Future()) as asked:
                 assert await table.get(0) == {"id": 0, "name": "x0"}
             assert asked.called
+            with mock.patch.object(db._backend, "ask_rows", return_value=Future()) as asked:
+                assert await table.get_many([0]) == rows(0, 1)
+                assert (await table.get(0, with_index=True))[0] == {"id": 0, "name": "x0"}
+            assert asked.call_count == 2
 
     run(main)
 

@@ -512,6 +512,8 @@ WIDE = pa.schema([(f"c{i}", pa.int64()) for i in range(40)])
         (["c3"], pc.field("c39") + pc.field("c0") > pc.field("c20"), ["c0", "c3", "c20", "c39"]),
         (["c5", "c3"], pc.scalar(True), ["c3", "c5"]),
         (["c3"], pc.field(7) > 1, WIDE.names),
+        (["c3"], pc.field(7, "x") > 1, WIDE.names),
+        (["c3"], pc.field("c7", "x", 0) > 1, ["c3", "c7"]),
         (["c3"], pc.field("c4").is_null() | pc.field("c5").isin([1, 2]), ["c3", "c4", "c5"]),
     ],
     ids=str,

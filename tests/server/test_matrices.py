@@ -14,7 +14,9 @@ from nested_columns import some_column, some_field, values_of
 
 import marble
 from marble._core.validity import mended
-from marble.model.selection import PLAN_ROWS_MAX, filter_rows, take_rows
+from marble.database import filter_batches
+from marble.model.batches import Batches
+from marble.model.selection import filter_rows, take_rows
 
 MATRIX = pa.list_(pa.list_(pa.int32(), 2), 3)
 SCHEMA = pa.schema(
@@ -93,8 +95,9 @@ def test_a_slice_is_found_at_any_depth() -> None:
 
 
 def test_an_expression_leaves_the_right_ones_of_many() -> None:
-    count = 2 * PLAN_ROWS_MAX + 5
+    count = 2 * 32_768 + 5  # A plan of Arrow would slice so many.
     values = pa.array([n for n in range(count) for _ in range(6)], pa.int32())
     matrices = pa.FixedSizeListArray.from_arrays(pa.FixedSizeListArray.from_arrays(values, 2), 3)
-    left = filter_rows(pa.record_batch({"n": range(count), "m": matrices}), IS_ODD)
+    rows = pa.record_batch({"n": range(count), "m": matrices})
+    [left] = filter_batches(Batches(rows.schema, [rows]), None, IS_ODD)
     assert left["m"].flatten().flatten().to_pylist()[::6] == left["n"].to_pylist() == [*range(1, count, 2)]

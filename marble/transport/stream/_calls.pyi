@@ -89,7 +89,7 @@ class CallStream:
         """What `get_row` gives, later; None if it is to be asked for in another way."""
 
     def get_many_async(self, table: CallTable, keys: pa.RecordBatch) -> Future[Any] | None:
-        """The rows that `get_many` gives, or False, later; None if this has ended. After `hold` it goes out with `release`."""
+        """What `get_many` gives, or False, later; None if this has ended. After `hold` it goes out with `release`."""
 
     def attach(
         self, pipeline: Pipeline, kind: int, group: int, table: int, session: int, sequence: int, gather_max: int

@@ -151,12 +151,12 @@ cdef class CallTable:
         return encoded
 
     cdef object row(self, const CAsked& found, uint32_t row):
-        """A row as a dict, None if there is none; or all as a batch."""
+        """A row as a dict, None if there is none; or all as a batch, with the index of their state."""
         cdef PyObject* value
         cdef int column
         cdef CSchema* schema = self.core.get().rows.get()
         if row == kAllRows:
-            return wrap_batch(found.rows)
+            return wrap_batch(found.rows), found.answer.index
         values = {}
         if found.rows.get().column(self.key).get().IsNull(row):
             return None
@@ -271,7 +271,7 @@ cdef class CallStream:
             caller.get().Wait()
         if not self._wait(caller.get(), patience_s) or asked.get().state < 0:
             return None
-        return wrap_batch(asked.get().rows), asked.get().answer.index
+        return table.row(asked.get()[0], kAllRows)
 
     cdef int _wait(self, CCaller* caller, double patience_s) except -1:
         try:
