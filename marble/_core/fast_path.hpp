@@ -26,6 +26,7 @@
 #include "last_writes.hpp"
 #include "questions.hpp"
 #include "recent_entries.hpp"
+#include "stamps.hpp"
 
 namespace marble {
 
@@ -164,6 +165,7 @@ class FastPathLeader {
   Questions questions;   // to the other voters
   RecentEntries recent;  // kept while somebody follows tables
   LastWrites last_writes;
+  Stamps stamps;
 
   // `node` is to get what comes from now on; all before has been sent to it. `votes`: it counts for the majority.
   void AddPeer(uint64_t node, bool votes, uint64_t match) {
@@ -184,6 +186,7 @@ class FastPathLeader {
   // changes; none: that is not known.
   uint64_t Append(ProposalData entry, uint64_t time_us, bool certain = false, const LastWrites::Slots& slots = {}) {
     last_writes.Note(last_ + 1, slots);
+    stamps.Note(entry.session, entry.sequence, certain);
     if (!certain) uncertain_.push_back(last_ + 1);
     fresh_.push_back(std::move(entry));
     time_us_ = std::max(time_us_, time_us);

@@ -36,6 +36,12 @@ class FastPathLeader:
         `slots`: all that it changes; none: that is not known.
         """
 
+    def is_next(self, session: int, sequence: int, applied: int) -> bool:
+        """Whether a write with this stamp would be no repeat, of a session whose writes come in order; see ``stamps.hpp``."""
+
+    def is_first(self, session: int, sequence: int, applied: int) -> bool:
+        """The same of a first attempt, in a session whose changes overtake each other."""
+
     def last_write(self, index: int, slots: Sequence[int]) -> int:
         """The entry that must be applied for a read with these slots to find all up to entry `index`."""
 

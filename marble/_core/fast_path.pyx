@@ -43,6 +43,10 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         void Begin(uint64_t commit)
         CResult[CFoundEntries] After(uint64_t since, const vector[uint32_t]& tables)
 
+    cdef cppclass CStamps "marble::Stamps":
+        cbool IsNext(uint64_t session, uint64_t sequence, uint64_t applied)
+        cbool IsFirst(uint64_t session, uint64_t sequence, uint64_t applied)
+
     cdef cppclass CLastWrites "marble::LastWrites":
         uint64_t Before(uint64_t index, const vector[uint32_t]& slots)
 
@@ -72,6 +76,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         CQuestions questions
         CRecentEntries recent
         CLastWrites last_writes
+        CStamps stamps
         void AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)
         uint64_t Append(ProposalData entry, uint64_t time_us, cbool certain, const vector[uint32_t]& slots)
@@ -198,6 +203,12 @@ cdef class FastPathLeader(_Log):
 
     def append(self, Proposal proposal not None, uint64_t time_us, cbool certain=False, slots=()):
         return self.core.get().Append(proposal.value, time_us, certain, slots)
+
+    def is_next(self, uint64_t session, uint64_t sequence, uint64_t applied):
+        return self.core.get().stamps.IsNext(session, sequence, applied)
+
+    def is_first(self, uint64_t session, uint64_t sequence, uint64_t applied):
+        return self.core.get().stamps.IsFirst(session, sequence, applied)
 
     def last_write(self, uint64_t index, vector[uint32_t] slots):
         return self.core.get().last_writes.Before(index, slots)

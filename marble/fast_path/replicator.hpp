@@ -93,8 +93,6 @@ class Replicator final : public GroupEnd {
     ++lend_;
     follows_ = 0;
     follower_.reset();
-    sequences_.clear();
-    doubtful_.clear();
     other_ = held_ = last;
     awaited_.clear();
     certain_.clear();
@@ -166,9 +164,6 @@ class Replicator final : public GroupEnd {
       const uint64_t index = leader_->Append(*entry, time_us);
       if (ChangesTables(entry->kind)) other_ = index;
       if (entry->kind == kJoint) held_ = index;
-      if (entry->session != 0) {
-        for (uint64_t* latest : {&sequences_[entry->session], &doubtful_[entry->session]}) *latest = std::max(*latest, entry->sequence);
-      }
       awaited_.push_back(index);
     }
     return first;
@@ -669,7 +664,7 @@ class Replicator final : public GroupEnd {
   // - it is no repeat: no write of that session in the log has its number, or a later one.
   bool MayTake(const ClientTable& table, const ClientStream& client, uint64_t session, uint64_t sequence, uint64_t now_us) {
     if (session != table.session || !Accepts(client, table.known_at) || held_ > table.known_at) return false;
-    return sequence > std::max(client.sequence, sequences_[session]) && now_us < client.last_us + kSessionIdleUs;
+    return leader_->stamps.IsNext(session, sequence, client.sequence) && now_us < client.last_us + kSessionIdleUs;
   }
   // Whether what this client sends goes into the log as it comes, if it knows tables as they were when entry `known_at` had been applied.
   bool Accepts(const ClientStream& client, uint64_t known_at) const {
@@ -698,8 +693,6 @@ class Replicator final : public GroupEnd {
   static constexpr int64_t kFollowedUs = 10'000'000;
   // Far below the hour after which a session that is not used ends (marble/model/sessions.py).
   static constexpr uint64_t kSessionIdleUs = 600'000'000;
-  // Far below the answers that a session keeps.
-  static constexpr uint64_t kLateMax = 2048;
 
   static int64_t SteadyUs() {
     const auto since = std::chrono::steady_clock::now().time_since_epoch();
@@ -734,7 +727,7 @@ class Replicator final : public GroupEnd {
     if (waits) client->changed.wait(lock, [&] { return client->lost || !client->full(bytes); });
     const uint64_t now_us = NowUs();
     if (client->lost || client->full(bytes) || !MayTake(table, *client, session, sequence, now_us)) return false;
-    client->sequence = sequences_[session] = sequence;
+    client->sequence = sequence;
     client->last_us = now_us;
     client->taken_bytes = bytes;
     const bool certain = table.table.as_given();
@@ -774,22 +767,16 @@ class Replicator final : public GroupEnd {
     SetChecksum(&entry);
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
-    const uint64_t sequence = entry.sequence;
     const std::lock_guard lock(mutex_);
     if (client->lost || client->full(bytes) || !Accepts(*client, known_at)) return Taken::kNo;
     const bool same = held_ <= known_at;
-    uint64_t& latest = sequences_[entry.session];
-    latest = std::max({latest, client->sequence, sequence});
     const uint64_t now_us = NowUs();
     const bool used = now_us < client->last_us + kSessionIdleUs;
     if (used) client->last_us = now_us;
-    // First attempts overtake each other. One may also come behind its own repeat: then it does nothing, and who follows tables must not be sent it.
-    uint64_t& doubtful = doubtful_[entry.session];
-    early = early && same && used && sequence + kLateMax > latest && sequence > std::max(doubtful, client->sequence);
-    if (early) {
+    // A repeat does nothing, and who follows tables must not be sent it.
+    if (early && same && used && leader_->stamps.IsFirst(entry.session, entry.sequence, client->sequence)) {
       Owe(client, {AppendCertain(std::move(entry), now_us, slots), 0, bytes, came, number});
     } else {
-      doubtful = std::max(doubtful, sequence);
       AppendUnanswered(std::move(entry), now_us, slots, {client, number, bytes, came});
     }
     return same ? Taken::kYes : Taken::kHeldSince;
@@ -1025,8 +1012,6 @@ class Replicator final : public GroupEnd {
   std::mutex counts_mutex_;  // the last to be taken
   Counts counts_;
   std::condition_variable local_changed_;
-  std::unordered_map<uint64_t, uint64_t> sequences_;  // the last number of each session in this lend
-  std::unordered_map<uint64_t, uint64_t> doubtful_;   // the same of what may have been a repeat
   std::deque<uint64_t> awaited_;                      // entries whose outcome somebody waits for until they are applied
   std::map<uint64_t, Unanswered> unapplied_;          // those of them that came as calls, by index
   std::deque<uint64_t> certain_;                      // entries that are answered before, until they are applied

@@ -33,6 +33,7 @@ from marble.model.conditions import ConditionKind
 from marble.replica.futures import Committed, promise
 from marble.runtime import old_names
 from marble.testing.context import SimulationContext
+from marble.testing.fast_path import UNCOUNTED
 from marble.testing.history import History
 from marble.testing.ledger import Violation
 from marble.testing.node import SimulatedNode
@@ -324,7 +325,9 @@ class Client:
             if operation.kind == "cas" and value is None:
                 self._workload.history.refuse(operation.number)
             else:
-                answer = None if operation.kind == "write" else value
+                answer = (
+                    None if operation.kind == "write" or (operation.kind, value) == ("delete", UNCOUNTED) else value
+                )
                 self._workload.history.answer(operation.number, answer, self._loop.now)
             self._learn(operation, value)
         self._loop.note(0, "client {}: {} at node {}: {}", self.number, operation, number, value)

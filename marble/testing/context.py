@@ -38,6 +38,8 @@ class SimulationContext:
         Node -> the `marble.model.features.FeatureLevel` of its latest life: what the others have heard from it.
     models
         Group -> what its tables must hold, where they are in files.
+    stamps
+        Group, session and number of all that has reached a node.
     send
         Puts a packet of messages on the network: (from, to, messages).
     """
@@ -51,6 +53,7 @@ class SimulationContext:
     levels: dict[int, int] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)
     send: Callable[[int, int, list[Envelope]], bool] = lambda sender, to, envelopes: True
+    stamps: set[tuple[int, int, int]] = field(default_factory=set)
 
     def core_config(self, node: int) -> RaftConfig:
         """How the cores of `node` behave."""

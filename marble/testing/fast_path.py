@@ -32,6 +32,9 @@ KNOWN: Final = {
 """Entries that change nothing that is known of tables; see ``marble/fast_path/client_writes.hpp``."""
 
 
+UNCOUNTED: Final = -1
+"""What a delete gives that is answered when it is committed."""
+
 CONFIRMING: Final = frozenset({MessageKind.CONFIRM, MessageKind.CONFIRM_RESPONSE})
 """What only borrowers say."""
 
@@ -125,6 +128,8 @@ class SimulatedReplicator:
         """Writes without an answer that came here and not to the core, by index."""
         self._unapplied: dict[int, Future[Committed]] = {}
         """The same of those that are answered when they have been applied."""
+        self._certain: dict[int, Proposal] = {}
+        """Entries of this lend that are answered when they are committed."""
         self._left: dict[int, Future[Committed]] = {}
         self._asked: dict[int, int] = {}
         """Peer -> the question that it owes an answer to."""
@@ -160,6 +165,7 @@ class SimulatedReplicator:
         self._left.update(self._writes | self._unapplied)
         self._writes.clear()
         self._unapplied.clear()
+        self._certain.clear()
         reads, self._reads = self._reads, []
         for _, _, future in reads:
             future.set_exception(UnavailableError("the log is lent no more"))
@@ -182,6 +188,10 @@ class SimulatedReplicator:
         return first
 
     def applied(self, first: int, results: Sequence[Result]) -> None:
+        for index, result in enumerate(results, first):
+            if index in self._certain and self._certain[index].session:
+                check(not result.index, f"entry {index} was taken for new, and repeats entry {result.index}")
+                check(result.error_code is None, f"entry {index} was taken for certain, and refused: {result.message}")
         for index in [index for index in self._unapplied if index < first + len(results)]:
             check(index >= first, "a call waits for the result of an entry that was passed over")
             result, future = results[index - first], self._unapplied.pop(index)
@@ -256,11 +266,26 @@ class SimulatedReplicator:
         if not isinstance(self._kernel, FastPathLeader) or self._other > known_at:
             return False
         writes = self._unapplied if until_applied else self._writes
-        writes[self._kernel.append(proposal, self._time_us, not until_applied, slots)] = future
+        index = self._kernel.append(proposal, self._time_us, not until_applied, slots)
+        writes[index] = future
+        if not until_applied:
+            self._certain[index] = proposal
         self._changed()  # The witness compares what peers say with the leader's core.
         self.send()
         self._after(self.sync)
         return True
+
+    def is_new(self, proposal: Proposal, first: bool, known_at: int, applied: int) -> bool:
+        """Whether `proposal` is known to be no repeat. Odd sessions write in lines; others say whether it is a `first` attempt.
+
+        `applied`: the highest number of its session when entry `known_at` had been applied.
+        """
+        kernel = self._kernel
+        if not isinstance(kernel, FastPathLeader) or self._other > known_at:
+            return False
+        if proposal.session % 2:
+            return kernel.is_next(proposal.session, proposal.sequence, applied)
+        return first and kernel.is_first(proposal.session, proposal.sequence, applied)
 
     def changes(self, since: int, tables: Sequence[int], known_at: int) -> tuple[int, pa.RecordBatch | None] | None:
         """What follows entry `since` for who knows `tables` as they were when `known_at` had been applied; None: others are to say it."""
@@ -425,7 +450,8 @@ class SimulatedReplicator:
         kernel = self._kernel
         if isinstance(kernel, FastPathLeader):
             for index in [index for index in self._writes if index <= kernel.commit_index]:
-                self._writes.pop(index).set_result(Committed(index, kernel.term, 1))
+                value = UNCOUNTED if self._certain[index].kind is EntryKind.DELETE else 1
+                self._writes.pop(index).set_result(Committed(index, kernel.term, value))
 
     def take_in(self, message: Message, batch: pa.RecordBatch | None, refused: Callable[[], None]) -> bool:
         """Take a leader's append, or a follower's answer, if it is for here; `refused` is called if it was not, after all."""

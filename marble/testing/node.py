@@ -37,6 +37,9 @@ from marble.types import Members
 SEGMENT_BYTES_MAX: Final = 32 * 1024
 """Small, so that histories roll over many segments."""
 
+HELD_UP: Final = 0.05
+"""Chance that a call waits in its stream, perhaps until its repeat has passed it."""
+
 _LOG_OPTIONS: Final = LogOptions(segment_bytes_max=SEGMENT_BYTES_MAX, cache_bytes_max=1 << 20, rest_bytes=12 * 1024)
 """Logs rest often, and not always: what they keep to be written over comes and goes."""
 
@@ -238,7 +241,13 @@ class SimulatedNode:
     def propose(self, group: int, proposal: Proposal, future: Future[Committed]) -> None:
         """Take a client's write."""
         assert self._process is not None
-        self._when_awake(self._process.propose, group, proposal, future)
+        plan, stamp = self._context.plan, (group, proposal.session, proposal.sequence)
+        arguments = self._process.propose, group, proposal, future, stamp not in self._context.stamps
+        self._context.stamps.add(stamp)
+        if plan.all_calls and proposal.session and self._loop.chance(HELD_UP):
+            self._loop.after(self._loop.between(0, 2 * plan.load.timeout_us), self._if_alive, self.life, *arguments)
+        else:
+            self._when_awake(*arguments)
 
     def read_index(self, group: int, future: Future[int], lease: bool, slots: Sequence[int] = ()) -> None:
         """Take a client's read."""

@@ -189,7 +189,7 @@ class Plan:
     row_reads: bool = False
     """A read at such a leader waits only until the writes of its row are applied. Few plans have it, for the same reason."""
     all_calls: bool = False
-    """Such a leader also takes deletes, additions, merged writes and writes of sessions, and answers when they are applied. One has it."""
+    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. One has it."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0

@@ -228,24 +228,37 @@ class SimulatedProcess:
     def _post(self, envelope: Envelope) -> None:
         self._send(envelope.message.to, [envelope])
 
-    def propose(self, group: int, proposal: Proposal, future: Future[Committed]) -> None:
-        """Take a client's write."""
+    def propose(self, group: int, proposal: Proposal, future: Future[Committed], first: bool = True) -> None:
+        """Take a client's write. `first`: no other attempt under its stamp was sent before this one."""
         borrower = self._borrowers.get(group)
         all_calls = self._context.plan.all_calls
         plain = proposal.kind is EntryKind.WRITE and not proposal.session
-        if plain and all_calls:
-            info = self.replicas[group].machine.catalog.by_id.get(proposal.table)
-            plain = info is not None and is_as_given(info)
         called = proposal.kind in (ALL_CALLED if all_calls else CALLED) and self._knows(group, proposal.kind)
         if borrower is not None and (plain or called) and self._loop.chance(0.5):
             self._groups.settle()
-            if borrower.write(proposal, future, until_applied=not plain, slots=self._slots(group, proposal)):
+            certain = self._is_certain(group, proposal, first) if all_calls else plain
+            if borrower.write(proposal, future, until_applied=not certain, slots=self._slots(group, proposal)):
                 self._context.injected["writes taken by borrowers"] += 1
-                if all_calls and not plain:
-                    self._context.injected[f"calls of kind {proposal.kind.name}"] += 1
+                if all_calls:
+                    self._context.injected[f"{'certain ' if certain else ''}calls of kind {proposal.kind.name}"] += 1
                 return
         self.replicas[group].offers.append((proposal, future))
         self._pump_soon()
+
+    def _is_certain(self, group: int, proposal: Proposal, first: bool) -> bool:
+        """Whether nothing can keep it from taking effect, once it is committed."""
+        machine = self.replicas[group].machine
+        info = machine.catalog.by_id.get(proposal.table)
+        if info is None or not (
+            proposal.kind is EntryKind.DELETE or (proposal.kind is EntryKind.WRITE and is_as_given(info))
+        ):
+            return False
+        if not proposal.session:
+            return True
+        known = machine.applied_index, machine.last_sequence(proposal.session)
+        return machine.session_used_us(proposal.session) is not None and self._borrowers[group].is_new(
+            proposal, first, *known
+        )
 
     def _slots(self, group: int, proposal: Proposal) -> list[int]:
         """All that it changes, if that is known and anybody asks."""

@@ -61,6 +61,7 @@ def test_each_kind_of_change_comes_as_a_call() -> None:
     injected = simulate("calls", 1, STEPS).injected
     kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
     assert [kind for kind in kinds if not injected.get(f"calls of kind {kind}")] == []
+    assert [kind for kind in kinds if injected.get(f"certain calls of kind {kind}")] == ["WRITE", "DELETE"]
 
 
 def test_a_refused_write_keeps_no_files() -> None:
