@@ -51,7 +51,7 @@ from marble.lsm.lease_watchers import LeaseWatchers
 from marble.lsm.levels import Levels
 from marble.lsm.moments import Moment, Moments
 from marble.lsm.outcomes import Outcomes
-from marble.lsm.snapshot import TableState, restored
+from marble.lsm.snapshot import EncodedTable, TableState, restored
 from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy
 from marble.lsm.tree import ImmutableLayers, TableData, Tree
 from marble.lsm.view import TableView
@@ -153,7 +153,7 @@ class TableMachine:
         self._feature_level = 0
         self._dated_from = 0
         """The entry from which on all replicas know of each row when it was written: see `marble.lsm.conditions`."""
-        self._definitions: dict[int, pa.Buffer] = {}
+        self._encoded: dict[int, EncodedTable] = {}
         """See `TableState`."""
         self._appliers = self._appliers_by_kind()
         if files is not None:
@@ -518,7 +518,7 @@ class TableMachine:
                 replaced.write(self._store.files, unwritten)
             return self._store.flush(tables, trees, pace)
 
-        self._definitions = {id_: each for id_, each in self._definitions.copy().items() if id_ in state.tables}
+        self._encoded = {id_: each for id_, each in self._encoded.copy().items() if id_ in state.tables}
         captured = TableState(
             state.applied_index,
             state.time_us,
@@ -530,7 +530,7 @@ class TableMachine:
             list(self.joint.state()),
             commands,
             flush,
-            self._definitions,
+            self._encoded,
         )
         return captured if self._store is None else self._store.holding(captured)
 
@@ -558,7 +558,7 @@ class TableMachine:
         self._sessions, self._time_us = found.sessions, found.time_us
         self._feature_level, self._dated_from = found.level
         self._leases = found.leases
-        self._catalog, self._definitions = found.catalog, {}
+        self._catalog, self._encoded = found.catalog, {}
         with self._lock:
             self._trees = found.trees
         self.joint.restore(found.joint)

@@ -39,9 +39,10 @@ Rule 3: the first piece comes when all that belongs into files is in files, and 
 from __future__ import annotations
 
 import itertools
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -134,13 +135,25 @@ Flush = Callable[[Mapping[int, TableData], Pace | None], Mapping[int, Levels]]
 """Writes the frozen memtables of tables to files, and returns all files of each of these tables."""
 
 
+class EncodedTable(NamedTuple):
+    """The pieces of a table as one batch, and what they were made of. It keeps neither memtables nor files.
+
+    ``dated``: whether they say which entries wrote the rows.
+    """
+
+    info: TableInfo
+    data: weakref.ref[TableData]
+    dated: bool
+    pieces: pa.RecordBatch
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class TableState:
     """All that a machine held after entry ``applied_index``: a `marble.model.machine.MachineState`.
 
     - ``tables`` has an item for each table of ``catalog``, by id.
     - ``sessions`` can be read once, and so can the whole.
-    - ``definitions`` keeps what `batches` has made of each table's, by id, for the next state: there may be thousands.
+    - ``encoded`` keeps what `batches` has made of tables, by id, for the next state: of thousands, few change in between.
     - ``levels`` has what `flush` has returned.
     """
 
@@ -154,7 +167,7 @@ class TableState:
     joint: Sequence[pa.RecordBatch]
     commands: bytes
     flush: Flush
-    definitions: dict[int, pa.Buffer] = field(default_factory=dict)
+    encoded: dict[int, EncodedTable] = field(default_factory=dict)
     levels: Mapping[int, Levels] = field(default_factory=dict)
 
     def batches(self, pace: Pace | None = None) -> Iterator[pa.RecordBatch]:
@@ -178,8 +191,10 @@ class TableState:
         if self.level[0]:
             columns = [pa.array([number], pa.uint64()) for number in self.level]
             yield _piece("level", 0, encode_payload(pa.RecordBatch.from_arrays(columns, schema=LEVEL_SCHEMA)))
-        pieces = (piece for id_ in sorted(tables) for piece in self._table(tables[id_], self.tables[id_]))
-        yield from pieces if len(tables) < GATHERED_FROM else _gathered(pieces)
+        few = len(tables) < GATHERED_FROM
+        encode = self._table if few else self._table_once
+        pieces = (piece for id_ in sorted(tables) for piece in encode(tables[id_], self.tables[id_]))
+        yield from pieces if few else _gathered(pieces)
         for batch in self.sessions:
             yield _piece("sessions", 0, encode_payload(batch))
         if self.leases is not None:
@@ -201,10 +216,21 @@ class TableState:
                 found.update(file.name for file in data.below.levels)
         return found
 
+    def _table_once(self, info: TableInfo, data: Snapshot | TableData) -> Iterable[pa.RecordBatch]:
+        """As `_table`, but what is small and has not changed since the last state is not encoded again."""
+        known, dated = self.encoded.pop(info.id, None), bool(self.level[0])
+        if not isinstance(data, TableData) or data.below.frozen:
+            return self._table(info, data)
+        if known is None or known.info is not info or known.data() is not data or known.dated != dated:
+            pieces = [*_gathered(self._table(info, data))]
+            if len(pieces) > 1:
+                return pieces
+            known = EncodedTable(info, weakref.ref(data), dated, pieces[0])
+        self.encoded[info.id] = known
+        return [known.pieces]
+
     def _table(self, info: TableInfo, data: Snapshot | TableData) -> Iterator[pa.RecordBatch]:
-        if info.id not in self.definitions:
-            self.definitions[info.id] = payload.encode_create_table(info.name, info.schema, info.key, info.options)
-        definition = self.definitions[info.id]
+        definition = payload.encode_create_table(info.name, info.schema, info.key, info.options)
         yield _piece("table", info.id, definition)
         if info.lineage is not None:
             yield _piece("altered", info.id, payload.encode_definitions(info))

@@ -144,7 +144,7 @@ class TableData:
         The table's indexes, and by their ids the entries of the memtable.
     """
 
-    __slots__ = ("_reader", "active", "below", "entries", "shapes")
+    __slots__ = ("__weakref__", "_nbytes", "_reader", "active", "below", "entries", "shapes")
 
     def __init__(
         self, active: Snapshot, below: ImmutableLayers, shapes: Sequence[IndexShape], entries: Mapping[str, Snapshot]
@@ -154,11 +154,15 @@ class TableData:
         self.shapes = shapes
         self.entries = entries
         self._reader: Reader | None = None
+        self._nbytes: int | None = None
 
     @property
     def nbytes(self) -> int:
-        """About how much it takes, in memory and in files."""
-        return self.active.bytes_about + sum(frozen.nbytes for frozen in self.below.frozen) + self.below.levels.nbytes
+        """About how much it takes, in memory and in files. Each status asks that of all tables."""
+        if self._nbytes is None:
+            below = self.below
+            self._nbytes = self.active.bytes_about + sum(each.nbytes for each in below.frozen) + below.levels.nbytes
+        return self._nbytes
 
     @property
     def reader(self) -> Reader:

@@ -6,13 +6,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from math import nan
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, Cluster, eventually
+from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 
 import marble
 from marble.errors import UsageError
+from marble.lsm import payload
 from marble.lsm.snapshot import GATHERED_FROM
 from marble.model.schema import COLUMNS_MAX, nearest
 
@@ -77,19 +79,49 @@ def test_a_catalog_that_is_as_it_was_is_not_written_or_read_again(
         assert "more" in db.sql(f"select * from {table}").schema.names
 
 
+def copy_of_a_snapshot(db: marble.Database, path: Path) -> None:
+    """A checkpoint alone would have the log."""
+    db._backend.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
+    db.checkpoint(path)
+
+
 def test_snapshots_have_all_of_them_as_they_are_now(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
         for name in NAMES:
             db.create_table(name, SCHEMA, ["id"]).write({"id": 1, "name": name})
-        db.checkpoint(tmp_path / "first")
+        copy_of_a_snapshot(db, tmp_path / "first")
         db.table("t1").alter(add={"note": pa.string()})
         db.drop_table("t2")
         db.create_table("t2", SCHEMA, ["name"])
-        db.checkpoint(tmp_path / "second")
+        copy_of_a_snapshot(db, tmp_path / "second")
     with marble.open(tmp_path / "second") as db:
         assert [db.table(name).get(1) for name in NAMES[3:]] == [{"id": 1, "name": name} for name in NAMES[3:]]
         assert db.table("t1").get(1) == {"id": 1, "name": "t1", "note": None}
         assert db.table("t2").get("t2") is None
+
+
+def test_a_snapshot_encodes_only_the_tables_that_have_changed(tmp_path: Path) -> None:
+    def contents(db: marble.Database) -> dict[str, object]:
+        tables = map(db.table, NAMES)
+        return {each.name: (each.info.indexes, each.scan().to_table().to_pylist()) for each in tables}
+
+    with marble.open(tmp_path / "db") as db:
+        for name in NAMES:
+            db.create_table(name, SCHEMA, ["id"]).write([{"id": id_, "name": name} for id_ in range(2)])
+        db.table("t1").write({"id": 2, "name": "into a file" * 10_000})
+        for name in ("with a file", "settled"):
+            db.table("t0").write({"id": 2, "name": name})
+            copy_of_a_snapshot(db, tmp_path / name)
+        db.table("t1").delete(0)
+        db.table("t2").write({"id": 0, "name": "anew"})
+        db.table("t3").delete_range(between=(1, 1))
+        db.create_index("t4", ["name"])
+        with mock.patch.object(payload, "encode_create_table", wraps=payload.encode_create_table) as encoded:
+            copy_of_a_snapshot(db, tmp_path / "copy")
+        assert {call.args[0] for call in encoded.call_args_list} == {"t1", "t2", "t3", "t4"}
+        wanted = contents(db)
+    with marble.open(tmp_path / "copy") as db:
+        assert contents(db) == wanted
 
 
 def test_a_name_is_suggested_among_thousands() -> None:
