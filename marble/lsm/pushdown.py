@@ -84,7 +84,7 @@ def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], s
             exact = _exact(values, first.type)
             if exact is not None:
                 ranges = [_key_range(info, [*demands, _Comparison(column, "==", value)]) for value in exact]
-    return ranges, {demand.column for demand in demands}
+    return ranges or [NOTHING], {demand.column for demand in demands}
 
 
 def _said(info: TableInfo, filter: pc.Expression) -> tuple[_Said, list[_Comparison]]:  # noqa: A002
