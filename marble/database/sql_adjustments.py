@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.database.arguments import addition, conditions_of
+from marble.database.sql_columns import key_value
 from marble.database.values import is_text
 from marble.errors import UsageError
 from marble.model.requests import TableChange, TableCondition
@@ -44,7 +45,7 @@ def adjustment(
         if name in info.key:
             if how != "=" or name in key:
                 return None
-            key[name] = value
+            key[name] = key_value(value, field.type)
         elif pt.is_integer(field.type) and type(value) is int:
             if how in ("=", ">", ">="):
                 least[name] = max(least.get(name, value), value + (how == ">"))
@@ -54,9 +55,9 @@ def adjustment(
             equals[name] = value
         else:
             return None
-    if len(key) < len(info.key):
+    if len(key) < len(info.key) or None in key.values():
         return None
-    # A number that its column cannot hold, or a text for a key that is none: judged as SQL does.
+    # A number that its column cannot hold is judged as SQL does.
     with contextlib.suppress(UsageError):
         demands: dict[str, Any] = {"equals": equals or None, "at_least": least or None, "at_most": most or None}
         conditions = conditions_of(info, key, **demands)

@@ -17,10 +17,10 @@ import pyarrow as pa
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.sql_adjustments import adjustment
-from marble.database.sql_columns import check_told_apart, in_sql, stored
+from marble.database.sql_columns import check_told_apart, in_sql, key_value, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
-from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column, cast_rows, is_text
+from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column, cast_rows
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, InvariantError, UsageError
 from marble.model.conditions import ConditionKind
@@ -66,7 +66,8 @@ def name_among(wanted: str, known: Sequence[str], what: str) -> str:
 
 def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) -> int | None:
     """Delete rows, and return the index at which they are gone; None if there are none."""
-    if not statement.rows.condition and asking.returned is None:
+    # Parameters without a use are refused by the other way: a condition may have been forgotten.
+    if not (statement.rows.condition or asking.parameters) and asking.returned is None:
         begin_change()
         return table.delete_range(between=(None, None))
     check_told_apart(table.info, statement.rows.named)
@@ -296,20 +297,20 @@ def last_of(indexes: Sequence[int | None]) -> int | None:
 
 
 def _keys(table: Table, where: Sequence[tuple[str, Sequence[object]]], what: str) -> list[tuple[object, ...]] | None:
-    """The keys of the rows whose columns have one of these values each; None if these are not all columns of the key and no others."""
+    """The keys of the rows whose columns have one of these values each; None unless these are just the key's columns and `key_value`s."""
     wanted: dict[str, Sequence[object]] = {}
     for column, values in where:
         name = name_among(column, table.schema.names, f"table {table.name!r} has no column")
         if name in wanted or name not in table.key:
             return None
-        wanted[name] = [_meant(value, table.schema.field(name), what) for value in values]
-    if set(wanted) != set(table.key):
+        wanted[name] = [*dict.fromkeys(_meant(value, table.schema.field(name), what) for value in values)]
+    if set(wanted) != set(table.key) or any(None in values for values in wanted.values()):
         return None
     return list(itertools.product(*(wanted[name] for name in table.key)))
 
 
 def _meant(value: object, field: pa.Field, what: str) -> object:
-    """`value` as SQL compares it with a column: text says a value of the column's type. A terminal has nothing but text."""
-    if not isinstance(value, str) or is_text(field.type):
-        return value
-    return as_column(pa.chunked_array([[value]]), field, what)[0].as_py()
+    """As `key_value`. A terminal has nothing but text, also for integers; what is none is refused, where DuckDB would round it."""
+    if isinstance(value, str) and pa.types.is_integer(field.type):
+        value = as_column(pa.chunked_array([[value]]), field, what)[0].as_py()
+    return key_value(value, field.type)

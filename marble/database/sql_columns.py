@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -74,6 +75,17 @@ def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
     found = pa.schema(fields)
     rows = Batches(found, (cast_rows(batch, found) for batch in batches))
     return filter_batches(rows, names, request.filter) if late else Batches(schema, rows)
+
+
+def key_value(value: object, type_: pa.DataType) -> object:
+    """The one value of a key column that SQL finds equal to `value`. None: DuckDB is to compare them, by rules of its own."""
+    if isinstance(value, uuid.UUID) and pt.is_fixed_size_binary(type_):
+        value = value.bytes
+    try:
+        kept = pa.scalar(value, type_).as_py()
+    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+        return None
+    return value if isinstance(kept, type(value)) and kept == value else None
 
 
 def stored(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:

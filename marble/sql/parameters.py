@@ -91,10 +91,19 @@ def _beside(tree: Any, columns: Mapping[str, pa.DataType]) -> Iterator[tuple[str
         if node.get("type") == "LIMIT_MODIFIER":
             type_ = pa.int64()
         elif node.get("class") in _COMPARING or node.get("is_operator"):
-            named = (each["column_names"][-1].lower() for each in operands if each["class"] == "COLUMN_REF")
-            type_ = next((columns[name] for name in named if name in columns), None)
+            types = (_type_of(each["column_names"], columns) for each in operands if each["class"] == "COLUMN_REF")
+            type_ = next((each for each in types if each is not None), None)
         if type_ is not None:
             yield from ((each["identifier"], type_) for each in operands if each["class"] == "PARAMETER")
+
+
+def _type_of(names: list[str], columns: Mapping[str, pa.DataType]) -> pa.DataType | None:
+    """That of a column, or of a field in one. What stands before it, such as a table, is passed over."""
+    found = None
+    for name in map(str.lower, names):
+        fields: list[pa.Field] = [*found] if found is not None and pa.types.is_struct(found) else []
+        found = next((field.type for field in fields if field.name.lower() == name), columns.get(name))
+    return found
 
 
 def _operands(tree: Any) -> Iterator[dict[str, Any]]:

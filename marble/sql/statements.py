@@ -229,12 +229,13 @@ class _Words:
 
     def take(self, *wanted: str) -> bool:
         """Go past these words, if they come next."""
-        if not self._comes(wanted):
+        if not self.comes(*wanted):
             return False
         self._next += len(wanted)
         return True
 
-    def _comes(self, wanted: tuple[str, ...]) -> bool:
+    def comes(self, *wanted: str) -> bool:
+        """Whether these words come next."""
         coming = self._words[self._next : self._next + len(wanted)]
         return [word.strip().lower() for _, word in coming] == list(wanted)
 
@@ -251,7 +252,7 @@ class _Words:
         first, depth = self._next, 0
         while self._next < len(self._words):
             word = self._words[self._next][1].strip().lower()
-            if depth == 0 and any(self._comes(stop) for stop in stops):
+            if depth == 0 and any(self.comes(*stop) for stop in stops):
                 break
             depth += (word in ("(", "[", "{")) - (word in (")", "]", "}"))
             self._next += 1
@@ -261,7 +262,7 @@ class _Words:
         """Whether these words come somewhere, in no brackets."""
         here = self._next
         self.until(wanted)
-        found = self._comes(wanted)
+        found = self.comes(*wanted)
         self._next = here
         return found
 
@@ -284,7 +285,8 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
         raise UsageError("write `insert into TABLE select ...`: `with` belongs behind the table, before `select`")
     table = _table(words)
     what = f"insert into {table}"
-    columns = _names(words, what) if words.take("(") else None
+    bracketed = any(words.comes("(", first) for first in ("(", "select", "from", "with"))
+    columns = _names(words, what) if not bracketed and words.take("(") else None
     by_name = words.take("by", "name")
     if not by_name:
         words.take("by", "position")
@@ -379,9 +381,9 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
         raise UsageError(
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
-    equal = where and _equal(where, what, parameters)
-    compared = where and _compared(where, parameters)
-    sums = tuple(_sum(each, parameters) for each in node["select_list"][1:])
+    equal = where and _equal(where, table, parameters)
+    compared = where and _compared(where, table, parameters)
+    sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
     return Rows(table, values, condition, equal, tuple(_columns(node)), compared, sums)
 
 
@@ -428,11 +430,11 @@ def _has_class(tree: Any, classes: Sequence[str]) -> bool:
 
 
 def _equal(
-    node: dict[str, Any], what: str, parameters: Parameters
+    node: dict[str, Any], table: str, parameters: Parameters
 ) -> tuple[tuple[str, tuple[object, ...]], ...] | None:
     """Columns and the values that they may have; None if a condition says anything else."""
     if node["type"] == "CONJUNCTION_AND":
-        parts = [_equal(child, what, parameters) for child in node["children"]]
+        parts = [_equal(child, table, parameters) for child in node["children"]]
         return None if None in parts else tuple(each for part in parts for each in part or ())
     sides: Sequence[dict[str, Any]] = ()
     if node["type"] == "COMPARE_EQUAL":
@@ -441,16 +443,16 @@ def _equal(
             sides = sides[::-1]
     elif node["type"] == "COMPARE_IN":
         sides = node["children"]
-    if len(sides) < 2 or sides[0]["class"] != "COLUMN_REF":
+    if len(sides) < 2 or (column := _column(sides[0], table)) is None:
         return None
     values = [_value(each, parameters) for each in sides[1:]]
-    return None if None in values else ((sides[0]["column_names"][-1], tuple(values)),)
+    return None if None in values else ((column, tuple(values)),)
 
 
-def _compared(node: dict[str, Any], parameters: Parameters) -> tuple[tuple[str, str, object], ...] | None:
+def _compared(node: dict[str, Any], table: str, parameters: Parameters) -> tuple[tuple[str, str, object], ...] | None:
     """See `Rows.compared`."""
     if node["type"] == "CONJUNCTION_AND":
-        parts = [_compared(child, parameters) for child in node["children"]]
+        parts = [_compared(child, table, parameters) for child in node["children"]]
         return None if None in parts else tuple(each for part in parts for each in part or ())
     how = COMPARISONS.get(node["type"])
     if how is None:
@@ -458,11 +460,11 @@ def _compared(node: dict[str, Any], parameters: Parameters) -> tuple[tuple[str, 
     column, other = node["left"], node["right"]
     if other["class"] == "COLUMN_REF":
         column, other, how = other, column, _TURNED[how]
-    value = _value(other, parameters)
-    return None if column["class"] != "COLUMN_REF" or value is None else ((column["column_names"][-1], how, value),)
+    name, value = _column(column, table), _value(other, parameters)
+    return None if name is None or value is None else ((name, how, value),)
 
 
-def _sum(node: dict[str, Any], parameters: Parameters) -> tuple[str, int] | None:
+def _sum(node: dict[str, Any], table: str, parameters: Parameters) -> tuple[str, int] | None:
     """See `Rows.sums`."""
     sign = {"+": 1, "-": -1}.get(node.get("function_name", ""))
     sides = [each["expression"] for each in node.get("arguments", ())]
@@ -470,10 +472,18 @@ def _sum(node: dict[str, Any], parameters: Parameters) -> tuple[str, int] | None
         return None
     if sign == 1 and sides[1]["class"] == "COLUMN_REF":
         sides.reverse()
-    value = _value(sides[1], parameters)
-    if sides[0]["class"] != "COLUMN_REF" or not isinstance(value, int) or isinstance(value, bool):
+    name, value = _column(sides[0], table), _value(sides[1], parameters)
+    if name is None or not isinstance(value, int) or isinstance(value, bool):
         return None
-    return sides[0]["column_names"][-1], sign * value
+    return name, sign * value
+
+
+def _column(node: dict[str, Any], table: str) -> str | None:
+    """The column of `table` that an expression is. What stands behind any other name and a dot may be a field of a struct."""
+    if node["class"] != "COLUMN_REF":
+        return None
+    *before, name = node["column_names"]
+    return str(name) if [each.lower() for each in before] in ([], [table.lower()]) else None
 
 
 def _value(node: dict[str, Any], parameters: Parameters) -> object:
