@@ -29,7 +29,8 @@ namespace marble {
 // Sets `out` to the names of the columns that an expression looks at, or into; false if it refers to any by position.
 inline bool ColumnsOf(const arrow::compute::Expression& expression, std::vector<std::string>* out) {
   for (const arrow::FieldRef& ref : arrow::compute::FieldsInExpression(expression)) {
-    const std::string* name = (ref.nested_refs() != nullptr ? ref.nested_refs()->front() : ref).name();
+    const auto* steps = ref.nested_refs();
+    const std::string* name = (steps == nullptr || steps->empty() ? ref : steps->front()).name();
     if (name == nullptr) return false;
     out->push_back(*name);
   }

@@ -1,6 +1,6 @@
 // The numbers under which the entries of sessions stand in a leader's log, since it was lent: whether another entry would take effect, or be a repeat.
 //
-// `applied` is the highest number of the session among entries that were applied when it was looked at. Those were all from before the lend, at least.
+// `applied` is the highest number of the session among entries that were applied when it was looked at: by then all from before the lend were.
 // Thread safety: none.
 #pragma once
 

@@ -726,8 +726,8 @@ class RemoteBackend:
             entries=next(iter(entries_for(request.filter, table, self._shapes_of(table))), None),
         )
         source, cancel = self._unfiltered(table, asked)
-        # What comes in a message begins anywhere in memory, and Arrow complains when it computes on that.
-        aligned = (decode_payload(encode_payload(batch), batch.schema) for batch in source)
+        # What comes in a message begins anywhere in memory, and kernels need it aligned.
+        aligned = (decode_payload(encode_payload(batch), source.schema) for batch in source)
         kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
         rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
         return Batches(kept.schema, rows, source.index)
