@@ -168,26 +168,24 @@ class Calls:
         self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
     ) -> int:
         """The index of `Backend.change`, without a thread where that can be. Errors come out as `told` says."""
+        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
+        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
         try:
-            if index := await self.begun(backend, changes, conditions):
-                return index
+            if begin is not None and size <= AT_ONCE_BYTES_MAX:
+                index = await self._begun(functools.partial(begin, changes, conditions))
+                if index is not None:
+                    return index
             return await self.outcome(await self.change(backend.change, changes, conditions))
         except (ConditionError, UsageError) as failed:
             raise told(failed, conditions) from None
 
-    async def begun(
-        self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
-    ) -> int | None:
-        """The index of a change that is sent from the loop's thread, when there is room; None if nothing was sent."""
-        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
-        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
-        if begin is None or size > AT_ONCE_BYTES_MAX:
-            return None
+    async def _begun(self, begin: Callable[[], Begun | None]) -> int | None:
+        """The index of what `begin` sends from the loop's thread, when there is room; None if it sends nothing."""
         await self.settle()
         here = self.here
         async with here.transactions:
             self.check_open()
-            begun: Begun | None = begin(changes, conditions)
+            begun = begin()
             if begun is None:
                 return None
             if begun.finish is None:
@@ -240,9 +238,9 @@ class Calls:
     # -- writes ------------------------------------------------------------------------------------------------------
 
     async def write(
-        self, size: int, send: Callable[[], Future[int]], write_alone: Callable[[], int] | None = None
+        self, size: int, send: Callable[[], Future[int] | None], write_alone: Callable[[], int] | None = None
     ) -> int:
-        """`send` a write of `size` bytes when there is room for it, and return its index.
+        """`send` a write of `size` bytes when there is room for it, and return its index; 0 if that sends nothing.
 
         `write_alone` does it on a thread, and is quicker while writes come one at a time.
         """
@@ -264,10 +262,13 @@ class Calls:
         try:
             self.check_open()
             nested = size > AT_ONCE_BYTES_MAX
-            sent: Future[Any] = self.submit(send) if nested else send()
+            sent: Future[Any] | None = self.submit(send) if nested else send()
         except BaseException:
             window.leave(size)
             raise
+        if sent is None:
+            window.leave(size)
+            return 0
         try:
             return await here.index(sent, size, nested=nested)
         except asyncio.CancelledError:

@@ -114,12 +114,12 @@ class Table:
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
         warn_beside(self._backend, "delete")
-        if is_one_key(self.info, keys) or _are_few(keys):
+        send = getattr(self._plain._writer, "delete_async", None)  # A client has it.
+        if send is not None and (_are_few(keys) or is_one_key(self.info, keys)):
             keys = batch = self._plain._keys(keys)
-            change = TableChange(EntryKind.DELETE, self.info, batch)
-            if fits(batch, self._plain._entry_bytes_max) and (
-                index := await self._calls.begun(self._backend, [change])
-            ):
+            size = size_of(batch)
+            small = size <= AT_ONCE_BYTES_MAX and fits(batch, self._plain._entry_bytes_max)
+            if small and (index := await self._calls.write(size, functools.partial(send, batch))):
                 return index
         return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
 

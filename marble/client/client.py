@@ -249,6 +249,7 @@ class RemoteBackend:
             lambda: self._stream(table, UPSERT, table.schema),
             lambda: self._stream(table, DELETE, table.key_schema),
             lambda: self._settle(table, verbs=(UPSERT,)),
+            lambda: all(stream.is_settled for stream in self._puts_into((table,), (UPSERT,))),
             self._check_open,
         )
 
@@ -495,16 +496,11 @@ class RemoteBackend:
         self._check_open(begins=True)
         leader = self._tracker.leader
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
-        deletes = len(changes) == 1 and not conditions and changes[0].kind is EntryKind.DELETE
-        before = self._puts_into(_tables_of(changes, conditions), (UPSERT,) if deletes else (UPSERT, DELETE))
-        if calls is None or not all(stream.is_settled for stream in before):
+        if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
             return None
         batches = [part.batch for parts in (changes, conditions) for part in parts if part.batch is not None]
         if sum(map(size_of, batches)) >= LONG_BYTES:
             return None  # It would be encoded here, and again on its other way.
-        if deletes:  # Those that are under way together share an entry.
-            table = changes[0].table
-            return Begun(self._stream(table, DELETE, table.key_schema).write_async(batches[0]))
         kind, body = payload.encode_together(changes, conditions)
         stamp = self._leader_client.stamp_at_once() if body.size < LONG_BYTES else None
         answer = None if stamp is None else calls.change_async(kind, self._group, stamp.session, stamp.sequence, body)

@@ -22,8 +22,8 @@ class RemoteWriter:
         The table.
     writes, deletes
         Give the streams of these.
-    settle
-        Waits for writes that have no answer yet, and must not come after a delete.
+    settle, is_settled
+        Waits for writes that have no answer yet, and must not come after a delete; whether there are none.
     check_open
         Raises if the connection is closed, or another process's.
     """
@@ -34,12 +34,14 @@ class RemoteWriter:
         writes: Callable[[], WriteStream],
         deletes: Callable[[], WriteStream],
         settle: Callable[[], None],
+        is_settled: Callable[[], bool],
         check_open: Callable[[], None],
     ) -> None:
         self._plain = checked_table(table)
         self._open = writes
         self._open_deletes = deletes
         self._settle = settle
+        self._is_settled = is_settled
         self._check_open = check_open
         self._stream: WriteStream | None = None
         self._deletes: WriteStream | None = None
@@ -55,9 +57,17 @@ class RemoteWriter:
         if is_telling():
             return 0
         self._settle()
+        return self._deleting().write(keys, timeout_s)
+
+    def delete_async(self, keys: pa.RecordBatch) -> Future[int] | None:
+        """As `delete`, without waiting for anything. None: writes before it have no answer yet."""
+        self._check_open()
+        return self._deleting().write_async(keys) if self._is_settled() else None
+
+    def _deleting(self) -> WriteStream:
         if self._deletes is None:
             self._deletes = self._open_deletes()
-        return self._deletes.write(keys, timeout_s)
+        return self._deletes
 
     def _ready(self) -> WriteStream:
         self._check_open()

@@ -121,6 +121,7 @@ def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect
                     *(table.write(rows(id_, id_ + 1)) for id_ in ids), *map(table.delete, reversed(ids))
                 )
             assert await table.count_rows() == 0
+            assert db._calls.here.window.is_empty
             await db.drop_table("ordered")
 
     run(main)
