@@ -351,6 +351,9 @@ def test_json_that_is_wrong_is_told_with_its_place(tmp_path: Path) -> None:
         ('{"a": 1}\n{"a": 2\n"b": 2}\n', "line 3: it should have one JSON object a line, or one list of objects"),
         ('{"a": 1}\n2\n', "and 2 is none"),
         ('{"a": "\\ud800"}', "row 1, column 'a': .* has half a character"),
+        ('{"a": 1}\n{"a": [1.5, "\\uDC00"]}', "row 2, column 'a': .* has half a character"),
+        ('{"a": "2026-01-01"}\n{"a": {"\\ud800": 1}}', "row 2, column 'a': .* has half a character"),
+        ('{"a": "\\ud83d\\ude00", "\\ud800": 1}', "row 1, column .*: its name has half a character"),
     ):
         with pytest.raises(UsageError, match=says):
             read(tmp_path, data)

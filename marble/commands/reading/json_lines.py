@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,6 +29,10 @@ OBJECT_CHARS_MAX: Final = 1 << 26
 """Of one row: above what an entry of the log may have."""
 
 _BETWEEN: Final = re.compile(r"[\s,]*")
+
+_ESCAPED_HALF: Final = re.compile(r"\\u[dD][89a-fA-F]")
+_HALF: Final = re.compile("[\ud800-\udfff]")
+"""JSON may write a character in two halves. One that is left alone is no text, and Arrow takes it neither as a value nor as a name."""
 
 _SHAPE: Final = "it should have one JSON object a line, or one list of objects"
 
@@ -89,7 +94,7 @@ class JsonRows:
     def _blocks(self) -> Iterator[list[dict[str, Any]]]:
         """The objects, some at a time."""
         with self._open() as text:
-            rest, lines, listed = text.read(BLOCK_CHARS), 0, None
+            rest, lines, before, listed = text.read(BLOCK_CHARS), 0, 0, None
             while True:
                 place = _BETWEEN.match(rest).end()  # type: ignore[union-attr]
                 if listed is None:
@@ -99,8 +104,11 @@ class JsonRows:
                 for number, row in enumerate(rows):
                     if type(row) is not dict:
                         raise UsageError(f"{self._name}: {_SHAPE}, and {row!r:.100} is none (value {number + 1})")
+                if _ESCAPED_HALF.search(rest, 0, place):
+                    self._check_characters(rows, before)
                 if rows:
                     yield rows
+                before += len(rows)
                 wrong = lines + 1 + rest.count("\n", 0, getattr(error, "pos", place))
                 lines += rest.count("\n", 0, place)
                 rest = rest[place:]
@@ -110,6 +118,21 @@ class JsonRows:
                 rest += more
             if rest.strip() and not (listed and rest.strip() == "]"):
                 raise UsageError(f"{self._name}, line {wrong}: {_SHAPE}: {getattr(error, 'msg', error)}")
+
+    def _check_characters(self, rows: list[dict[str, Any]], before: int) -> None:
+        if not _has_half(rows):
+            return
+        for number, row in enumerate(rows, before):
+            for column, value in row.items():
+                if _has_half([column, value]):
+                    shown = f"{as_text(value)!r:.200}" if _has_half(value) else "its name"
+                    raise UsageError(
+                        f"{self.where(number, column)}: {shown} has half a character (a lone surrogate) in it: correct it"
+                    )
+
+
+def _has_half(value: object) -> bool:
+    return _HALF.search(json.dumps(value, ensure_ascii=False, default=bytes.decode)) is not None
 
 
 def _objects(text: str, place: int) -> tuple[list[Any], int, Exception | None]:

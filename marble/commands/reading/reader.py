@@ -334,8 +334,6 @@ def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Row
 
 
 def _no_such_value(where: str, value: str, field: pa.Field, wanted: pa.Schema | None) -> UsageError:
-    if is_text(field.type):
-        return UsageError(f"{where}: {value!r:.200} has half a character (a lone surrogate) in it: correct it")
     advice = what_to_do(value, field, of_table=wanted is not None and field.name in wanted.names)
     return UsageError(f"{where}: {value!r:.200} is no {field.type}: {advice}")
 
