@@ -729,6 +729,8 @@ class RemoteBackend:
         return Batches(kept.schema, rows, source.index)
 
     def _shapes_of(self, table: TableInfo) -> Sequence[IndexShape]:
+        if not table.indexes:
+            return ()
         known = self._shapes.get(table.id)
         if known is None or known[0] is not table:  # Tables that are equal may have other indexes.
             known = self._shapes[table.id] = table, shapes_of(table)

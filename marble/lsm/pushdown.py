@@ -139,13 +139,17 @@ def _exact(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Ar
     if pa.types.is_floating(value.type) and not pa.types.is_floating(type_):
         return None
     try:
-        alike = value.type == type_  # Each cast takes as long as a look-up.
-        cast = value if alike else value.cast(type_)
+        cast = _as(value, type_)
         valid = cast.is_valid if isinstance(cast, pa.Scalar) else not cast.null_count
-        same = valid and (cast if alike else cast.cast(value.type)).equals(value)
+        same = valid and _as(cast, value.type).equals(value)
     except pa.ArrowException:
         return None
     return cast if same else None
+
+
+def _as(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Array:
+    """A cast takes as long as a look-up, also to the same type."""
+    return value if value.type == type_ else value.cast(type_)
 
 
 def _key_range(info: TableInfo, demands: list[_Comparison]) -> KeyRange:

@@ -249,16 +249,16 @@ class SimulatedProcess:
         """Whether nothing can keep it from taking effect, once it is committed."""
         machine = self.replicas[group].machine
         info = machine.catalog.by_id.get(proposal.table)
-        if info is None or not (
-            proposal.kind is EntryKind.DELETE or (proposal.kind is EntryKind.WRITE and is_as_given(info))
-        ):
+        if info is None or proposal.kind not in (EntryKind.WRITE, EntryKind.DELETE):
+            return False
+        if proposal.kind is EntryKind.WRITE and not is_as_given(info):
             return False
         if not proposal.session:
             return True
+        if machine.session_used_us(proposal.session) is None:
+            return False
         known = machine.applied_index, machine.last_sequence(proposal.session)
-        return machine.session_used_us(proposal.session) is not None and self._borrowers[group].is_new(
-            proposal, first, *known
-        )
+        return self._borrowers[group].is_new(proposal, first, *known)
 
     def _slots(self, group: int, proposal: Proposal) -> list[int]:
         """All that it changes, if that is known and anybody asks."""

@@ -46,7 +46,7 @@ class JsonRows:
         self._known = known
         columns: dict[str, Values] = {}
         row = 0
-        for rows in self._blocks():
+        for rows in self._blocks(checked=False):
             for column in dict.fromkeys(each for names in dict.fromkeys(map(tuple, rows)) for each in names):
                 values = columns.setdefault(column, Values())
                 if column not in known:
@@ -80,7 +80,7 @@ class JsonRows:
     ) -> Iterator[pa.RecordBatch]:
         """All rows with the columns of `schema`. `complain` makes the error about a value that its column does not hold."""
         row = 0
-        for rows in self._blocks():
+        for rows in self._blocks(checked=True):
             columns = []
             for field in schema:
                 values = [each.get(field.name) for each in rows]
@@ -91,8 +91,8 @@ class JsonRows:
             yield pa.RecordBatch.from_arrays(columns, schema=schema)
             row += len(rows)
 
-    def _blocks(self) -> Iterator[list[dict[str, Any]]]:
-        """The objects, some at a time."""
+    def _blocks(self, *, checked: bool) -> Iterator[list[dict[str, Any]]]:
+        """The objects, some at a time. `checked`: an earlier reading has looked at their characters."""
         with self._open() as text:
             rest, lines, before, listed = text.read(BLOCK_CHARS), 0, 0, None
             while True:
@@ -104,7 +104,7 @@ class JsonRows:
                 for number, row in enumerate(rows):
                     if type(row) is not dict:
                         raise UsageError(f"{self._name}: {_SHAPE}, and {row!r:.100} is none (value {number + 1})")
-                if _ESCAPED_HALF.search(rest, 0, place):
+                if not checked and _ESCAPED_HALF.search(rest, 0, place):
                     self._check_characters(rows, before)
                 if rows:
                     yield rows
