@@ -443,7 +443,7 @@ class Engine:
                 self._peers_stale |= self._ticks % self._options.election_ticks == 0
                 for group in [*self._owing]:
                     if self._requests[group].tick(now):
-                        self._groups.use(group)
+                        self._groups.use_alone(group)
                 if self.partitions is not None:
                     self.partitions.tick()
             if self._handover is not None and self._handover[0].step():
@@ -554,7 +554,7 @@ class Engine:
     def _look(self, group: int) -> None:
         self._caught_up.discard(group)
         if group in self._groups:  # It may have ended since.
-            self._groups.use(group)
+            self._groups.use_alone(group)
 
     def _offer(self, group: int, offer: Offer) -> None:
         requests = self._requests.get(group)
@@ -571,7 +571,7 @@ class Engine:
 
     def _propose(self, now: float) -> None:
         for group in sorted(self._offering):
-            self._groups.use(group)
+            self._groups.use_alone(group)
             if not self._requests[group].propose(now):
                 self._offering.discard(group)
 

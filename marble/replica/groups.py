@@ -162,6 +162,15 @@ class Groups:
         driver.enter()
         return driver
 
+    def use_alone(self, group: int) -> Driver:
+        """The same, for who has no other driver in hand: those are settled first.
+
+        A stream has messages of many groups, and all of it waits for one that is held. That is to be for one step, not for those of all.
+        """
+        if self._unsettled != {group}:
+            self.settle()
+        return self.use(group)
+
     def settle(self) -> None:
         """Nothing more is given to the drivers for now. Comes before whatever takes long."""
         unsettled, self._unsettled = self._unsettled, set()
@@ -201,7 +210,7 @@ class Groups:
             if message.kind in VOTE_REQUESTS:
                 self.calls.add(envelope.group)
             return False
-        self.use(envelope.group).receive(envelope)
+        self.use_alone(envelope.group).receive(envelope)
         return True
 
     def tick(self, now_us: int = 0) -> None:
@@ -212,7 +221,7 @@ class Groups:
                 self._touched |= self.memory.spill(self._drivers)
         for group in sorted(self._awake | self._ailing):
             if not self._drivers[group].pass_tick(now_us):
-                self.use(group).tick(now_us)
+                self.use_alone(group).tick(now_us)
         self._ticks += 1
         if self._ticks % self._heartbeat_ticks == 0:
             self._send_beats()
@@ -333,7 +342,7 @@ class Groups:
         for write in writes:
             # A group may have ended since that had no more to wait for: an earlier sync had what a borrower wrote.
             if self._drivers.get(write.driver.group) is write.driver:
-                self.use(write.driver.group).persisted(write.number)
+                self.use_alone(write.driver.group).persisted(write.number)
         self.flush()
 
     def take_purged(self) -> bool:
@@ -369,7 +378,7 @@ class Groups:
         lending = self._drivers[job.group].lending
         if lending is not None and isinstance(job, ApplyJob) and job.applied is not None:
             lending.applied(job.applied.first, job.applied.results)
-        driver = self.use(job.group)
+        driver = self.use_alone(job.group)
         driver.finish_apply(job)
         self._note_memory(driver)
 

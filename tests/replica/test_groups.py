@@ -7,6 +7,7 @@ from node.ring import ELECTION_TICKS, Ring, expected, write
 
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
+from marble.replica.driver import Driver
 from marble.replica.groups import Write
 from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Role
@@ -195,3 +196,23 @@ def test_the_lead_is_not_kept_ready_for_who_is_not_reached(known: str, monkeypat
         groups.report_unreachable(2)
     assert [groups.use(group).raft.transferee for group in (3, 7)] == [NO_NODE, 3]
     assert not groups.use(3).raft.progress[2].recent_active
+
+
+def test_one_group_at_a_time_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = Ring(groups=GROUPS)
+    for group in GROUPS:
+        ring.create(group=group)
+    held: dict[int, set[int]] = {node: set() for node in ring.peers}
+    counts: set[int] = set()
+
+    def enter(driver: Driver) -> None:
+        held[driver.raft.id].add(driver.group)
+        counts.add(len(held[driver.raft.id]))
+
+    for group in GROUPS:
+        ring[1].groups.use(group).propose([write(1)])
+    monkeypatch.setattr(Driver, "enter", enter)
+    monkeypatch.setattr(Driver, "settle", lambda driver: held[driver.raft.id].discard(driver.group))
+    ring.tick(ELECTION_TICKS)
+    assert all(peer.rows(group) for peer in ring.peers.values() for group in GROUPS)
+    assert counts == {1}
