@@ -7,7 +7,7 @@ here as on every replica.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import numpy as np
@@ -27,6 +27,9 @@ _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view())
 
 _DECODED_BYTES_MAX: Final = 1 << 30
 """Of dictionaries or views of lists, written out: far above any entry, and below what a few bytes could be made to grow to."""
+
+Respell = Callable[[pa.Array, pa.Field, str], pa.Array]
+"""What is done with a column, and with each of its parts, before `conform_column` judges it."""
 
 
 def conform(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
@@ -105,12 +108,14 @@ def _check_same_names(names: Sequence[str], wanted: Sequence[str], where: str, n
             raise UsageError(f"{where}: column {name!r} is missing: each {noun} needs all of {list(wanted)}")
 
 
-class _OtherTypeError(UsageError):
+class OtherTypeError(UsageError):
     """A column is of a type whose values are others than the table's."""
 
 
-def conform_column(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
+def conform_column(column: pa.Array, field: pa.Field, where: str, respell: Respell | None = None) -> pa.Array:
     """`column` as one of the type of `field`, by the rules of `conform`. `where` begins the message of the UsageError."""
+    if respell is not None:
+        column = respell(column, field, where)
     if isinstance(column.type, pa.BaseExtensionType):
         column = stored(column, as_text=is_text(field.type))
     if column.type == field.type:
@@ -126,10 +131,10 @@ def conform_column(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
         return _exactly(column, field, where)
     if pt.is_nested(field.type) and _is_shaped_alike(column.type, field.type):
         # The advice is about the column, whatever is wrong within.
-        with contextlib.suppress(_OtherTypeError):
-            return _conform_parts(column, field, where)
+        with contextlib.suppress(OtherTypeError):
+            return _conform_parts(column, field, where, respell)
     if not _represents_same(column.type, field.type):
-        raise _OtherTypeError(
+        raise OtherTypeError(
             f"{where}: column {field.name!r} must be {field.type}, got {column.type}: "
             f"cast it, e.g. with pyarrow.compute.cast(column, {_named(field)})"
         )
@@ -161,19 +166,19 @@ def _is_shaped_alike(type_: pa.DataType, wanted: pa.DataType) -> bool:
     return _is_list(type_)
 
 
-def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
+def _conform_parts(column: pa.Array, field: pa.Field, where: str, respell: Respell | None) -> pa.Array:
     """`column` with its items or fields made those of the field's type."""
     wanted, where = field.type, f"{where}: in column {field.name!r}"
     if pt.is_struct(wanted):
         fields = list(wanted)
         parts = dict(zip((each.name for each in column.type), column.flatten(), strict=True))
-        columns = [conform_column(parts[each.name], each, where) for each in fields]
+        columns = [conform_column(parts[each.name], each, where, respell) for each in fields]
         return pa.StructArray.from_arrays(columns, fields=fields, mask=column.is_null())
     if pt.is_map(wanted):
         offsets, first, count = _extent(column)
         pairs = column.values.slice(first, count)  # `keys` and `items` overlook where these begin.
-        keys = conform_column(pairs.field(0), wanted.key_field, where)
-        items = conform_column(pairs.field(1), wanted.item_field, where)
+        keys = conform_column(pairs.field(0), wanted.key_field, where, respell)
+        items = conform_column(pairs.field(1), wanted.item_field, where, respell)
         return pa.MapArray.from_arrays(offsets, keys, items, type=wanted, mask=column.is_null())
     if pt.is_list_view(column.type) or pt.is_large_list_view(column.type):
         column = _unviewed(column, where)
@@ -183,12 +188,14 @@ def _conform_parts(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
             column = column.cast(pa.list_(loosened(column.type.value_type), size))
         except pa.ArrowException as error:
             raise UsageError(f"{where}: each list must have {size} values: {error}") from None
-        items = conform_column(column.values.slice(column.offset * size, len(column) * size), wanted.value_field, where)
+        items = conform_column(
+            column.values.slice(column.offset * size, len(column) * size), wanted.value_field, where, respell
+        )
         return pa.FixedSizeListArray.from_arrays(items, type=wanted, mask=column.is_null())
     kind, like = (pa.LargeListArray, pa.large_list) if pt.is_large_list(wanted) else (pa.ListArray, pa.list_)
     column = column.cast(like(loosened(column.type.value_type)))
     offsets, first, count = _extent(column)
-    items = conform_column(column.values.slice(first, count), wanted.value_field, where)
+    items = conform_column(column.values.slice(first, count), wanted.value_field, where, respell)
     return kind.from_arrays(offsets, items, type=wanted, mask=column.is_null())
 
 

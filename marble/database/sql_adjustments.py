@@ -29,12 +29,12 @@ def adjustment(
     `field_of`: the column of the table that a name means.
     """
     compared, addends = statement.rows.compared, {}
+    if compared is None:
+        return None
     for name, sum_ in zip(columns, statement.rows.sums, strict=True):
         if sum_ is None or field_of(sum_[0]).name != name or not pt.is_integer(info.schema.field(name).type):
             return None
         addends[name] = sum_[1]
-    if compared is None:
-        return None
     key: dict[str, object] = {}
     equals: dict[str, object] = {}
     least: dict[str, int] = {}

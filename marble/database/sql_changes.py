@@ -17,10 +17,10 @@ import pyarrow as pa
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.sql_adjustments import adjustment
-from marble.database.sql_columns import check_told_apart, in_sql, key_value, stored
+from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
-from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column, cast_rows
+from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, InvariantError, UsageError
 from marble.model.conditions import ConditionKind
@@ -142,6 +142,7 @@ class _Change:
     def of_found(self) -> int | None:
         """Change the rows that the condition holds for, in bounded steps."""
         names = self._info.key
+        _check_keys_are_kept(self._table)
         found = self._asking.all_tables(self._rows.query(*map(quoted, names)), self._asking.parameters)
         # A value that does not fit is refused before the first step.
         new_values(self._info, self._columns, found.columns[len(names) :])
@@ -208,6 +209,19 @@ class _Change:
         return Plan([change], [condition], [rows], nbytes)
 
 
+def _check_keys_are_kept(table: Table) -> None:
+    """Raise UsageError if a query would give other keys than the rows have: these would be passed over."""
+    for name in table.key:
+        if table.schema.field(name).type == pa.duration("ns"):
+            try:
+                table.scan([name]).to_table().column(0).cast(pa.duration("us"))
+            except pa.ArrowInvalid:
+                raise UsageError(
+                    f"table {table.name!r}: keys in column {name!r} have parts of a microsecond, and SQL has whole ones: "
+                    "use Table.delete and Table.write"
+                ) from None
+
+
 def _halved(parts: Sequence[pa.RecordBatch]) -> list[Sequence[pa.RecordBatch]]:
     """The same rows, fewer at a time; nothing if it is one row."""
     if len(parts) > 1:
@@ -269,11 +283,11 @@ def judged(
     """
     if rows.num_rows == 0:
         return rows, ()
-    shown = pa.table(cast_rows(rows, in_sql(info).lookup_schema))
+    shown = pa.table(rows_in_sql(rows, in_sql(info).lookup_schema))
     shown = shown.append_column(ROW, pa.array(range(rows.num_rows), pa.int64()))
     if excluded is not None:
         fields = [in_sql(info).lookup_schema.field(name) for name in excluded.schema.names]
-        shown = shown.append_column("excluded", cast_rows(excluded, pa.schema(fields)).to_struct_array())
+        shown = shown.append_column("excluded", rows_in_sql(excluded, pa.schema(fields)).to_struct_array())
     found = asking.ask(wanted.query(ROW), asking.parameters, {wanted.table: shown})
     places = found.column(0).combine_chunks()
     if len(places.unique()) < len(places):

@@ -11,20 +11,26 @@ import dataclasses
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.types as pt
 
 from marble._core.expression import columns_in
 from marble._core.filters import filter_batches
-from marble.database.values import as_column, cast_rows, durations, loosened, with_leaves
+from marble.database.rows import OtherTypeError, check_valid, conform_column
+from marble.database.values import as_column, cast_rows, durations, is_text, loosened, with_leaves
 from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.sql.engine import type_name
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
+
+DIGITS_MAX: Final = 38
+"""Of DuckDB's decimals."""
 
 
 def alike(names: Sequence[str]) -> list[str]:
@@ -52,7 +58,23 @@ def in_sql(info: TableInfo) -> TableInfo:
 
 
 def _known(type_: pa.DataType) -> pa.DataType:
-    return pa.float32() if pt.is_float16(type_) else type_
+    if not pt.is_decimal(type_) or (not pt.is_decimal256(type_) and 0 <= type_.scale <= type_.precision):
+        return pa.float32() if pt.is_float16(type_) else type_
+    whole, fraction = max(type_.precision - type_.scale, 0), max(type_.scale, 0)
+    # Of a wider one, either side of the point gets at least half of the digits.
+    fraction = min(fraction, max(DIGITS_MAX - whole, DIGITS_MAX // 2))
+    return pa.decimal128(min(whole + fraction, DIGITS_MAX), fraction)
+
+
+def rows_in_sql(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """`rows` with the types of `schema`, which are those of `in_sql`. Raises UsageError for a value that these cannot hold."""
+    try:
+        return cast_rows(rows, schema)
+    except pa.ArrowInvalid as error:
+        others = [field.name for field, type_ in zip(schema, rows.schema.types, strict=True) if field.type != type_]
+        raise UsageError(
+            f"a value in columns {others} does not fit the {DIGITS_MAX} digits of SQL's decimals: use Table.scan ({error})"
+        ) from None
 
 
 def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
@@ -73,7 +95,7 @@ def scan_for_sql(read: Read, info: TableInfo, request: ScanRequest) -> Batches:
 
     fields = [shown.schema.field(field.name) if field.name in changed else field for field in batches.schema]
     found = pa.schema(fields)
-    rows = Batches(found, (cast_rows(batch, found) for batch in batches))
+    rows = Batches(found, (rows_in_sql(batch, found) for batch in batches))
     return filter_batches(rows, names, request.filter) if late else Batches(schema, rows)
 
 
@@ -89,13 +111,30 @@ def key_value(value: object, type_: pa.DataType) -> object:
 
 
 def stored(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:
-    """What a query gave, as `as_column` makes it a column of a table: SQL has durations as intervals."""
+    """What a query gave as a column of a table, by the rules of `as_column` at any depth. Raises UsageError if it does not fit."""
+    if column.type == field.type:
+        return column
+    chunks = (check_valid(batch, where).column(0) for batch in pa.table([column], [field.name]).to_batches())
+    try:
+        return pa.chunked_array([conform_column(chunk, field, where, _respelled) for chunk in chunks], field.type)
+    except OtherTypeError:
+        raise UsageError(
+            f"{where}: column {field.name!r} must be {field.type}, got {column.type}: "
+            f"cast it, e.g. with CAST(value AS {type_name(with_leaves(field.type, _known))})"
+        ) from None
+
+
+def _respelled(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
+    """SQL gives durations as intervals, and UUIDs as text."""
     if pt.is_interval(column.type) and pt.is_duration(field.type):
         try:
-            column = pa.chunked_array([durations(chunk) for chunk in column.chunks], pa.duration("us")).cast(field.type)
+            column = durations(column).cast(field.type)
         except (pa.ArrowException, OverflowError) as error:
             raise UsageError(f"{where}: column {field.name!r} is {field.type}, and an interval came: {error}") from None
-    return as_column(column, field, where)
+    elif is_text(column.type) and field.type == pa.binary(16):
+        with contextlib.suppress(ValueError):
+            column = pa.array([text and uuid.UUID(text).bytes for text in column.to_pylist()], field.type)
+    return as_column(pa.chunked_array([column]), field, where).chunk(0) if len(column) else column
 
 
 def with_durations(found: pa.Table) -> pa.Table:

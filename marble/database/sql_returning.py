@@ -9,8 +9,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from marble.database.sql_columns import check_told_apart, in_sql
-from marble.database.values import cast_rows
+from marble.database.sql_columns import check_told_apart, in_sql, rows_in_sql
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 from marble.sql.engine import Ask
@@ -45,7 +44,7 @@ class Returned:
 
     def of(self, rows: pa.RecordBatch) -> pa.Table:
         """What is wanted of `rows` of the table, which are about to be written or deleted."""
-        found = self._asked(pa.table(cast_rows(rows.select(self._schema.names), self._schema)))
+        found = self._asked(pa.table(rows_in_sql(rows.select(self._schema.names), self._schema)))
         if self._bytes_max is not None and sum(each.nbytes for each in (found, *self._found)) > self._bytes_max:
             raise UsageError(f"`returning` gives more than {self._bytes_max:,} bytes: ask for the rows afterwards")
         return found

@@ -71,7 +71,7 @@ def as_column(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.Chunke
         return column
     try:
         found = cast(column, wanted)
-        if not (numbers or day) or _same(found.cast(type_), column):
+        if not (numbers or day) or _same(cast(found, type_), column):
             return found
         problem = f"a value has more than {wanted} holds: round it, or cast it yourself"
     except pa.ArrowException as error:
@@ -85,9 +85,15 @@ def is_number(type_: pa.DataType) -> bool:
 
 
 def cast(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
-    """As Arrow's, which judges integers that become decimals by their type, and not by their values. Raises as that does."""
-    if pt.is_integer(column.type) and pt.is_decimal(wanted):
+    """As Arrow's, and by way of a third type where that has no cast. Raises as that does."""
+    type_ = column.type
+    if pt.is_integer(type_) and pt.is_decimal(wanted):
+        # Else they are judged by their type, and not by their values.
         column = column.cast(pa.decimal256(76, wanted.scale))
+    elif (pt.is_decimal(type_) and pt.is_float16(wanted)) or (pt.is_float16(type_) and pt.is_decimal(wanted)):
+        column = column.cast(pa.float64())
+    elif is_text(type_) and pt.is_time(wanted):
+        column = pc.binary_join_element_wise("1970-01-01", column.cast(pa.string()), " ").cast(pa.timestamp("ns"))
     return column.cast(wanted)
 
 

@@ -151,6 +151,12 @@ def query(text: str, parameters: Parameters, tables: Mapping[str, object]) -> pa
         return session.query(text, parameters)
 
 
+def type_name(type_: pa.DataType) -> str:
+    """What SQL calls the type that it has such values in."""
+    with connection() as own:
+        return str(own.from_arrow(pa.schema([("value", type_)]).empty_table()).types[0])
+
+
 def given(parameters: Parameters) -> Any:
     """`parameters` as DuckDB takes them."""
     if parameters is None or isinstance(parameters, Mapping):

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from marble.errors import UsageError
-from marble.sql.engine import Parameters, connection, load_duckdb, value_of
+from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
 
 QUERY_CHARS_MAX: Final = 1 << 20
 """A longer one has values in it that should be parameters, or rows of a table."""
@@ -372,19 +372,22 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     """What the change `what` is for. Raises UsageError if it depends on more than each row by itself."""
     node = _parsed(Rows(table, values, condition, None, ()).query("1"), what)
     where = node["where_clause"]
-    if _has_class([node["select_list"], where], ("SUBQUERY", "WINDOW")):
+    if any(_of_class([node["select_list"], where], "SUBQUERY", "WINDOW")):
         raise UsageError(
             f"{what}: what is changed, and into what, is computed from each row alone, since other rows may change meanwhile: ask for the "
             "rest first, and give it as parameters"
         )
-    if not _CHANCE.isdisjoint(_functions(where)):
+    if any(each["function_name"].lower() in _CHANCE for each in _of_class(where, "FUNCTION")):
         raise UsageError(
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
+    named = tuple(name for each in _of_class(node, "COLUMN_REF") for name in each["column_names"])
+    if len({each["identifier"] for each in _of_class(node, "PARAMETER")}) < len(given(parameters) or ()):
+        return Rows(table, values, condition, None, named)  # No shorter way: DuckDB refuses parameters without a use.
     equal = where and _equal(where, table, parameters)
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
-    return Rows(table, values, condition, equal, tuple(_columns(node)), compared, sums)
+    return Rows(table, values, condition, equal, named, compared, sums)
 
 
 def _parsed(query: str, what: str) -> dict[str, Any]:
@@ -398,35 +401,15 @@ def _parsed(query: str, what: str) -> dict[str, Any]:
     return node
 
 
-def _columns(tree: Any) -> Iterator[str]:
-    """Columns that stand somewhere in `tree`."""
+def _of_class(tree: Any, *classes: str) -> Iterator[dict[str, Any]]:
+    """The expressions of these classes that stand somewhere in `tree`."""
+    if isinstance(tree, dict):
+        if tree.get("class") in classes:
+            yield tree
+        tree = list(tree.values())
     if isinstance(tree, list):
         for each in tree:
-            yield from _columns(each)
-    elif isinstance(tree, dict):
-        if tree.get("class") == "COLUMN_REF":
-            yield from tree["column_names"]
-        yield from _columns(list(tree.values()))
-
-
-def _functions(tree: Any) -> Iterator[str]:
-    """Functions that `tree` calls."""
-    if isinstance(tree, list):
-        for each in tree:
-            yield from _functions(each)
-    elif isinstance(tree, dict):
-        if tree.get("class") == "FUNCTION":
-            yield str(tree.get("function_name", "")).lower()
-        yield from _functions(list(tree.values()))
-
-
-def _has_class(tree: Any, classes: Sequence[str]) -> bool:
-    """Whether an expression in `tree` is of one of these classes."""
-    if isinstance(tree, list):
-        return any(_has_class(each, classes) for each in tree)
-    return isinstance(tree, dict) and (
-        tree.get("class") in classes or any(_has_class(each, classes) for each in tree.values())
-    )
+            yield from _of_class(each, *classes)
 
 
 def _equal(

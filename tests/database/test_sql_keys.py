@@ -137,3 +137,29 @@ def test_a_row_that_is_named_twice_is_returned_once(db: marble.Database, nested:
 def test_the_query_of_an_insert_may_stand_in_brackets(db: marble.Database, nested: marble.Table) -> None:
     db.sql("insert into t (select id + 2, owner.n, owner from t)")
     assert counts(nested) == {1: 0, 2: 0, 3: 10, 4: 20}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(("condition", "parameters"), [("id = ?", [1, 2]), ("id = 1", [2]), ("id = $1", [1, 2])])
+def test_parameters_without_a_use_are_refused(
+    db: marble.Database, change: str, condition: str, parameters: list[int]
+) -> None:
+    rows = [{"id": 1, "n": 0}, {"id": 2, "n": 0}]
+    table = db.create_table("t", pa.schema([("id", pa.int64()), ("n", pa.int64())]), key=["id"])
+    table.write(rows)
+    with pytest.raises(UsageError, match=r"(?i)parameter"):
+        db.sql(f"{change} where {condition}", parameters)
+    assert table.scan().to_table().to_pylist() == rows
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_keys_that_sql_would_round_are_not_passed_over(db: marble.Database, change: str) -> None:
+    rows = pa.table({"id": pa.array([1000, 2001], pa.duration("ns")), "n": [0, 0]})
+    table = db.create_table("t", rows.schema, key=["id"])
+    table.write(rows)
+    with pytest.raises(UsageError, match="parts of a microsecond"):
+        db.sql(f"{change} where n = 0")
+    assert table.scan(["n"]).to_table() == rows.select(["n"])
+    table.delete(rows.select(["id"]).slice(1))
+    db.sql(f"{change} where n = 0")
+    assert db.sql("select * from t where n = 0").num_rows == 0

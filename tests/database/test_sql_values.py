@@ -1,0 +1,128 @@
+"""Nobody chooses the types of values in SQL. They fit a column that holds them exactly, and a refusal says what works."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+import uuid
+from collections.abc import Iterator
+from decimal import Decimal
+
+import pyarrow as pa
+import pytest
+
+import marble
+from marble.errors import UsageError
+
+ID = uuid.UUID(int=1)
+DAY = dt.datetime(2026, 1, 1)
+CHANGES = [
+    "insert into t values (1, {}, 0)",
+    "update t set v = {} where id = 1",
+    "update t set v = {} where n = 0",
+    "insert into t (id) values (1) on conflict do update set v = {}",
+]
+
+
+@pytest.fixture
+def db() -> Iterator[marble.Database]:
+    with marble.connect(":memory:") as database:
+        yield database
+
+
+def table_of(db: marble.Database, type_: pa.DataType, value: object = None) -> marble.Table:
+    table = db.create_table("t", pa.schema([("id", pa.int64()), ("v", type_), ("n", pa.int64())]), key=["id"])
+    table.write({"id": 1, "v": value, "n": 0})
+    return table
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    ("type_", "text", "parameters", "expected"),
+    [
+        (pa.list_(pa.float32(), 2), "?", [[0.5, 2.0]], [0.5, 2.0]),
+        (pa.list_(pa.float16()), "[0.5, 2, null]", None, [0.5, 2.0, None]),
+        (pa.list_(pa.date32()), "['2026-01-01']", None, [DAY.date()]),
+        (pa.struct([("a", pa.float32())]), "?", [{"a": 1.5}], {"a": 1.5}),
+        (pa.map_(pa.string(), pa.float32()), "map {'a': 0.25::double}", None, [("a", 0.25)]),
+        (pa.float16(), "0.5", None, 0.5),
+        (pa.time32("s"), "'10:30'", None, dt.time(10, 30)),
+        (pa.binary(16), "?", [ID], ID.bytes),
+        (pa.decimal256(50, 2), "1.25", None, Decimal("1.25")),
+    ],
+)
+def test_values_fit_at_any_depth(
+    db: marble.Database, change: str, type_: pa.DataType, text: str, parameters: list[object] | None, expected: object
+) -> None:
+    table = table_of(db, type_)
+    db.sql(change.format(text), parameters)
+    assert table.get(1)["v"] == expected
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    ("type_", "text"),
+    [
+        (pa.list_(pa.float32()), "[0.1::double]"),
+        (pa.list_(pa.int8()), "['300']"),
+        (pa.float16(), "2049.0"),
+        (pa.time32("s"), "'10:30:00.5'"),
+        (pa.time32("s"), "'24:30'"),
+        (pa.time32("s"), "'10:30+02'"),
+        (pa.binary(16), "'no uuid'"),
+        (pa.binary(16), "''"),
+    ],
+)
+def test_what_would_be_another_value_is_refused(
+    db: marble.Database, change: str, type_: pa.DataType, text: str
+) -> None:
+    table = table_of(db, type_)
+    with pytest.raises(UsageError, match="column 'v'"):
+        db.sql(change.format(text))
+    assert table.get(1)["v"] is None
+
+
+@pytest.mark.parametrize(
+    ("type_", "text", "expected"),
+    [
+        (pa.timestamp("us"), "timestamptz '2026-01-01 01:00+01'", DAY),
+        (pa.timestamp("ms", "UTC"), "date '2026-01-01'", DAY.replace(tzinfo=dt.UTC)),
+        (pa.duration("s"), "'1 hour'", dt.timedelta(hours=1)),
+        (pa.binary(), "'abc'", b"abc"),
+        (pa.string(), "5", "5"),
+        (pa.map_(pa.string(), pa.float16()), "{'a': 0.5}", [("a", 0.5)]),
+        (pa.struct([("a b", pa.int64()), ("c", pa.string())]), "(1, 'x')", {"a b": 1, "c": "x"}),
+    ],
+)
+def test_the_advice_of_a_refusal_works(db: marble.Database, type_: pa.DataType, text: str, expected: object) -> None:
+    table = table_of(db, type_)
+    with pytest.raises(UsageError) as refusal:
+        db.sql(f"update t set v = {text}")
+    [advice] = re.findall(r"CAST\(value AS .*", str(refusal.value))
+    db.sql(f"update t set v = {advice.replace('value', text)}")
+    assert table.get(1)["v"] == expected
+
+
+@pytest.mark.parametrize(
+    ("type_", "value"),
+    [
+        (pa.decimal256(20, 2), Decimal("1.25")),
+        (pa.decimal256(76, 38), Decimal("1234567890123456789.0000000000000000001")),
+        (pa.decimal128(5, -2), Decimal(1200)),
+    ],
+)
+def test_decimals_that_duckdb_has_no_type_for(db: marble.Database, type_: pa.DataType, value: Decimal) -> None:
+    table = table_of(db, type_, value)
+    assert db.sql("select v from t where v > 0").to_pylist() == [{"v": value}]
+    assert db.sql("update t set n = 1, v = v where v = ? returning v", [value]).to_pylist() == [{"v": value}]
+    assert table.get(1) == {"id": 1, "v": value, "n": 1}
+
+
+@pytest.mark.parametrize("value", [Decimal(10**30), Decimal("1e-30")])
+def test_a_decimal_with_more_digits_than_sql_has_is_not_rounded(db: marble.Database, value: Decimal) -> None:
+    table = table_of(db, pa.decimal256(76, 38), value)
+    assert db.sql("select id, n from t where n = 0").to_pylist() == [{"id": 1, "n": 0}]
+    for text in ("select v from t", "select id from t where v > 0", "update t set v = v where id = 1"):
+        with pytest.raises(UsageError, match=r"\['v'\] does not fit the 38 digits"):
+            db.sql(text)
+    assert table.get(1)["v"] == value
