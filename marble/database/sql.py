@@ -19,16 +19,17 @@ import pyarrow.compute as pc
 from marble.database.backend import Backend, HoldingBackend, PromptBackend
 from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
 from marble.database.sql_columns import alike, in_sql, scan_for_sql
-from marble.database.sql_inserts import insert
+from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
-from marble.database.values import is_text
+from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
 from marble.errors import InvariantError, MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
 from marble.sql.engine import Ask, Parameters, Session, query
 from marble.sql.naming import named_tables
+from marble.sql.parameters import exact, places_in_row
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
 ATTEMPTS: Final = 5
@@ -40,6 +41,9 @@ SESSIONS_MAX: Final = 8
 SAMPLE_ROWS: Final = 4096
 """Of a table, to see whether the texts of a column repeat."""
 
+TOGETHER_BYTES_MAX: Final = ENTRY_BYTES_MAX // 16
+"""Of parameters that are inserted in one run. They grow in the table's columns, and a run of more than an entry would go in steps."""
+
 _NO_TABLE: Final = re.compile(r"(?P<said>Table with name (?P<name>.+) does not exist)!(\nDid you mean .*)?")
 """What DuckDB says."""
 
@@ -48,14 +52,47 @@ def run(
     backend: Backend, text: str, parameters: Parameters, ask: Ask = query, returned_bytes_max: int | None = None
 ) -> pa.Table:
     """What `marble.database.Database.sql` returns, by way of `ask`. A change that is to return more bytes is refused."""
+    parameters = exact(parameters)
     statement = read_statement(text, parameters)
     if isinstance(statement, Select):
         return read(backend, backend.tables(), statement.text, parameters, ask)
+    return _made(backend, statement, parameters, ask, returned_bytes_max)
+
+
+def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_bytes_max: int) -> list[pa.Table]:
+    """As `run`, for each of `rows` of parameters. Where these are what is inserted, many share a run and its answer."""
+
+    def one_by_one(some: pa.Table) -> list[pa.Table]:
+        return [run(backend, text, row, ask, returned_bytes_max) for row in zip(*some.columns, strict=True)]
+
+    unknown = [None] * rows.num_columns
+    statement = read_statement(text, unknown)
+    if not isinstance(statement, Insert) or (places := places_in_row(statement, rows.schema)) is None:
+        return one_by_one(rows)
+    found = []
+    for piece in map(pa.table, pieces(rows.schema, rows.combine_chunks().to_batches(), TOGETHER_BYTES_MAX)):
+        try:
+            found.append(_made(backend, statement, unknown, ask, returned_bytes_max, piece.select(places)))
+        except RepeatedKeyError:
+            found += one_by_one(piece)
+    return found
+
+
+def _made(
+    backend: Backend,
+    statement: Insert | Update | Delete,
+    parameters: Parameters,
+    ask: Ask,
+    returned_bytes_max: int | None,
+    inserted: pa.Table | None = None,
+) -> pa.Table:
+    """The answer of a change. `inserted`: the rows of its query, if they are known."""
     for left in reversed(range(ATTEMPTS)):
         known = backend.tables()
         table = Table(backend, _target(known, statement))
         returned = _returned(table.info, statement, ask, returned_bytes_max)
-        asking = Asking(partial(read, backend, known, ask=ask), parameters, ask, returned)
+        all_tables = partial(read, backend, known, ask=ask) if inserted is None else lambda *_: inserted
+        asking = Asking(all_tables, parameters, ask, returned)
         try:
             index = _change(backend, table, statement, asking)
         except AlteredError:

@@ -39,6 +39,10 @@ from marble.sql.statements import Conflict, Insert
 from marble.types import EntryKind
 
 
+class RepeatedKeyError(UsageError):
+    """Several rows of one statement would change the same one. Nothing was done."""
+
+
 def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) -> int | None:
     """Write the rows of a query, and return the index at which they are there; None if there was nothing to write."""
     options = table.info.options
@@ -134,7 +138,7 @@ class _Conflicting:
         if len(first) == batch.num_rows:
             return batch
         if self._conflict.rows is not None:
-            raise UsageError(
+            raise RepeatedKeyError(
                 f"{self._what}: several rows have the same key, and each may change only once: give one for each"
             )
         return take_rows(batch, first.combine_chunks().sort())

@@ -20,7 +20,7 @@ import marble.transport.wire.flight_sql as wire
 from marble.config.sql import SqlConfig
 from marble.database import Backend
 from marble.database.rows import check_valid
-from marble.database.sql import described, read, run
+from marble.database.sql import described, read, run, run_each
 from marble.database.sql_changes import UPDATE_ATTEMPTS
 from marble.errors import ConditionError, ProtocolError, UnavailableError, UsageError
 from marble.node.local import LocalBackend
@@ -30,7 +30,7 @@ from marble.server.ingestion import fitted, looked_ahead, target_of
 from marble.server.sql_caller import Act, Caller
 from marble.sql.engine import Limits, Parameters
 from marble.sql.limited import limited_query
-from marble.sql.parameters import parameter_names, parameter_schema, unknown_values
+from marble.sql.parameters import exact, parameter_names, parameter_schema, unknown_values
 from marble.sql.statements import has_rows, is_query, readable
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as tables_wire
@@ -132,17 +132,16 @@ class FlightSql:
             text, given = _unpacked(handle)
             if not text and given is not None:
                 return flight.RecordBatchStream(given)  # What a change has returned.
-            rows = None if given is None else _rows(given)
             if not is_query(text):
                 raise UsageError("a change is made by GetFlightInfo or DoPut, and not again by its ticket")
-            return flight.RecordBatchStream(self._run(context, text, rows))
+            return flight.RecordBatchStream(self._run(context, text, given))
         return flight.RecordBatchStream(self._catalog(context, name, command))
 
     def do_put(self, context: Any, command: bytes, reader: Any, writer: Any) -> None:
         """A change, values for a prepared statement, or rows for a table."""
         name, asked = wire.unpack(command)
         if name == "CommandPreparedStatementQuery":
-            text, _ = _statement(asked.prepared_statement_handle)
+            text, _ = _unpacked(asked.prepared_statement_handle)
             handle = _handle(text, _parameters(reader))
             result = wire.make("DoPutPreparedStatementResult", prepared_statement_handle=handle)
         elif name == "CommandStatementIngest":
@@ -151,9 +150,9 @@ class FlightSql:
             _without_transaction(asked)
             result = wire.make("DoPutUpdateResult", record_count=self._changed(context, asked.query, None))
         elif name == "CommandPreparedStatementUpdate":
-            text, bound = _statement(asked.prepared_statement_handle)
+            text, bound = _unpacked(asked.prepared_statement_handle)
             given = _parameters(reader)
-            count = self._changed(context, text, bound if given is None else _rows(given))
+            count = self._changed(context, text, bound if given is None else given)
             result = wire.make("DoPutUpdateResult", record_count=count)
         else:
             raise Unsupported(f"marble takes no rows for {name}")
@@ -193,20 +192,22 @@ class FlightSql:
             text, parameters, tables, self._limits, context.is_cancelled
         )
 
-    def _changed(self, context: Any, text: str, rows: Sequence[Sequence[object]] | None) -> int:
+    def _changed(self, context: Any, text: str, rows: pa.Table | None) -> int:
         """Run a statement, and return how many rows it wrote; -1 where that is not known."""
         return self._run_counting(context, text, rows)[1]
 
-    def _run(self, context: Any, text: str, rows: Sequence[Sequence[object]] | None) -> pa.Table:
+    def _run(self, context: Any, text: str, rows: pa.Table | None) -> pa.Table:
         return self._run_counting(context, text, rows)[0]
 
-    def _run_counting(self, context: Any, text: str, rows: Sequence[Sequence[object]] | None) -> tuple[pa.Table, int]:
+    def _run_counting(self, context: Any, text: str, rows: pa.Table | None) -> tuple[pa.Table, int]:
         """Run a statement, once for each row of parameters; changes are all made at one index."""
-        sets: Sequence[Parameters] = rows or [None]
         for left in reversed(range(UPDATE_ATTEMPTS)):
             with self._caller(context) as caller:
-                ask = self._asker(context)
-                found = [run(cast(Backend, caller), text, each, ask, RETURNED_BYTES_MAX) for each in sets]
+                backend, ask = cast(Backend, caller), self._asker(context)
+                if rows:
+                    found = run_each(backend, text, rows, ask, RETURNED_BYTES_MAX)
+                else:
+                    found = [run(backend, text, None, ask, RETURNED_BYTES_MAX)]
                 returns = not is_query(text) and has_rows(text)
                 if returns:
                     _handle("", pa.concat_tables(found))  # It must fit before anything is done.
@@ -227,16 +228,16 @@ class FlightSql:
             return self._described(context, *self._asked(name, command))
         return self._catalog(context, name, command).schema
 
-    def _asked(self, name: str, command: Any) -> tuple[str, list[list[object]] | None]:
+    def _asked(self, name: str, command: Any) -> tuple[str, pa.Table | None]:
         """Text and parameters of a command to run a statement."""
         if name == "CommandPreparedStatementQuery":
-            return _statement(command.prepared_statement_handle)
+            return _unpacked(command.prepared_statement_handle)
         _without_transaction(command)
         return command.query, None
 
-    def _described(self, context: Any, text: str, rows: Sequence[Sequence[object]] | None) -> pa.Schema:
+    def _described(self, context: Any, text: str, rows: pa.Table | None) -> pa.Schema:
         """The columns of a statement, which is not run."""
-        parameters = rows[0] if rows else unknown_values(parameter_names(text))
+        parameters = exact([column[0] for column in rows.columns]) if rows else unknown_values(parameter_names(text))
         if not is_query(text):
             with self._caller(context) as caller:
                 return described(cast(Backend, caller), text, parameters, self._asker(context))
@@ -411,13 +412,8 @@ def _handle(text: str, rows: pa.Table | None) -> bytes:
     return handle
 
 
-def _statement(handle: bytes) -> tuple[str, list[list[object]] | None]:
-    """Text and parameters, of which each row is one execution."""
-    text, given = _unpacked(handle)
-    return text, None if given is None else _rows(given)
-
-
 def _unpacked(handle: bytes) -> tuple[str, pa.Table | None]:
+    """Text and parameters, of which each row is one execution."""
     asked = json_values.decode_object(handle, "statement", STATEMENT_BYTES_MAX, ("query", "parameters"))
     text, values = asked["query"], asked["parameters"]
     if not isinstance(text, str) or not isinstance(values, str):
@@ -442,7 +438,3 @@ def _parameters(reader: Any) -> pa.Table | None:
         )
     table = pa.Table.from_batches([check_valid(each, "the parameters") for each in table.to_batches()], table.schema)
     return table if table.num_columns and table.num_rows else None
-
-
-def _rows(table: pa.Table) -> list[list[object]]:
-    return [list(row) for row in zip(*(column.to_pylist() for column in table.columns), strict=True)]

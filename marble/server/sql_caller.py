@@ -18,7 +18,7 @@ from marble.client.client import ACTIONS_OF
 from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
 from marble.database.window import outcome
-from marble.errors import MarbleError, UsageError
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -66,6 +66,9 @@ class Caller:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stack.close()
+        if self._index is not None and isinstance(error, UnavailableError | NotLeaderError):
+            # These say that nothing was done, and that the call may be repeated.
+            raise OutcomeUnknownError(f"the call has changed some of its rows, and could not go on: {error}") from error
 
     def _of(self, tables: Sequence[TableInfo]) -> Any:
         """Who has the rows of these."""
@@ -129,7 +132,7 @@ class Caller:
         """See `marble.database.backend.GatheringBackend`."""
         if not self._apart:
             self._rows_done = self.rows_written
-            self._index = self.flush()
+            self.flush()
             self._apart = True
 
     def _change_now(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
@@ -187,7 +190,8 @@ class Caller:
             return self._flush_partitions()
         changes, self._changes = self._changes, []
         conditions, self._conditions = self._conditions, []
-        return self._transact(changes, conditions)
+        self._index = self._transact(changes, conditions)
+        return self._index
 
     def _transact(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> int:
         kind, body = payload.encode_together(changes, conditions)

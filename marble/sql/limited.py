@@ -6,7 +6,6 @@ list; DuckDB's own parser says what it calls.
 
 from __future__ import annotations
 
-import functools
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -17,7 +16,7 @@ import pyarrow as pa
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.threads import Event
 from marble.sql.engine import Limits, Parameters, connection, given
-from marble.sql.statements import KNOWN_CHARS_MAX, explained, syntax_tree
+from marble.sql.statements import explained, remembered, syntax_tree
 
 if TYPE_CHECKING:
     import duckdb
@@ -81,19 +80,17 @@ def limited_query(
 
 def _check_functions(text: str) -> None:
     """Raise UsageError for a query that calls what is not in `TABLE_FUNCTIONS`, or that cannot be looked into."""
-    for name in _known_functions(text) if len(text) <= KNOWN_CHARS_MAX else _functions_of(text):
+    for name in _functions_of(text):
         if name not in TABLE_FUNCTIONS:
             raise UsageError(
                 f"{name} is disabled at a node: there are its tables, and {', '.join(sorted(TABLE_FUNCTIONS))}"
             )
 
 
+@remembered
 def _functions_of(text: str) -> tuple[str, ...]:
     """What a query calls in the place of a table. Raises UsageError if it cannot be looked into."""
     return tuple(_called(syntax_tree(explained(text))))
-
-
-_known_functions = functools.lru_cache(maxsize=256)(_functions_of)
 
 
 def _called(tree: Any) -> Iterator[str]:

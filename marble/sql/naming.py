@@ -5,7 +5,6 @@ Rule 1: what is in doubt counts. A table too many costs time, and one too few ma
 
 from __future__ import annotations
 
-import functools
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
@@ -13,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from marble.errors import UsageError
-from marble.sql.statements import KNOWN_CHARS_MAX, explained, syntax_tree
+from marble.sql.statements import explained, remembered, syntax_tree
 
 _OWN_SCHEMAS: Final = ("main", "temp")
 """By which DuckDB finds what it is given. ``temp`` is a catalog, too."""
@@ -69,9 +68,10 @@ def named_tables(text: str, names: Collection[str]) -> Named:
     if sum(there.values()) <= 1 and _NOT_PLAIN.search(folded) is None:
         # A parser would take as long as a look-up, and find no more.
         return Named(there, repeats=False, lists=False)
-    return _known(text) if len(text) <= KNOWN_CHARS_MAX else _read(text)
+    return _read(text)
 
 
+@remembered
 def _read(text: str) -> Named:
     try:
         tree = syntax_tree(explained(text))
@@ -101,9 +101,6 @@ def _read(text: str) -> Named:
             else:
                 lists = lists or path[-1] in _CATALOG_SCHEMAS
     return Named(tables, repeats or any(times > 1 for times in parts.values()), lists)
-
-
-_known = functools.lru_cache(maxsize=256)(_read)
 
 
 def _sources(tree: dict[str, Any]) -> Iterator[tuple[dict[str, Any], _Scope]]:

@@ -1,22 +1,30 @@
-"""Which parameters a statement has, and of what types: what stands beside each of them says so.
+"""Which parameters a statement has, their values as DuckDB is to get them, and their types: what stands beside each of them says so.
 
 DuckDB takes a value of any type. Drivers for JDBC and ODBC want to know beforehand, and convert what their users bind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+import numpy as np
 import pyarrow as pa
 
-from marble.sql.engine import Parameters, connection, value_of
-from marble.sql.statements import Insert, Select, Update, read_statement, readable, syntax_tree
+from marble.errors import UsageError
+from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
+from marble.sql.statements import Insert, Select, Update, read_statement, readable, remembered, syntax_tree
 
 _COMPARING: Final = ("COMPARISON", "BETWEEN", "OPERATOR")
 
+_PARAMETER: Final = re.compile(r"\?|\$(\d+)")
+_BARE_ROW: Final = re.compile(r"values\s*\(\s*(\?|\$\d+)\s*(,\s*(\?|\$\d+)\s*)*\)", re.IGNORECASE)
+_ENCODED: Final = (pa.types.is_union, pa.types.is_dictionary, pa.types.is_run_end_encoded)
 
-def parameter_names(text: str) -> list[str]:
+
+@remembered
+def parameter_names(text: str) -> Sequence[str]:
     """``1``, ``2`` and so on, or names, in order."""
     with connection() as own:
         (statement,) = own.extract_statements(readable(text))
@@ -28,7 +36,44 @@ def values_for(text: str, parameters: Parameters) -> Parameters:
     return {name: value_of(parameters, name) for name in parameter_names(text)} or None
 
 
-def unknown_values(names: list[str]) -> Parameters:
+def exact(parameters: Parameters) -> Parameters:
+    """`parameters` so that DuckDB keeps their values. Of pandas' moments it would drop nanoseconds, and take numpy's for integers."""
+    values = given(parameters)
+    if isinstance(values, dict):
+        return {name: _exact(value) for name, value in values.items()}
+    return values and [_exact(value) for value in values]
+
+
+def _exact(value: Any) -> object:
+    if isinstance(value, np.datetime64) and isinstance(value.item(), int):
+        value = pa.scalar(value.astype("datetime64[ns]"))
+    elif getattr(value, "nanosecond", 0) > 0:
+        value = pa.scalar(value.value, pa.timestamp("ns", value.tzinfo and "UTC"))
+    if not isinstance(value, pa.Scalar):
+        return value
+    if isinstance(value, pa.TimestampScalar) and value.type.unit == "ns" and (value.value or 0) % 1000:
+        duckdb, text = load_duckdb(), str(np.datetime64(value.value, "ns"))
+        return duckdb.Value(text, duckdb.sqltype("timestamptz_ns" if value.type.tz else "timestamp_ns"))
+    try:
+        return value.as_py()
+    except (ValueError, OverflowError):
+        raise UsageError(
+            f"a parameter of type {value.type} has a value that SQL cannot take: pass it as text"
+        ) from None
+
+
+def places_in_row(statement: Insert, parameters: pa.Schema) -> list[int] | None:
+    """Which of `parameters` each value is, if `statement` inserts one row of them as they are, and has no other use for them."""
+    changed = statement.conflict and statement.conflict.rows
+    if not _BARE_ROW.fullmatch(statement.query) or (changed and parameter_names(changed.query("1"))):
+        return None
+    if any(kind(type_) for kind in _ENCODED for type_ in parameters.types):
+        return None
+    places = [int(number) - 1 if number else at for at, number in enumerate(_PARAMETER.findall(statement.query))]
+    return places if {*places} == {*range(len(parameters))} else None
+
+
+def unknown_values(names: Sequence[str]) -> Parameters:
     """A null for each of these parameters."""
     return [None] * len(names) if all(name.isdigit() for name in names) else dict.fromkeys(names)
 

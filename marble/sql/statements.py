@@ -9,12 +9,14 @@ import functools
 import itertools
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from marble.errors import UsageError
 from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
+
+T = TypeVar("T")
 
 QUERY_CHARS_MAX: Final = 1 << 20
 """A longer one has values in it that should be parameters, or rows of a table."""
@@ -25,6 +27,9 @@ ROW: Final = "_marble_row"
 
 KNOWN_CHARS_MAX: Final = 4096
 """Of queries that are remembered, since parsing a small one anew takes a part of the time of a look-up."""
+
+TREE_CHARS_MAX: Final = 512
+"""The same of changes, whose trees are remembered: these take hundreds of bytes for a character."""
 
 
 _CHANCE: Final = frozenset({"random", "uuid", "uuidv4", "uuidv7", "gen_random_uuid"})
@@ -120,6 +125,12 @@ class Update:
     returning: str | None = None
 
 
+def remembered(read: Callable[[str], T], chars_max: int = KNOWN_CHARS_MAX) -> Callable[[str], T]:
+    """`read`, which is asked once of the last short texts. Nobody is to change what it returns."""
+    known = functools.lru_cache(maxsize=256)(read)
+    return lambda text: known(text) if len(text) <= chars_max else read(text)
+
+
 def read_statement(text: str, parameters: Parameters) -> Select | Insert | Delete | Update:
     """The one statement of `text`. Raises UsageError for what marble does not do, with what to do instead."""
     duckdb = load_duckdb()
@@ -147,7 +158,8 @@ def readable(text: str) -> str:
     starts = [start for start, _ in load_duckdb().tokenize(text)]
     # From the end, so that the places before stay.
     for start, end in reversed(list(itertools.pairwise([*starts, len(data)]))):
-        if data[start:end].strip().lower() == b"at" and _NO_COLUMN.match(data, end) is None:
+        is_parameter = data[start - 1 : start] == b"$"
+        if data[start:end].strip().lower() == b"at" and not is_parameter and _NO_COLUMN.match(data, end) is None:
             data = data[:start] + b'"' + data[start : start + 2] + b'"' + data[start + 2 :]
     return data.decode()
 
@@ -166,9 +178,10 @@ def _kind_of(text: str) -> str:
     """What DuckDB calls the one statement of `text`, or that which it explains: `explain analyze` runs it."""
     if not isinstance(text, str) or len(text) > QUERY_CHARS_MAX:
         raise UsageError(f"a query is text of at most {QUERY_CHARS_MAX:,} characters: pass values as parameters")
-    return _known_kind(text) if len(text) <= KNOWN_CHARS_MAX else _parsed_kind(text)
+    return _parsed_kind(text)
 
 
+@remembered
 def _parsed_kind(text: str) -> str:
     text = readable(text)
     with connection() as own:
@@ -179,9 +192,6 @@ def _parsed_kind(text: str) -> str:
     inner = explained(text) if kind == "EXPLAIN" else text
     # What is left must be shorter: whatever is not understood is no query.
     return _kind_of(inner) if 0 < len(inner) < len(text) else kind
-
-
-_known_kind = functools.lru_cache(maxsize=256)(_parsed_kind)
 
 
 def syntax_tree(query: str) -> dict[str, Any]:
@@ -197,6 +207,9 @@ def syntax_tree(query: str) -> dict[str, Any]:
     if tree["error"]:
         raise UsageError(tree["error_message"])
     return tree
+
+
+_known_tree = remembered(syntax_tree, TREE_CHARS_MAX)
 
 
 def explained(text: str) -> str:
@@ -393,7 +406,7 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
 def _parsed(query: str, what: str) -> dict[str, Any]:
     """The parts of a query that has nothing behind its condition."""
     try:
-        node: dict[str, Any] = syntax_tree(query)["statements"][0]["node"]
+        node: dict[str, Any] = _known_tree(query)["statements"][0]["node"]
     except UsageError as error:
         raise UsageError(f"{what}: {error}") from None
     if node.get("modifiers") or node.get("group_expressions") or node.get("having") or node.get("qualify"):

@@ -8,6 +8,8 @@ import uuid
 from collections.abc import Iterator
 from decimal import Decimal
 
+import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 
@@ -15,6 +17,7 @@ import marble
 from marble.errors import UsageError
 
 ID = uuid.UUID(int=1)
+NS = 1_700_000_000_123_456_789
 DAY = dt.datetime(2026, 1, 1)
 CHANGES = [
     "insert into t values (1, {}, 0)",
@@ -126,3 +129,20 @@ def test_a_decimal_with_more_digits_than_sql_has_is_not_rounded(db: marble.Datab
         with pytest.raises(UsageError, match=r"\['v'\] does not fit the 38 digits"):
             db.sql(text)
     assert table.get(1)["v"] == value
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    ("zone", "moment"),
+    [
+        (None, pd.Timestamp(NS)),
+        ("UTC", pd.Timestamp(NS, tz="Europe/Oslo")),
+        (None, np.datetime64(NS, "ns")),
+        ("Asia/Tokyo", pa.scalar(NS, pa.timestamp("ns", "UTC"))),
+    ],
+)
+def test_parameters_keep_their_nanoseconds(db: marble.Database, change: str, zone: str | None, moment: object) -> None:
+    table = table_of(db, pa.timestamp("ns", zone))
+    db.sql(change.format("$at"), {"at": moment})
+    assert table.scan().to_table()["v"][0].value == NS
+    assert db.sql("select id from t where v = ?", [moment]).to_pylist() == [{"id": 1}]

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
@@ -14,6 +15,8 @@ from server.cluster import Cluster, eventually
 
 import marble
 from marble.config import SqlConfig
+from marble.model.schema import TableInfo
+from marble.server.sql_caller import Caller
 
 ORDERS = pa.schema([("customer", pa.int64()), ("id", pa.int64()), ("price", pa.float64())])
 CUSTOMERS = pa.schema([("id", pa.int64()), ("name", pa.string())])
@@ -94,6 +97,34 @@ def test_changes_reach_their_partitions(cursor: adbc.Cursor, db: marble.Database
     assert ask(cursor, "select count(*) from orders where price = 0 or price = 4.5") == [(0,)]
     cursor.execute("delete from orders")
     assert db.table("orders").count_rows() == 0
+
+
+@pytest.mark.long(sample=1)
+def test_rows_of_parameters_may_change_one_row_again(cursor: adbc.Cursor, db: marble.Database) -> None:
+    text = "insert into orders values (?, ?, ?) on conflict do update set price = price + excluded.price"
+    cursor.executemany(text, [(3, 1, 1.0), (4, 1, 5.0), (3, 1, 2.0)])
+    assert ask(cursor, "select price from orders where customer >= 3 order by customer") == [(4.0,), (5.0,)]
+
+
+@pytest.mark.long(sample=1)
+def test_a_call_that_has_changed_rows_does_not_say_that_it_may_be_repeated(
+    cursor: adbc.Cursor, db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = Caller.get_many_indexed
+
+    def of_one(self: Caller, table: TableInfo, keys: pa.RecordBatch, *rest: Any) -> tuple[pa.RecordBatch, int]:
+        if keys["customer"][0].as_py() == 3:
+            raise marble.UnavailableError("no leader")
+        return read(self, table, keys, *rest)
+
+    monkeypatch.setattr(Caller, "get_many_indexed", of_one)
+    text = "update orders set price = price + 1 where customer = ? and id = 1"
+    with pytest.raises(adbc.Error, match="no leader") as refusal:
+        cursor.executemany(text, [(3,), (2,)])
+    assert "has changed" not in str(refusal.value)
+    with pytest.raises(adbc.Error, match="has changed some of its rows, and could not go on: no leader"):
+        cursor.executemany(text, [(2,), (3,)])
+    assert db.table("orders").get((2, 1))["price"] == 4.5
 
 
 @pytest.mark.long(sample=1)

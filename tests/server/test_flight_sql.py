@@ -19,6 +19,7 @@ from server.cluster import Cluster, eventually
 
 import marble
 import marble.database.sql_changes as sql_changes
+import marble.server.flight_sql as flight_sql
 import marble.transport.wire.flight_sql as wire
 from marble.config import SqlConfig
 from marble.errors import ProtocolError, UsageError
@@ -120,6 +121,43 @@ def test_inserts_with_conflicts(connection: adbc.Connection) -> None:
         cursor.executemany(text, [(1, "b", "!"), (6, "f", "?"), (3, "d", ".")])
         expected = [(1, "ab!"), (2, None), (3, "çd."), (4, "d"), (5, None), (6, "f")]
         assert ask(cursor, "select * from people order by id") == expected
+
+
+@pytest.mark.parametrize("conflict", ["", "on conflict do update set name = excluded.name", "on conflict do nothing"])
+def test_rows_of_parameters_are_inserted_together(
+    connection: adbc.Connection, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, conflict: str
+) -> None:
+    """At one index, and without a query for each."""
+    asked: list[str] = []
+    query = flight_sql.limited_query
+    monkeypatch.setattr(flight_sql, "limited_query", lambda text, *rest: asked.append(text) or query(text, *rest))
+    rows = [("x" * 100, n) for n in range(3, 10_003)]
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        people = db.table("people")
+        since = people.write(ROWS)
+        with pytest.raises(adbc.Error, match="null"):
+            cursor.executemany(f"insert into people values ($2, $1) {conflict}", [*rows, ("y", None)])
+        assert people.count_rows() == 3
+        cursor.executemany(f"insert into people values ($2, $1) {conflict}", rows)
+        assert len(asked) <= 2
+        assert cursor.rowcount == len(rows) - ("nothing" in conflict)
+        assert people.get(3)["name"] == ("ç" if "nothing" in conflict else "x" * 100)
+        assert people.count_rows() == 10_002
+        with people.changes(since=since, timeout_s=0) as changes:
+            assert len({index for batch in changes for index in batch["_marble_index"].to_pylist()}) == 1
+
+
+def test_parameters_keep_their_nanoseconds(connection: adbc.Connection, cluster: Cluster) -> None:
+    moments = pa.record_batch({"at": pa.array([1_700_000_000_123_456_789, -1], pa.timestamp("ns", "UTC"))})
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("moments", moments.schema, key=["at"])
+        cursor.executemany("insert into moments values (?)", moments)
+        cursor.executemany("delete from moments where at = ?", moments.slice(1))
+        assert table.scan().to_table() == pa.table(moments.slice(0, 1))
+        cursor.execute("select count(*) from moments where at = ?", moments.slice(0, 1))
+        assert cursor.fetchall() == [(1,)]
+        with pytest.raises(adbc.Error, match="pass it as text"):
+            cursor.execute("select ?", pa.record_batch({"day": pa.array([4_000_000], pa.date32())}))
 
 
 def test_returning(connection: adbc.Connection) -> None:
