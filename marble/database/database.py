@@ -127,16 +127,6 @@ class Database:
             If the definition is not allowed (see `marble.model.schema.check_table` and `marble.model.table_options.check_options`), or
             the name is taken.
         """
-        wanted: list[Any] = [index] if index and isinstance(index[0], str) else list(index)
-        if wanted:
-            table = self.create_table(
-                name, schema, key, exist_ok=exist_ok, merge=merge, ttl=ttl, ttl_column=ttl_column, ttl_stamped=ttl_stamped,
-                compression=compression, replicated=replicated, partitions=partitions, partition_by=partition_by, replicas=replicas,
-                keep_before=keep_before, together_with=together_with,
-            )  # fmt: skip
-            for columns in wanted:
-                self._index(table.info, columns, dropped=False)
-            return self.table(name)
         if not isinstance(schema, pa.Schema) and hasattr(schema, "__arrow_c_schema__"):
             schema = pa.schema(schema)
         stored, key = check_table(name, schema, key)
@@ -158,6 +148,22 @@ class Database:
         existing = self._backend.find(name)
         if existing is not None and not exist_ok:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
+        indexes = _indexes_of(existing or TableInfo(0, name, stored, key), index)
+        table = self._made_or_found(name, stored, key, options, division, replicated, existing)
+        for columns in indexes:
+            self._index(table.info, columns, dropped=False)
+        return self.table(name) if indexes else table
+
+    def _made_or_found(
+        self,
+        name: str,
+        stored: pa.Schema,
+        key: tuple[str, ...],
+        options: TableOptions,
+        division: Division | None,
+        replicated: bool,
+        existing: TableInfo | None,
+    ) -> Table:
         same = (
             existing is not None
             and existing.same_definition(stored, key, options)
@@ -510,6 +516,14 @@ def _numbers(table: TableInfo, numbers: Collection[int]) -> list[int]:
     return sorted({*numbers})
 
 
+def _indexes_of(table: TableInfo, index: Any) -> list[tuple[str, ...]]:
+    """The columns of each index that `Database.create_table` is asked for. Raises UsageError, before there is a table without them."""
+    if not index:
+        return []
+    several = isinstance(index, Sequence) and not isinstance(index[0], str)
+    return [check_index(table, columns) for columns in (index if several else [index])]
+
+
 def _options(
     name: str,
     schema: pa.Schema,
@@ -520,7 +534,11 @@ def _options(
     compression: str | None,
 ) -> TableOptions:
     """What the caller of `create_table` wants, still to be checked."""
-    operators = dict(merge or {})
+    try:
+        operators = dict(merge or {})
+    except (TypeError, ValueError):
+        example = {schema.names[-1]: "sum"}
+        raise UsageError(f"table {name!r}: merge has operators by column, such as {example}, not {merge!r}") from None
     for column in operators:
         if column not in schema.names:
             raise UsageError(f"table {name!r} has no column {column!r} to merge{nearest(str(column), schema.names)}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import pyarrow as pa
 
@@ -45,6 +45,6 @@ def division_beside(
 
 
 def _columns(name: str, key: Sequence[str], by: Sequence[str] | None) -> tuple[str, ...]:
-    if isinstance(by, str):
+    if isinstance(by, str) or not isinstance(by or (), Iterable):
         raise UsageError(f"table {name!r}: partition_by is a list of key columns such as [{key[0]!r}], not {by!r}")
     return tuple(by or ())

@@ -415,3 +415,11 @@ def test_pyarrow_has_let_go_of_a_file_when_it_is_read(rows: int) -> None:
         batches.close()  # type: ignore[attr-defined]
         assert found == rows or give_up
         assert sys.getrefcount(file) == 2
+
+
+@pytest.mark.parametrize("levels", [16, 100, 700])
+@pytest.mark.parametrize(("opening", "closing"), [("[", "]"), ('{"a": ', "}")])
+def test_json_that_nests_too_deeply(tmp_path: Path, levels: int, opening: str, closing: str) -> None:
+    assert read(tmp_path, f'{{"v": {opening * 15}1{closing * 15}}}').num_rows == 1
+    with pytest.raises(UsageError, match="column 'v': values nest too deeply"):
+        read(tmp_path, f'{{"v": {opening * levels}1{closing * levels}}}')

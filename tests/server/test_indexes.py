@@ -106,6 +106,24 @@ def test_indexes_are_made_and_dropped_once(db: Database, orders: Table) -> None:
         db.create_index("orders", ["customer"], unique=True)
 
 
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ({"index": ["cusomer"]}, "did you mean 'customer'"),
+        ({"index": [["customer"], ["id"]]}, "sorted by"),
+        ({"index": "customer"}, "a list of columns"),
+        ({"index": True}, "a list of columns"),
+        ({"merge": "sum"}, "operators by column"),
+        ({"merge": ["price"]}, "operators by column"),
+        ({"partitions": 2, "partition_by": 1}, "a list of key columns"),
+    ],
+)
+def test_a_table_that_is_refused_is_not_made(db: Database, options: dict[str, Any], why: str) -> None:
+    with pytest.raises(UsageError, match=why):
+        db.create_table("refused", ORDERS, ["id"], **options)
+    assert "refused" not in [info.name for info in db.tables()]
+
+
 def test_an_index_is_there_after_a_restart(tmp_path: Path, used: list[bool]) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("orders", ORDERS, ["id"], index=["customer"])

@@ -20,6 +20,7 @@ from marble.commands.reading.converting import WrongValue, converted
 from marble.commands.reading.json_types import MixedKinds, Values
 from marble.commands.reading.json_values import DECODER, as_array, as_text
 from marble.errors import UsageError
+from marble.model.schema import NESTING_LEVELS_MAX
 
 OpenText = Callable[[], contextlib.AbstractContextManager[io.TextIOWrapper]]
 
@@ -50,7 +51,8 @@ class JsonRows:
             for column in dict.fromkeys(each for names in dict.fromkeys(map(tuple, rows)) for each in names):
                 values = columns.setdefault(column, Values())
                 if column not in known:
-                    values.look([each.get(column) for each in rows], row)
+                    with self._nesting(column):
+                        values.look([each.get(column) for each in rows], row)
             row += len(rows)
         if row and not columns:
             raise UsageError(f"{name}: no object in it has a column: write one object a line, or a list of objects")
@@ -64,6 +66,16 @@ class JsonRows:
             raise UsageError(
                 f"{self.where(mixed.row, column)}: {as_text(mixed.value)!r:.100} is of another kind than the values before: correct it, or "
                 f"say --text {column!r} if all are text"
+            ) from None
+
+    @contextlib.contextmanager
+    def _nesting(self, column: str) -> Iterator[None]:
+        try:
+            yield
+        except RecursionError:
+            raise UsageError(
+                f"{self._name}, column {column!r}: values nest too deeply: a table has {NESTING_LEVELS_MAX} levels, and with --text "
+                f"{column!r} some hundred are kept as text"
             ) from None
 
     def where(self, row: int, column: str) -> str:
@@ -87,7 +99,8 @@ class JsonRows:
                 try:
                     columns.append(converted(values, partial(as_array, type_=field.type)))
                 except WrongValue as wrong:
-                    raise complain(row + wrong.place, field, values[wrong.place]) from None
+                    with self._nesting(field.name):
+                        raise complain(row + wrong.place, field, values[wrong.place]) from None
             yield pa.RecordBatch.from_arrays(columns, schema=schema)
             row += len(rows)
 

@@ -11,6 +11,7 @@ import pyarrow as pa
 from marble.commands.reading.digits import DECIMAL_DIGITS_MAX, Digits
 from marble.commands.reading.inference import Column, Misfits, decide
 from marble.commands.reading.json_values import NoneType
+from marble.model.schema import NESTING_LEVELS_MAX
 
 _NO_NUMBERS: Final = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 """What stands for these numbers, of which JSON has none."""
@@ -34,7 +35,8 @@ class Values:
     Strings are dates or moments if all are, in ISO 8601, and else text: who wrote them could have written numbers.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = 0) -> None:
+        self._level = level
         self._first: dict[type, tuple[int, Any]] = {}  # Of each kind, where all numbers count as int.
         self._least = self._most = 0
         self._digits = Digits()
@@ -45,7 +47,9 @@ class Values:
         self._items: Values | None = None
 
     def look(self, values: Sequence[Any], row: int) -> None:
-        """Take in more values, of which the first is in `row`."""
+        """Take in more values, of which the first is in `row`. Raises RecursionError if they nest deeper than a table's."""
+        if self._level >= NESTING_LEVELS_MAX:
+            raise RecursionError
         for kind in sorted(set(map(type, values)) - {NoneType}, key=str):
             chosen = [value for value in values if type(value) is kind]
             known = int if kind is bytes else kind
@@ -68,9 +72,9 @@ class Values:
                 self._strings.misfits.clear()
         elif kind is dict:
             for name in dict.fromkeys(chain.from_iterable(dict.fromkeys(map(tuple, chosen)))):
-                self._fields.setdefault(name, Values()).look([value.get(name) for value in chosen], row)
+                self._fields.setdefault(name, Values(self._level + 1)).look([value.get(name) for value in chosen], row)
         elif kind is list:
-            self._items = self._items or Values()
+            self._items = self._items or Values(self._level + 1)
             self._items.look(list(chain.from_iterable(chosen)), row)
 
     def type(self) -> pa.DataType | None:
