@@ -53,7 +53,7 @@ def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) ->
 
 
 def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
-    """Dicts by names of columns as a batch. A column that some of them have is null in the others."""
+    """Dicts by names of columns as a batch. A column that some of them have is null in the others, or has its default."""
     names: dict[str, None] = {}
     for row in rows:
         if type(row) is not dict and not isinstance(row, Mapping):
@@ -66,7 +66,13 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
         if name not in table.schema.names:
             raise UsageError(f"table {table.name!r} has no column {name!r}{nearest(str(name), table.schema.names)}")
     fields = [field for field in table.schema if field.name in names]
-    columns = [_column_of(table, field, [row.get(field.name) for row in rows]) for field in fields]
+    defaults = {}
+    if table.lineage is not None and any(len(row) < len(names) for row in rows):
+        defaults = next(iter(table.lineage.defaults.to_pylist()), {})
+    columns = []
+    for field in fields:
+        name, default = field.name, defaults.get(field.name)
+        columns.append(_column_of(table, field, [row.get(name, default) for row in rows]))
     return batch_of(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
 
 

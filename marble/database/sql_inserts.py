@@ -79,8 +79,9 @@ def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
     }
     if len(columns) < len(given):
         raise UsageError(f"insert into {table.name}: a column stands twice in {list(given)}")
-    options = table.info.options
-    filled = {*options.filled, *(name for name, _ in options.merge)}
+    options, lineage = table.info.options, table.info.lineage
+    with_defaults = () if lineage is None else lineage.defaults.schema.names
+    filled = {*options.filled, *(name for name, _ in options.merge), *with_defaults}
     fields = [table.schema.field(name) for name in columns]
     for field in table.schema:
         # What marble fills by itself, it fills; all else that is not named is null, as SQL says.

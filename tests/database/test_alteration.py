@@ -45,6 +45,14 @@ def orders(db: Database) -> Table:
     return db.create_table("orders", SCHEMA, ["id"])
 
 
+def test_a_dict_gets_the_default_among_others_that_have_the_column(orders: Table) -> None:
+    orders.alter(add={"state": pa.string(), "note": pa.string()}, default={"state": "new"})
+    row = {"price": None, "city": "x"}
+    orders.write([row | {"id": 1}, row | {"id": 2, "state": None, "note": "n"}, row | {"id": 3, "state": "old"}])
+    found = orders.scan(["state", "note"]).to_table().to_pydict()
+    assert found == {"state": ["new", None, "old"], "note": [None, "n", None]}
+
+
 def test_new_columns_have_their_defaults_wherever_rows_are_read(orders: Table, db: Database, tmp_path: Path) -> None:
     before = orders.write(rows(1, 2))
     index = orders.alter(

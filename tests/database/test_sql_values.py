@@ -146,3 +146,15 @@ def test_parameters_keep_their_nanoseconds(db: marble.Database, change: str, zon
     db.sql(change.format("$at"), {"at": moment})
     assert table.scan().to_table()["v"][0].value == NS
     assert db.sql("select id from t where v = ?", [moment]).to_pylist() == [{"id": 1}]
+
+
+@pytest.mark.parametrize("ending", ["", "on conflict do nothing", "on conflict do update set n = 1", "returning id"])
+def test_columns_that_are_not_named_get_their_default(db: marble.Database, ending: str) -> None:
+    """A program that knows the former columns goes on."""
+    table = table_of(db, pa.string())
+    added = {"status": pa.string(), "count": pa.field("count", pa.int8(), nullable=False), "note": pa.string()}
+    table.alter(add=added, default={"status": "new", "count": 7})
+    db.sql(f"insert into t (id, v) values (2, 'x') {ending}")
+    assert table.get(2) == {"id": 2, "v": "x", "n": None, "status": "new", "count": 7, "note": None}
+    db.sql(f"insert into t (id, status) values (3, null) {ending}")
+    assert table.get(3)["status"] is None
