@@ -66,7 +66,7 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
         if name not in table.schema.names:
             raise UsageError(f"table {table.name!r} has no column {name!r}{nearest(str(name), table.schema.names)}")
     fields = [field for field in table.schema if field.name in names]
-    defaults = {}
+    defaults: dict[str, object] = {}
     if table.lineage is not None and any(len(row) < len(names) for row in rows):
         defaults = next(iter(table.lineage.defaults.to_pylist()), {})
     columns = []

@@ -151,7 +151,12 @@ class Database:
         indexes = _indexes_of(existing or TableInfo(0, name, stored, key), index)
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
         for columns in indexes:
-            self._index(table.info, columns, dropped=False)
+            try:
+                self._index(table.info, columns, dropped=False)
+            except UnavailableError as error:
+                raise OutcomeUnknownError(
+                    f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
+                ) from error
         return self.table(name) if indexes else table
 
     def _made_or_found(

@@ -29,7 +29,7 @@ from marble.database.sql_changes import (
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
-from marble.errors import UsageError
+from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.selection import filter_rows, take_rows
@@ -49,18 +49,28 @@ def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) ->
     if asking.returned is not None and (options.filled or options.merge):
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
     if statement.conflict is None:
-        rows = _rows_of(table, statement, asking.all_tables(statement.query, asking.parameters))
-        if rows.num_rows == 0:
-            return None
-        answer = asking.returned and asking.returned.of(row_batch(table.info, one_batch(rows.combine_chunks())))
-        begin_change()
-        index = table.write(pieces(rows.schema, rows.to_batches()))
-        if asking.returned is not None:
-            asking.returned.add([answer])
-        return index
+        return _write(table, _rows_of(table, statement, asking.all_tables(statement.query, asking.parameters)), asking)
     change = _Conflicting(backend, table, statement.conflict, asking)
     found = asking.all_tables(statement.query, values_for(statement.query, asking.parameters))
     return change.of_all(_rows_of(table, statement, found))
+
+
+def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
+    # All are checked before the first is written.
+    batches = [row_batch(table.info, batch) for batch in pieces(rows.schema, rows.to_batches()) if batch.num_rows]
+    if not batches:
+        return None
+    answers = [] if asking.returned is None else [asking.returned.of(one_batch(pa.Table.from_batches(batches)))]
+    begin_change()
+    try:
+        index = table.write(pa.RecordBatchReader.from_batches(batches[0].schema, batches))
+    except (UnavailableError, NotLeaderError) as error:
+        if len(batches) == 1:
+            raise
+        raise OutcomeUnknownError(f"insert into {table.name}: some of its rows may be written: {error}") from error
+    if asking.returned is not None:
+        asking.returned.add(answers)
+    return index
 
 
 def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:

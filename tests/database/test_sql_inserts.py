@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import Future
 from pathlib import Path
 
 import pyarrow as pa
@@ -10,6 +11,8 @@ import pytest
 
 import marble
 from marble.errors import UsageError
+from marble.model.schema import TableInfo
+from marble.node.local import LocalBackend
 
 STOCK = pa.schema([("item", pa.string()), ("n", pa.int64()), ("place", pa.string())])
 
@@ -83,3 +86,28 @@ def test_what_is_refused_changes_nothing(db: marble.Database, text: str, says: s
     with pytest.raises(UsageError, match=says):
         db.sql(text)
     assert rows(db) == [("ink", 1, "a"), ("pen", 2, "b")]
+
+
+def test_a_wrong_row_among_many_is_found_before_any_is_written(db: marble.Database) -> None:
+    before = rows(db)
+    with pytest.raises(UsageError, match="'item' is in the key and is null"):
+        db.sql("insert into stock (item) select nullif(range, 99999)::text from range(100000)")
+    assert rows(db) == before
+
+
+@pytest.mark.parametrize(("count", "error"), [(10, marble.UnavailableError), (100_000, marble.OutcomeUnknownError)])
+def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
+) -> None:
+    """Who repeated it would merge rows twice."""
+    write = LocalBackend.write
+
+    def all_but_the_last(self: LocalBackend, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+        if batch["n"][-1].as_py() == count - 1:
+            raise marble.UnavailableError("no leader")
+        return write(self, table, batch)
+
+    monkeypatch.setattr(LocalBackend, "write", all_but_the_last)
+    with pytest.raises(error, match="no leader"):
+        db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
+    assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)

@@ -124,6 +124,18 @@ def test_a_table_that_is_refused_is_not_made(db: Database, options: dict[str, An
     assert "refused" not in [info.name for info in db.tables()]
 
 
+def test_a_table_without_its_index_is_not_called_undone(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> bool:
+        raise marble.UnavailableError("no leader")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Database, "_index", refuse)
+        with pytest.raises(marble.OutcomeUnknownError, match="ask again with exist_ok=True"):
+            db.create_table("late", ORDERS, ["id"], index=["price"])
+    assert db.create_table("late", ORDERS, ["id"], index=["price"], exist_ok=True).info.indexes == (("price",),)
+    db.drop_table("late")
+
+
 def test_an_index_is_there_after_a_restart(tmp_path: Path, used: list[bool]) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("orders", ORDERS, ["id"], index=["customer"])
