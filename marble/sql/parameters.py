@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Any, Final
 
 import numpy as np
@@ -45,10 +46,10 @@ def exact(parameters: Parameters) -> Parameters:
 
 
 def _exact(value: Any) -> object:
-    if isinstance(value, np.datetime64) and isinstance(value.item(), int):
-        value = pa.scalar(value.astype("datetime64[ns]"))
-    elif getattr(value, "nanosecond", 0) > 0:
-        value = pa.scalar(value.value, pa.timestamp("ns", value.tzinfo and "UTC"))
+    if isinstance(value, np.datetime64) and value.dtype == "datetime64[ns]":
+        value = pa.scalar(value)
+    elif isinstance(value, datetime) and getattr(value, "nanosecond", 0) > 0:
+        value = pa.scalar(value, pa.timestamp("ns", value.tzinfo and "UTC"))
     if not isinstance(value, pa.Scalar):
         return value
     if isinstance(value, pa.TimestampScalar) and value.type.unit == "ns" and (value.value or 0) % 1000:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from marble.errors import UsageError
-from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
+from marble.sql.engine import Parameters, connection, load_duckdb, value_of
 
 T = TypeVar("T")
 
@@ -395,8 +395,10 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
     named = tuple(name for each in _of_class(node, "COLUMN_REF") for name in each["column_names"])
-    if len({each["identifier"] for each in _of_class(node, "PARAMETER")}) < len(given(parameters) or ()):
-        return Rows(table, values, condition, None, named)  # No shorter way: DuckDB refuses parameters without a use.
+    used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
+    if isinstance(parameters, Sequence) and len(used) < len(parameters):
+        # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
+        return Rows(table, values, condition, None, named)
     equal = where and _equal(where, table, parameters)
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])

@@ -152,6 +152,14 @@ def test_parameters_without_a_use_are_refused(
     assert table.scan().to_table().to_pylist() == rows
 
 
+def test_a_row_may_give_the_parameters_of_its_key(db: marble.Database) -> None:
+    row = {"id": 1, "n": 0}
+    table = db.create_table("t", pa.schema([("id", pa.int64()), ("n", pa.int64())]), key=["id"])
+    table.write(row)
+    db.sql("delete from t where id = $id", row)
+    assert table.get(1) is None
+
+
 @pytest.mark.parametrize("change", CHANGES)
 def test_keys_that_sql_would_round_are_not_passed_over(db: marble.Database, change: str) -> None:
     rows = pa.table({"id": pa.array([1000, 2001], pa.duration("ns")), "n": [0, 0]})
