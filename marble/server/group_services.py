@@ -154,13 +154,14 @@ class GroupServices:
         """Why this node does not answer for `group`."""
         home, number = partition_of(group)
         own = self._backend.node.options.node_id
-        info = next((each for each in self._backend.machine.tables() if each.home == home), None)
+        catalog = self._backend.machine.catalog  # Once: the table may be made meanwhile.
+        info = next((each for each in catalog.tables() if each.home == home), None)
         if info is None or info.partitioning is None or number >= info.partitioning.count:
-            if any(each.origin == home and each.partitioning for each in self._backend.machine.tables()):
+            if any(each.origin == home and each.partitioning for each in catalog.tables()):
                 return UsageError(
                     "that table lies together with others, which older clients do not know: upgrade marble here"
                 )
-            if home < self._backend.machine.catalog.next_id:
+            if home < catalog.next_id:
                 return UsageError("the table that was meant has been dropped: look it up by name again")
             return UnavailableError(f"node {own} does not know of group {group} yet: retry")
         voters = info.partitioning.voters[number]

@@ -7,6 +7,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -19,8 +21,11 @@ from marble.client.endpoints import Presence
 from marble.commands.cli import main
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UnavailableError, UsageError
-from marble.model.partitioning import group_of
+from marble.lsm.catalog import Catalog
+from marble.model.partitioning import Partitioning, group_of
 from marble.model.requests import TableChange
+from marble.model.schema import TableInfo
+from marble.server.group_services import GroupServices
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.calls import GROUP_HEADER
 from marble.types import EntryKind
@@ -175,6 +180,24 @@ def ask(cluster: Cluster, node: int, group: str) -> None:
     headers = [(GROUP_HEADER.encode(), group.encode())]
     call = flight.FlightCallOptions(timeout=10, headers=headers)
     list(cluster.client(node).do_action(flight.Action("status", b""), call))
+
+
+@pytest.mark.parametrize("looks_before", [1, 2])
+def test_a_table_that_is_made_meanwhile_is_not_taken_for_another_kind(looks_before: int) -> None:
+    """Its creator asks all nodes for its partitions, and some of them are just applying it."""
+    division = Partitioning(("id",), ((1,),), ((1,),))
+    made, info = Catalog().create("orders", SCHEMA, ["id"], partitioning=division)
+    states = chain([Catalog()] * looks_before, repeat(made))
+
+    class Machine:
+        catalog = property(lambda _: next(states))
+
+        def tables(self) -> list[TableInfo]:
+            return self.catalog.tables()
+
+    services = object.__new__(GroupServices)
+    services._backend = SimpleNamespace(machine=Machine(), node=SimpleNamespace(options=SimpleNamespace(node_id=1)))
+    assert isinstance(services._elsewhere(group_of(info.id, 0)), UnavailableError)
 
 
 def test_a_header_names_a_partition_or_is_refused(cluster: Cluster, db: marble.Database) -> None:
