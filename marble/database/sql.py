@@ -17,6 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.database.backend import Backend, HoldingBackend, PromptBackend
+from marble.database.rows import OtherTypeError
 from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
 from marble.database.sql_columns import alike, in_sql, scan_for_sql
 from marble.database.sql_inserts import RepeatedKeyError, insert
@@ -56,7 +57,7 @@ def run(
     statement = read_statement(text, parameters)
     if isinstance(statement, Select):
         return read(backend, backend.tables(), statement.text, parameters, ask)
-    return _made(backend, statement, parameters, ask, returned_bytes_max)
+    return _run_change(backend, statement, parameters, ask, returned_bytes_max)
 
 
 def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_bytes_max: int) -> list[pa.Table]:
@@ -67,18 +68,19 @@ def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_byt
 
     unknown = [None] * rows.num_columns
     statement = read_statement(text, unknown)
-    if not isinstance(statement, Insert) or (places := places_in_row(statement, rows.schema)) is None:
+    if not isinstance(statement, Insert) or (places := places_in_row(statement, rows.num_columns)) is None:
         return one_by_one(rows)
     found = []
     for piece in map(pa.table, pieces(rows.schema, rows.combine_chunks().to_batches(), TOGETHER_BYTES_MAX)):
         try:
-            found.append(_made(backend, statement, unknown, ask, returned_bytes_max, piece.select(places)))
-        except RepeatedKeyError:
+            found.append(_run_change(backend, statement, unknown, ask, returned_bytes_max, piece.select(places)))
+        except (RepeatedKeyError, OtherTypeError):
+            # Nothing was done. Alone, a row follows the one before, and DuckDB chooses the types of its values.
             found += one_by_one(piece)
     return found
 
 
-def _made(
+def _run_change(
     backend: Backend,
     statement: Insert | Update | Delete,
     parameters: Parameters,

@@ -118,7 +118,7 @@ def stored(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedAr
     try:
         return pa.chunked_array([conform_column(chunk, field, where, _respelled) for chunk in chunks], field.type)
     except OtherTypeError:
-        raise UsageError(
+        raise OtherTypeError(
             f"{where}: column {field.name!r} must be {field.type}, got {column.type}: "
             f"cast it, e.g. with CAST(value AS {type_name(with_leaves(field.type, _known))})"
         ) from None

@@ -21,7 +21,6 @@ _COMPARING: Final = ("COMPARISON", "BETWEEN", "OPERATOR")
 
 _PARAMETER: Final = re.compile(r"\?|\$(\d+)")
 _BARE_ROW: Final = re.compile(r"values\s*\(\s*(\?|\$\d+)\s*(,\s*(\?|\$\d+)\s*)*\)", re.IGNORECASE)
-_ENCODED: Final = (pa.types.is_union, pa.types.is_dictionary, pa.types.is_run_end_encoded)
 
 
 @remembered
@@ -63,15 +62,13 @@ def _exact(value: Any) -> object:
         ) from None
 
 
-def places_in_row(statement: Insert, parameters: pa.Schema) -> list[int] | None:
-    """Which of `parameters` each value is, if `statement` inserts one row of them as they are, and has no other use for them."""
+def places_in_row(statement: Insert, count: int) -> list[int] | None:
+    """Which of `count` parameters each value is, if `statement` inserts one row of them as they are, and has no other use for them."""
     changed = statement.conflict and statement.conflict.rows
     if not _BARE_ROW.fullmatch(statement.query) or (changed and parameter_names(changed.query("1"))):
         return None
-    if any(kind(type_) for kind in _ENCODED for type_ in parameters.types):
-        return None
     places = [int(number) - 1 if number else at for at, number in enumerate(_PARAMETER.findall(statement.query))]
-    return places if {*places} == {*range(len(parameters))} else None
+    return places if {*places} == {*range(count)} else None
 
 
 def unknown_values(names: Sequence[str]) -> Parameters:

@@ -147,6 +147,24 @@ def test_rows_of_parameters_are_inserted_together(
             assert len({index for batch in changes for index in batch["_marble_index"].to_pylist()}) == 1
 
 
+def test_parameters_fit_by_their_values_where_their_types_do_not(connection: adbc.Connection, cluster: Cluster) -> None:
+    mixed = pa.UnionArray.from_dense(
+        pa.array([0, 1], pa.int8()), pa.array([0, 0], pa.int32()), [pa.array([1]), pa.array(["2"])]
+    )
+    cases = [
+        (pa.binary(), pa.array([b"ab", b"cd"], pa.binary(2)), [b"ab", b"cd"]),
+        (pa.int64(), pa.array(["1", "2"]).dictionary_encode(), [1, 2]),
+        (pa.int64(), pa.RunEndEncodedArray.from_arrays([2], [7]), [7, 7]),
+        (pa.int64(), mixed, [1, 2]),
+    ]
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        for type_, given, expected in cases:
+            table = db.create_table("bound", pa.schema([("id", pa.int64()), ("v", type_)]), key=["id"])
+            cursor.executemany("insert into bound values (?, ?)", pa.record_batch({"id": [1, 2], "v": given}))
+            assert table.scan().to_table()["v"].to_pylist() == expected
+            db.drop_table("bound")
+
+
 def test_parameters_keep_their_nanoseconds(connection: adbc.Connection, cluster: Cluster) -> None:
     moments = pa.record_batch({"at": pa.array([1_700_000_000_123_456_789, -1], pa.timestamp("ns", "UTC"))})
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
