@@ -1,6 +1,7 @@
 """The tables as one caller of Flight SQL may use them.
 
 Rule 1: what one call changes takes effect at one index, or not at all; of a table with partitions, that holds for each of them.
+Rule 2: a call reads what it has changed, unless that is to be merged.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ import contextlib
 import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -17,14 +20,16 @@ import pyarrow as pa
 from marble.client.client import ACTIONS_OF
 from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
+from marble.database.sql_columns import Read
 from marble.database.window import outcome
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.server.caller_partitions import CallerPartitions
+from marble.server.gathered_rows import GatheredRows
 from marble.transport.port.authentication import authority, demand, may
 from marble.transport.security.tokens import Access
 from marble.types import EntryKind
@@ -50,7 +55,9 @@ class Caller:
         self._rows_done = 0
         self._index: int | None = None
         self._apart = False
-        self._changes: list[TableChange] = []
+        self._rows: GatheredRows | None = None
+        """A call has one statement, so all are of one table and kind."""
+        self._ranges: list[TableChange] = []
         self._conditions: list[TableCondition] = []
         # Queries read in threads of their own, which must not ask for the call's rights.
         self._tables = [info for info in backend.tables() if not info.local and may(context, Access.READ, info.name)]
@@ -78,11 +85,19 @@ class Caller:
         return self._tables
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
-        return cast(Backend, self._of([table])).scan(table, request)
+        return self._scan(self._of([table]).scan, table, request)
 
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
-        found: Callable[[TableInfo, ScanRequest], Batches] = self._of(tables).hold(tables)
-        return found
+    def hold(self, tables: Sequence[TableInfo]) -> Read:
+        return partial(self._scan, self._of(tables).hold(tables))
+
+    def _scan(self, read: Read, table: TableInfo, request: ScanRequest) -> Batches:
+        own = self._own(table)
+        return read(table, request) if own is None else own.scan(read, request)
+
+    def _own(self, table: TableInfo) -> GatheredRows | None:
+        """What is gathered for `table`, if its rows will be just so."""
+        rows = self._rows
+        return rows if rows is not None and rows.table.id == table.id and not table.options.merge else None
 
     def divide(self, table: TableInfo, rows: pa.RecordBatch) -> Sequence[pa.RecordBatch]:
         return [rows] if table.partitioning is None else self._divided().divide(table, rows)
@@ -103,7 +118,9 @@ class Caller:
     def get_many_indexed(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency, at_index: int | None
     ) -> tuple[pa.RecordBatch, int]:
-        return cast(Backend, self._of([table])).get_many_indexed(table, keys, consistency, at_index)
+        found, index = cast(Backend, self._of([table])).get_many_indexed(table, keys, consistency, at_index)
+        own = self._own(table)
+        return (found if own is None else own.look_up(keys, found)), index
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         if conditions and changes[0].table.partitioning is not None:
@@ -118,12 +135,13 @@ class Caller:
         for condition in conditions:
             self._require(condition)
         for change in changes:
-            last = self._changes[-1] if self._changes else None
-            if last and change.batch and last.batch and (last.kind, last.table.id) == (change.kind, change.table.id):
-                joined = pa.concat_batches([last.batch, change.batch])
-                self._changes[-1] = TableChange(change.kind, change.table, joined)
+            if change.batch is None:
+                self._ranges.append(change)
+            elif self._rows is None:
+                self._rows = GatheredRows(change.kind, change.table, change.batch)
             else:
-                self._changes.append(change)
+                assert (self._rows.kind, self._rows.table.id) == (change.kind, change.table.id)
+                self._rows.add(change.batch)
         later: Future[int] = Future()
         later.set_result(0)
         return later
@@ -150,13 +168,18 @@ class Caller:
     @property
     def rows_written(self) -> int:
         """By the changes so far; -1 if some delete what may not be there."""
-        known = [change for change in self._changes if change.kind is EntryKind.WRITE or self._conditions]
-        batches = [change.batch for change in known if change.batch]
-        rows = sum(batch.num_rows for batch in batches)
-        return self._rows_done + rows if len(batches) == len(self._changes) else -1
+        rows = self._rows
+        if self._ranges or (rows is not None and rows.kind is EntryKind.DELETE and not self._conditions):
+            return -1
+        return self._rows_done + (0 if rows is None else rows.batch.num_rows)
 
     def _require(self, condition: TableCondition) -> None:
         """Gather conditions of one kind. Rows unchanged since the first of them was read: that asks for no less."""
+        own = self._own(condition.table)
+        # What the call has changed itself was not read from the table, and has the condition of that change.
+        keys = condition.batch if own is None else own.untouched(condition.batch)
+        if keys.num_rows == 0:
+            return
         place = next(
             (
                 number
@@ -166,15 +189,10 @@ class Caller:
             None,
         )
         if place is None:
-            self._conditions.append(condition)
+            self._conditions.append(replace(condition, batch=keys))
             return
         last = self._conditions[place]
-        keys = pa.concat_batches([last.batch, condition.batch])
-        if pa.table(keys).group_by(keys.schema.names).aggregate([]).num_rows < keys.num_rows:
-            # What is to be computed from the first change is not there yet.
-            raise UsageError(
-                f"table {condition.table.name!r}: two rows of parameters change the same row: run the statement for one after the other"
-            )
+        keys = pa.concat_batches([last.batch, keys])
         self._conditions[place] = TableCondition(
             condition.kind, condition.table, keys, min(last.since, condition.since)
         )
@@ -184,12 +202,13 @@ class Caller:
 
         Raises ConditionError if rows that they depend on have been changed.
         """
-        if not self._changes:
+        changes = self._ranges if self._rows is None else [*self._ranges, self._rows.change()]
+        conditions = self._conditions
+        self._rows, self._ranges, self._conditions = None, [], []
+        if not changes:
             return self._index
-        if self._changes[0].table.partitioning is not None:
-            return self._flush_partitions()
-        changes, self._changes = self._changes, []
-        conditions, self._conditions = self._conditions, []
+        if changes[0].table.partitioning is not None:
+            return self._flush_partitions(changes)
         self._index = self._transact(changes, conditions)
         return self._index
 
@@ -197,8 +216,7 @@ class Caller:
         kind, body = payload.encode_together(changes, conditions)
         return int(json.loads(self._act(self._context, ACTIONS_OF[kind], body.to_pybytes()))["index"])
 
-    def _flush_partitions(self) -> int:
-        changes, self._changes = self._changes, []
+    def _flush_partitions(self, changes: Sequence[TableChange]) -> int:
         demand(self._context, Access.WRITE, changes[0].table.name)
         for change in changes:
             if change.kind is EntryKind.WRITE:

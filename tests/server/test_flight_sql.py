@@ -109,9 +109,45 @@ def test_updates_by_key(connection: adbc.Connection) -> None:
         cursor.executemany("update people set name = ? || id where id = ?", [("y", 3), ("z", 9)])
         cursor.execute("select id, name from people order by id")
         assert cursor.fetchall() == [(1, "a!"), (2, "x"), (3, "y3")]
-        with pytest.raises(adbc.Error, match="two rows of parameters change the same row"):
-            cursor.executemany("update people set name = name || ? where id = ?", [("1", 3), ("2", 3)])
-        assert ask(cursor, "select name from people where id = 3") == [("y3",)]
+        cursor.executemany("update people set name = name || ? where id = ?", [("1", 3), ("2", 3)])
+        assert ask(cursor, "select name from people where id = 3") == [("y312",)]
+
+
+FOLLOWING = [
+    "update {t} set n = n + $1 - 2 where id = $2 and n + $1 - 2 >= 0",
+    "update {t} set n = $1 where n = $2",
+    "update {t} set n = n + 1 where id between $1 and $2",
+    "delete from {t} where id = $1 and n <> $2",
+    "delete from {t} where n = $1 or id = $2",
+    "insert into {t} values ($1, $2) on conflict do update set n = n + excluded.n",
+    "insert into {t} values ($1 + 1, $2) on conflict do nothing",
+    "insert into {t} select max(id) + 1, count(*) + $1 from {t} where id >= 0 * $2",
+    "insert into {t} select b.id + 1, a.n + b.n from {t} a, {t} b where a.id = $1 and b.id = $2",
+]
+
+
+@pytest.mark.parametrize("text", FOLLOWING)
+@pytest.mark.parametrize("partitions", [None, 2])
+@pytest.mark.parametrize("connection", ["leader"], indirect=True)
+def test_each_row_of_parameters_finds_what_those_before_it_have_changed(
+    connection: adbc.Connection, cluster: Cluster, text: str, partitions: int | None
+) -> None:
+    """As one statement after the other does."""
+    chance = random.Random(text)
+    given = [(chance.randrange(6), chance.randrange(6)) for _ in range(16)]
+    first = pa.table({"id": range(4), "n": [0, 1, 0, 2]})
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        together = db.create_table("together", first.schema, key=["id"], partitions=partitions)
+        apart = db.create_table("apart", first.schema, key=["id"])
+        since = together.write(first)
+        apart.write(first)
+        cursor.executemany(text.format(t="together"), given)
+        changed = [db.sql(f"{text.format(t='apart')} returning id", row).num_rows for row in given]
+        assert together.scan().to_table() == apart.scan().to_table() != first
+        assert cursor.rowcount == sum(changed)
+        if partitions is None:
+            with together.changes(since=since, timeout_s=0) as changes:
+                assert len({index for batch in changes for index in batch["_marble_index"].to_pylist()}) == 1
 
 
 def test_inserts_with_conflicts(connection: adbc.Connection) -> None:
