@@ -1,6 +1,6 @@
 """The tables as one caller of Flight SQL may use them.
 
-Rule 1: what one call changes takes effect at one index, or not at all; of a table with partitions, that holds for each of them.
+Rule 1: what one call changes takes effect at one index, or not at all; where it goes in steps, an error after the first one says so.
 Rule 2: a call reads what it has changed, unless that is to be merged.
 """
 
@@ -22,7 +22,7 @@ from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
 from marble.database.sql_columns import Read
 from marble.database.window import outcome
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -73,9 +73,10 @@ class Caller:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stack.close()
-        if self._index is not None and isinstance(error, UnavailableError | NotLeaderError):
-            # These say that nothing was done, and that the call may be repeated.
-            raise OutcomeUnknownError(f"the call has changed some of its rows, and could not go on: {error}") from error
+        # These say that nothing was done, and the first two that the call may be repeated.
+        if self._index is not None and isinstance(error, UnavailableError | NotLeaderError | UsageError):
+            told = UsageError if isinstance(error, UsageError) else OutcomeUnknownError
+            raise told(f"the call has changed some of its rows, and could not go on: {error}") from error
 
     def _of(self, tables: Sequence[TableInfo]) -> Any:
         """Who has the rows of these."""

@@ -128,6 +128,17 @@ def test_a_call_that_has_changed_rows_does_not_say_that_it_may_be_repeated(
 
 
 @pytest.mark.long(sample=1)
+def test_a_wrong_row_of_parameters_tells_of_those_that_were_done(cursor: adbc.Cursor, db: marble.Database) -> None:
+    text = "update orders set price = cast(? as double) where customer = ? and id = 1"
+    with pytest.raises(adbc.Error, match="convert") as refusal:
+        cursor.executemany(text, [("much", 1), ("8", 2)])
+    assert "has changed" not in str(refusal.value)
+    with pytest.raises(adbc.Error, match=r"has changed some of its rows, and could not go on: .*convert"):
+        cursor.executemany(text, [("8", 2), ("much", 1)])
+    assert db.table("orders").get((2, 1))["price"] == 8
+
+
+@pytest.mark.long(sample=1)
 def test_ingestion(cursor: adbc.Cursor, db: marble.Database) -> None:
     assert cursor.adbc_ingest("orders", MANY, mode="append") == 1000
     assert db.table("orders").count_rows() == 1001

@@ -278,6 +278,21 @@ def test_ingestion(connection: adbc.Connection) -> None:
             cursor.adbc_ingest("people", rows, mode="create")
 
 
+@pytest.mark.parametrize("failure", [marble.UnavailableError("no leader"), UsageError("no such rows")])
+def test_an_ingestion_that_breaks_off_says_that_rows_were_written(
+    connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch, failure: Exception
+) -> None:
+    def one_batch(*given: object) -> Iterator[pa.RecordBatch]:
+        yield next(fitted(*given))
+        raise failure
+
+    monkeypatch.setattr(flight_sql, "fitted", one_batch)
+    with connection.cursor() as cursor:
+        with pytest.raises(adbc.Error, match=f"has changed some of its rows, and could not go on: {failure}"):
+            cursor.adbc_ingest("people", pa.table({"id": [7], "name": ["g"]}), mode="append")
+        assert ask(cursor, "select name from people where id = 7") == [("g",)]
+
+
 NULL_KEY = pa.table({"id": pa.array([1, None], pa.int64()), "name": ["x", "y"]})
 
 
