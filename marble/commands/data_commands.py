@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import functools
 import json
 import sys
 from collections.abc import Iterator
@@ -150,9 +152,29 @@ def open_place(text: str, *, new: bool = False) -> Database:
 
     if "://" in text:
         return marble.connect(text)
-    if not new and not (Path(text) / "log").is_dir():
+    if not new and _is_new(text):
         raise UsageError(f"{text}: neither the address of a cluster, grpc://host:port, nor a database's directory")
     return marble.open(text)
+
+
+def _is_new(place: str) -> bool:
+    return "://" not in place and not (Path(place) / "log").is_dir()
+
+
+def _check_meant(place: str) -> None:
+    """Refuse what would become a directory by mistake."""
+    from marble.config import parse_url
+
+    if not place:
+        raise UsageError("the name of the database is empty: write grpc://host:port, or a directory (. is this one)")
+    try:
+        parse_url(f"grpc://{place}")
+    except UsageError:
+        return
+    if not Path(place).is_dir():
+        raise UsageError(
+            f"{place} looks like the address of a cluster: write grpc://{place}, or ./{place} for a new directory"
+        )
 
 
 def _tables(options: argparse.Namespace) -> int:
@@ -201,15 +223,21 @@ def _load(options: argparse.Namespace) -> int:
         types=tuple(map(_column_type, options.types)),
     )
     key = None if options.key_columns is None else options.key_columns.split(",")
-    with open_place(options.url, new=True) as db:
-        print(load(db, options.table, options.files, key, hints))
+    _check_meant(options.url)
+    with contextlib.ExitStack() as stack:
+        open_ = functools.cache(lambda: stack.enter_context(open_place(options.url, new=True)))
+        print(load(open_, options.table, options.files, key, hints, new=_is_new(options.url)))
     return 0
 
 
 def _query(options: argparse.Namespace) -> int:
-    from marble.commands.files import csv_writer, write_file
+    from marble.commands.files import check_output, csv_writer, write_file
+    from marble.commands.reading.encoding import check_utf8
     from marble.database.sql_columns import with_durations
 
+    check_utf8("the statement", options.query)
+    if options.output is not None:
+        check_output(options.output)  # Before the statement changes anything.
     with open_place(options.url) as db:
         found = with_durations(db.sql(options.query, options.parameters or None))
     if options.output is not None:
@@ -260,7 +288,10 @@ def _changes(options: argparse.Namespace) -> int:
 
 def position(text: str) -> int | dict[str, int]:
     """What `--since` says: an index, or one for each partition."""
-    value = json.loads(text)
+    try:
+        value = json.loads(text)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
     if type(value) is not int and not isinstance(value, dict):
         raise ValueError(text)
     return value

@@ -30,16 +30,23 @@ that has some gets one more."""
 Write = Callable[[pa.RecordBatch], object]
 
 
+def check_output(path: Path) -> None:
+    """Raise UsageError if `path` is no name for a file of `write_file`."""
+    if path.suffix.lower() not in _FORMATS:
+        raise UsageError(f"{path}: the ending says the format: one of {', '.join(_FORMATS)}")
+    if not path.parent.is_dir():
+        raise UsageError(f"{path}: there is no directory {path.parent}")
+    if path.is_dir() and not path.is_symlink():
+        raise UsageError(f"{path} is a directory: name a file")
+
+
 def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch], *, plain: bool = False) -> int:
     """Write `batches` to `path`, in the format that its ending names, and return the number of rows.
 
     `plain`: leave text as it is where CSV would mark it as no formula.
     """
-    begin = _FORMATS.get(path.suffix.lower())
-    if begin is None:
-        raise UsageError(f"{path}: the ending says the format: one of {', '.join(_FORMATS)}")
-    if not path.parent.is_dir():
-        raise UsageError(f"{path}: there is no directory {path.parent}")
+    check_output(path)
+    begin = _FORMATS[path.suffix.lower()]
     rows = 0
     with tempfile.NamedTemporaryFile("wb", dir=path.parent, prefix=f".{path.name[:100]}-", delete=False) as file:
         try:

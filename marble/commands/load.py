@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -16,19 +16,34 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble.commands.reading.reader import Hints, Rows, read_file, read_stream
+from marble.commands.reading.reader import Hints, Rows, check_file, read_file, read_stream
 from marble.database import Database, Table
 from marble.database.values import as_column, is_text, pieces, with_leaves
 from marble.errors import UsageError
+from marble.model.schema import check_table
 
 TELL_S: Final = 0.2
 """How often a terminal hears of it."""
 
 
-def load(db: Database, name: str, files: Sequence[str], key: Sequence[str] | None, hints: Hints) -> str:
-    """Write the rows of all `files` (``-`` is standard input) to table `name`, made with `key` if it is not there, and say how many."""
-    exists = any(info.name == name for info in db.tables())
-    table = db.table(name) if exists else None
+def load(
+    open_: Callable[[], Database],
+    name: str,
+    files: Sequence[str],
+    key: Sequence[str] | None,
+    hints: Hints,
+    *,
+    new: bool,
+) -> str:
+    """Write the rows of all `files` (``-`` is standard input) to table `name`, made with `key` if it is not there, and say how many.
+
+    `open_` gives the database. A `new` one is opened, which makes it, only when its table can be made.
+    """
+    for file in files:
+        if file != "-":
+            check_file(Path(file))
+    exists = not new and any(info.name == name for info in open_().tables())
+    table = open_().table(name) if exists else None
     if table is None and key is None:
         raise UsageError(
             f"there is no table {name!r} yet: to make it, name the columns that tell its rows apart, with --key A,B"
@@ -56,7 +71,8 @@ def load(db: Database, name: str, files: Sequence[str], key: Sequence[str] | Non
             batches = _fitted(rows, wanted, key or () if table is None else table.key, file)
             first = next(batches, None)  # Whatever is wrong with it is said before a table is made.
             if table is None:
-                table = db.create_table(name, wanted, key=list(key or ()))
+                check_table(name, wanted, key or ())
+                table = open_().create_table(name, wanted, key=list(key or ()))
             if first is not None:
                 _write(table, first, batches, progress)
     finally:

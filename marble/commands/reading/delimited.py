@@ -81,6 +81,8 @@ def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUO
     if len(first) == 5 and first.lower().startswith("sep="):
         # Excel's own way to say it.
         delimiter = first[4]
+    if delimiter and not delimiter.isascii():
+        raise UsageError(f"{name}: only an ASCII character can part cells: replace {delimiter!r} in the file by one")
     choices = (delimiter,) if delimiter else DELIMITERS
     delimiter = max(choices, key=lambda each: _fit(text, each, quote)) if len(choices) > 1 else choices[0]
     rows = list(_rows(text, delimiter, quote))

@@ -28,6 +28,15 @@ _MARKS: Final = (
 _COMPRESSIONS: Final = ((b"\x1f\x8b", "gzip"), (b"\x28\xb5\x2f\xfd", "zstd"))
 
 
+def check_utf8(what: str, text: str) -> str:
+    """`text` of the command line, if it is text; else UsageError."""
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        raise UsageError(f"{what} has a byte that is not UTF-8, at {error.start + 1}: write it in UTF-8") from None
+    return text
+
+
 def decompressed(file: IO[bytes], name: str) -> io.BufferedReader:
     """What `file` holds, uncompressed if it was gzip or zstd."""
     buffered: io.BufferedReader = io.BufferedReader(Blocks(_blocks(file)), CHUNK_BYTES)
@@ -63,9 +72,10 @@ def utf8(file: io.BufferedReader, name: str, encoding: str | None) -> io.Buffere
         file.read(len(marked[0]))
     found = encoding or (marked[1] if marked else _by_zeros(start))
     try:
+        "".encode(found)  # Refuses codecs that are not of text, such as hex.
         decoder = codecs.getincrementaldecoder(found)()
-    except LookupError:
-        raise UsageError(f"--encoding {found}: Python knows no such encoding; a common one is cp1252") from None
+    except (LookupError, UnicodeError):
+        raise UsageError(f"--encoding {found}: Python knows no such encoding of text; a common one is cp1252") from None
     return io.BufferedReader(Blocks(_decoded(file, name, decoder, found)), CHUNK_BYTES)
 
 
@@ -91,6 +101,10 @@ def _decoded(file: io.BufferedReader, name: str, decoder: codecs.IncrementalDeco
             byte = error.object[error.start]
             raise UsageError(
                 f"{name}, line {line}, column {column}: byte 0x{byte:02X} is not {encoding}: {_advice(file, pending + block)}"
+            ) from None
+        except UnicodeError:
+            raise UsageError(
+                f"{name}: cannot be read as {encoding}: leave --encoding out, or name another, e.g. utf-16-le"
             ) from None
         if not block:
             yield f"{text}\n".encode()

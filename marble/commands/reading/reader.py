@@ -31,7 +31,7 @@ from marble.commands.reading.delimited import (
     numbered_rows,
     read_cells,
 )
-from marble.commands.reading.encoding import decompressed, utf8
+from marble.commands.reading.encoding import check_utf8, decompressed, utf8
 from marble.commands.reading.escapes import doubled, has_escaped_quotes, with_doubled
 from marble.commands.reading.inference import Column, Outlier, Spelling, Undecided, decide
 from marble.commands.reading.json_values import as_array, as_text, parsed
@@ -100,10 +100,15 @@ class Rows:
         return pa.Table.from_batches(self.batches(), self.schema)
 
 
-def read_file(path: Path, hints: Hints = Hints(), wanted: pa.Schema | None = None) -> Rows:
-    """The rows of the file at `path`. `wanted`: the columns of the table that they are for, which says their types."""
+def check_file(path: Path) -> None:
+    """Raise UsageError if `read_file` would find no file at `path`."""
     if not path.is_file():
         raise UsageError(f"{path}: no such file")
+
+
+def read_file(path: Path, hints: Hints = Hints(), wanted: pa.Schema | None = None) -> Rows:
+    """The rows of the file at `path`. `wanted`: the columns of the table that they are for, which says their types."""
+    check_file(path)
     return read_rows(str(path), lambda: path.open("rb"), hints, wanted)
 
 
@@ -253,7 +258,7 @@ class _Delimited:
 
     def _cells(self) -> Iterator[pa.RecordBatch]:
         with self._utf8() as text:
-            nulls = pa.array(self._hints.nulls, pa.string())
+            nulls = pa.array([check_utf8("--null", each) for each in self._hints.nulls], pa.string())
             try:
                 for batch in read_cells(text, self._name, self._layout):
                     yield batch if len(nulls) == 0 else _without(batch, nulls)
