@@ -118,6 +118,10 @@ def _backup(options: argparse.Namespace) -> int:
         raise UsageError("--every and --keep go with a repository: file://, s3://, gs:// or abfs:// and a place")
     if (options.every is not None and options.every <= 0) or (options.keep is not None and options.keep < 1):
         raise UsageError("--every and --keep must be above 0")
+    if options.every is not None and not options.every <= threading.TIMEOUT_MAX:  # Also nan, which compares false.
+        raise UsageError(
+            f"--every {options.every}: it must be a number of seconds, {threading.TIMEOUT_MAX:,.0f} at most"
+        )
     if options.without_lost and not options.survivors:
         raise UsageError("--without-lost goes with --survivors")
     if options.survivors:
@@ -162,10 +166,10 @@ def _backups(options: argparse.Namespace) -> int:
     from marble.commands.repository import Repository
     from marble.replica.past import shown
 
-    rows = [
-        (each.name, shown(each.made_us), str(len(each.given)), f"{each.nbytes:,}")
-        for each in Repository(options.place).backups()
-    ]
+    repository = Repository(options.place)
+    rows = [(each.name, shown(each.made_us), str(len(each.given)), f"{each.nbytes:,}") for each in repository.backups()]
+    if not rows and not repository.exists():
+        raise UsageError(f"there is no repository at {repository.place}: name the place that marble backup was given")
     print("\n".join(in_columns([("name", "made", "nodes", "bytes"), *rows], [False, False, True, True])))
     return 0
 

@@ -117,10 +117,19 @@ class Repository:
                 self._system, root = pafs.FileSystem.from_uri(text)
             else:
                 self._system, root = pafs.LocalFileSystem(), os.path.abspath(text)
+            root.encode()  # pyarrow takes no other names.
+        except UnicodeError:
+            raise UsageError(
+                f"the path of {without_secrets(text)!r} is not UTF-8: choose a place whose path is"
+            ) from None
         except (pa.ArrowInvalid, OSError) as error:
             raise UsageError(f"{without_secrets(text)} is no place for backups: {error}") from None
         self._root = root.rstrip("/")
         self.place = without_secrets(text)
+
+    def exists(self) -> bool:
+        """Whether its place is a directory, be it an empty one."""
+        return bool(self._system.get_file_info(self._root or "/").type == pafs.FileType.Directory)
 
     # -- backups -------------------------------------------------------------------------------------------------------
 

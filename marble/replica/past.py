@@ -32,6 +32,7 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
 
     Raises OutOfReachError if neither log nor snapshots go back so far.
     """
+    moment_us = max(moment_us, 0)  # The times of entries have no sign.
     begins_us = 0
     for group, state in [*log.groups.items()]:
         last, later_us = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
