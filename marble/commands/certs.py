@@ -39,7 +39,10 @@ def make_authority(name: str, *, days: int = CA_DAYS) -> tuple[bytes, bytes]:
     """A new CA called `name`: its certificate and its key, PEM."""
     x509, _, ec = _cryptography()
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    try:
+        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    except ValueError:
+        raise UsageError(f"--name {name!r}: the name of a CA has 1 to 64 bytes of UTF-8") from None
     builder = (
         _builder(subject, subject, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -188,16 +191,22 @@ def _certs(options: argparse.Namespace) -> int:
     if not 1 <= options.days <= DAYS_MAX:
         raise UsageError(f"--days {options.days}: it must be 1 to {DAYS_MAX}")
     wanted = [(_hosts(text), True) for text in options.node] + [([_plain(name)], False) for name in options.client]
+    taken = {"ca"}
     for (first, *_), _serves in wanted:
+        if first in taken:
+            raise UsageError(
+                f"{first}.pem would be the file of two certificates (ca.pem is the CA's): choose another name"
+            )
+        taken.add(first)
         for path in (directory / f"{first}.pem", directory / f"{first}.key"):
             if path.exists():
                 raise UsageError(f"{path} exists: delete it first, if it is to be replaced")
-    directory.mkdir(parents=True, exist_ok=True)
     ca, ca_key = directory / "ca.pem", directory / "ca.key"
     if ca.exists() != ca_key.exists():
         raise UsageError(f"{directory} has one of ca.pem and ca.key: a CA needs both")
     if not ca.exists():
         certificate, key = make_authority(options.name)
+        directory.mkdir(parents=True, exist_ok=True)
         _write(ca, certificate, 0o644)
         _write(ca_key, key, 0o600)
     authority = ca.read_bytes(), ca_key.read_bytes()
@@ -232,7 +241,10 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 
 def _token(options: argparse.Namespace) -> int:
     path: Path = options.file
-    before = path.read_text() if path.exists() else ""
+    try:
+        before = path.read_text() if path.exists() else ""
+    except UnicodeDecodeError:
+        raise UsageError(f"{path}: not a UTF-8 text file: name a file of tokens, or a new one") from None
     token = secrets.token_urlsafe(TOKEN_BYTES)
     lines = [f"[tokens.{options.name}]" if options.name.isalnum() else f'[tokens."{options.name}"]']
     lines.append(f'sha256 = "{hashlib.sha256(token.encode()).hexdigest()}"')
