@@ -272,6 +272,17 @@ class Engine:
             self._metrics.counter("proposals_refused").add(1)
             raise
 
+    def offer_own(self, group: int, offer: Offer) -> None:
+        """Have proposed what the engine's thread itself wants, which is little, and so needs no room.
+
+        A refusal goes to the offer's future: raised on this thread, it would end the engine.
+        """
+        try:
+            self._check_space()
+            self.inbox.offer(offer.proposal.nbytes, lambda: self._offer(group, offer), needs_room=False)
+        except MarbleError as error:
+            offer.future.set_exception(error)
+
     def gather(
         self, group: int, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None
     ) -> LazyFuture | None:

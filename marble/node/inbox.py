@@ -86,11 +86,12 @@ class Inbox:
                 return
             self.actions.put(action)
 
-    def offer(self, nbytes: int, action: Callable[[], None]) -> None:
-        """Have `action` run, which proposes `nbytes`. Raises UnavailableError if too much waits already."""
+    def offer(self, nbytes: int, action: Callable[[], None], *, needs_room: bool = True) -> None:
+        """Have `action` run, which proposes `nbytes`. Raises UnavailableError if it `needs_room`, and too much waits already."""
         with self.lock:
             self._check_running()
-            self._check_room(nbytes)
+            if needs_room:
+                self._check_room(nbytes)
             self._seal()
             self._bytes += nbytes  # No call may come between these two: Ctrl-C could.
             self.actions.put(action)

@@ -215,7 +215,7 @@ class Node:
             self.metrics,
             alone=self._alone,
             pace=Pacer(self.options.snapshot_bytes_per_s, self._pressure, closing),
-            offer=lambda group, offer: self._engine.offer(group, offer),
+            offer=lambda group, offer: self._engine.offer_own(group, offer),
             release=lambda nbytes: self._engine.release(nbytes),
             left=lambda group: self._engine.leave(group),
             level_of=same_marble if levels is None else levels.level_of,

@@ -161,7 +161,8 @@ class RangeSplits:
             if nbytes <= max(self._bytes_max, small * (GROWN + 1) // GROWN):
                 continue
             view = _view(machine)
-            if view is None:
+            # While it is restored it shows no rows.
+            if view is None or (view.info.span is not None and view.info.span.closed):
                 continue
             try:
                 key = yield from middle(view, self._bytes_max)
@@ -229,7 +230,9 @@ class RangeSplits:
                 copy.complete = True
                 return
             fill = Proposal(EntryKind.FILL_SPAN, copy.definition, payload.encode_rows(rows))
-            copy.under_way.append(self._host.offer_to(target, fill))
+            copy.under_way.append(offered := self._host.offer_to(target, fill))
+            if offered.done() and offered.exception() is not None:
+                return  # The disk is full: more would be read in vain.
 
 
 def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | None]:
