@@ -16,7 +16,7 @@ class MarbleError(Exception):
 
 
 class UsageError(MarbleError, ValueError):
-    """The call itself is wrong: mend the call. Nothing was replicated."""
+    """The call itself is wrong: mend the call. Nothing was replicated, unless it says which part was."""
 
     code = "usage"
 

@@ -352,6 +352,10 @@ class LeadingBackend(Protocol):
         ...
 
 
+class KeysApartError(UsageError):
+    """One index was wanted for keys that are in several places."""
+
+
 @runtime_checkable
 class DividingBackend(Protocol):
     """A `Backend` that may have the rows of a table in several places, each with indexes of its own."""

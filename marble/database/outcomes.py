@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 
-from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError
+from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.settling import EngineFuture
 
 
@@ -51,11 +51,15 @@ class PartialOutcomes(EngineFuture):
         nothing_done = len(self._failed) == self.count and not any(
             isinstance(each, OutcomeUnknownError) for each in self._failed.values()
         )
-        if nothing_done or not isinstance(error, undecided):
+        if nothing_done or not isinstance(error, (*undecided, UsageError)):
             return error
-        told = OutcomeUnknownError(
-            f"table {self._table!r}: {self.count - len(self._failed)} of {self.count} partitions have done their part, and partition "
-            f"{number} may not: {error}"
+        done = (
+            f"table {self._table!r}: {self.count - len(self._failed)} of {self.count} partitions have done their part"
+        )
+        told = (
+            UsageError(f"{done}, and partition {number} has refused its own: {error}")
+            if isinstance(error, UsageError)
+            else OutcomeUnknownError(f"{done}, and partition {number} may not: {error}")
         )
         told.__cause__ = error
         return told

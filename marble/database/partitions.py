@@ -34,6 +34,7 @@ from marble.database.backend import (
     HoldingBackend,
     JoiningBackend,
     JointBackend,
+    KeysApartError,
     PartitionedBackend,
     PromptBackend,
     ReplicatedBackend,
@@ -557,20 +558,14 @@ class Partitions:
         ranges = self._routing.ranges(table)
         if ranges is None:
             return [(number, change) for number in self._within(table, change.lower, change.upper)]
-        return [
-            (part.partition, replace(change, lower=part.lower, upper=part.upper))
-            for part in ranges.within(change.lower, change.upper)
-        ]
+        return [*_of_ranges(change, ranges).items()]
 
     def _delete_range(self, change: TableChange) -> Future[int]:
         if _division(change.table).ranges is not None:
             return self._send_ranged(
                 change.table,
                 change,
-                lambda each, ranges: {
-                    part.partition: replace(each, lower=part.lower, upper=part.upper)
-                    for part in ranges.within(each.lower, each.upper)
-                },
+                _of_ranges,
                 lambda part, each: part.backend.change([replace(each, table=part.info)]),
             )
         numbers = self._within(change.table, change.lower, change.upper)
@@ -630,7 +625,7 @@ class Partitions:
     ) -> tuple[pa.RecordBatch, int]:
         parts = list(self._divided(table, keys)[1])
         if len(parts) > 1:
-            raise UsageError(
+            raise KeysApartError(
                 f"table {table.name!r}: these keys are in {len(parts)} partitions, each with an index of its own"
             )
         part = self.part(table, parts[0])
@@ -1013,6 +1008,13 @@ def _in_parts(changes: Sequence[TableChange], conditions: Sequence[TableConditio
         if change.table.partitioning is not None:
             return True
     return any(each.table.partitioning is not None or each.place is not None for each in conditions)
+
+
+def _of_ranges(change: TableChange, ranges: KeyRanges) -> dict[int, TableChange]:
+    """What each partition deletes of a range of keys. If that is empty, one deletes nothing, and gives an index."""
+    parts = ranges.within(change.lower, change.upper)
+    found = {part.partition: replace(change, lower=part.lower, upper=part.upper) for part in parts}
+    return found or {ranges.owners[0]: replace(change, lower=FIRST, upper=FIRST)}
 
 
 def _is_ranged(table: TableInfo) -> bool:

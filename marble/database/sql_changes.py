@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
-from marble.database.backend import Backend, DividingBackend, GatheringBackend
+from marble.database.backend import Backend, DividingBackend, GatheringBackend, KeysApartError
 from marble.database.sql_adjustments import adjustment
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
@@ -178,7 +178,7 @@ class _Change:
         fewer: list[Sequence[pa.RecordBatch]] = []
 
         def change() -> int | None:
-            plans = [plan for keys in parts if (plan := self._plan(keys)) is not None]
+            plans = planned(self._backend, self._info, parts, self._plan)
             if bytes_max is not None and sum(plan.nbytes for plan in plans) > bytes_max:
                 fewer.extend(_halved(parts))
             return None if fewer else make(self._backend, plans, self._asking)
@@ -245,6 +245,20 @@ def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[
     if (rows.schema.names, rows.schema.types) != (info.schema.names, info.schema.types):
         raise AlteredError
     return rows, index
+
+
+def planned(
+    backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch], plan: Callable[[pa.RecordBatch], Plan | None]
+) -> list[Plan]:
+    """What is to be done with `parts`, each of which had the rows of one partition. Its range of keys may have split since."""
+    found = []
+    for part in parts:
+        try:
+            found.append(plan(part))
+        except KeysApartError:
+            assert isinstance(backend, DividingBackend)
+            found += planned(backend, info, backend.divide(info, part), plan)
+    return [each for each in found if each is not None]
 
 
 def attempted(change: Callable[[], int | None]) -> int | None:

@@ -24,6 +24,7 @@ from marble.database.sql_changes import (
     make,
     name_among,
     new_values,
+    planned,
     read_rows,
 )
 from marble.database.sql_columns import check_told_apart, stored
@@ -138,8 +139,7 @@ class _Conflicting:
         return last_of([attempted(partial(self._write, step)) for step in steps])
 
     def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
-        plans = [plan for rows in parts if (plan := self._plan(rows)) is not None]
-        return make(self._backend, plans, self._asking)
+        return make(self._backend, planned(self._backend, self._info, parts, self._plan), self._asking)
 
     def _once(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """The first row of each key. Raises UsageError for others if they would be changed, since one statement changes a row once."""

@@ -30,6 +30,9 @@ from marble.model.batches import Batches
 from marble.model.key_ranges import CLOSED, KeyRanges, KeySpan, Part
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
+from marble.node.engine import Engine
+from marble.node.hosted_groups import HostedGroups
+from marble.node.inbox import Inbox
 from marble.node.range_splits import RangeSplits
 from marble.runtime.env import SystemFiles
 from marble.types import EntryKind
@@ -405,3 +408,81 @@ def test_rows_that_moved_into_a_range_are_restored_from_its_log(
     backup(f"grpc://{cluster.config.endpoints[1]}", tmp_path / "backup")
     restore(tmp_path / "backup", tmp_path / "new", "new", {1: "host:1"})
     assert sorted(row["id"] for row in check_refounded({1: SystemFiles(tmp_path / "new")})["events"]) == keys
+
+
+@pytest.mark.parametrize("lacks", ["room", "space"])
+def test_a_node_that_refuses_writes_goes_on_when_it_has_something_to_propose_itself(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, lacks: str
+) -> None:
+    """Its own steps do not wait behind callers. While the disk is full they are refused, and taken later."""
+    cluster, offer_to, offered = make_cluster(1, range_bytes_max=16 * 1024), HostedGroups.offer_to, list[int]()
+
+    def refuse(*_: object) -> None:
+        raise UnavailableError(f"there is no {lacks}")
+
+    def offer_meanwhile(host: HostedGroups, group: int, proposal: Proposal) -> Future[Any]:
+        offered.append(proposal.kind)
+        with monkeypatch.context() as meanwhile:
+            if lacks == "room":
+                meanwhile.setattr(Inbox, "_check_room", refuse)
+            elif offered.count(proposal.kind) <= 2:
+                meanwhile.setattr(Engine, "_check_space", refuse)
+            return offer_to(host, group, proposal)
+
+    with cluster.servers[1].database as db:
+        table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        node = cluster.servers[1]._started("").node
+        table.write(some_rows([0], 1))
+        monkeypatch.setattr(HostedGroups, "offer_to", offer_meanwhile)
+        table.write(some_rows([*range(400)], 1))
+        eventually(lambda: node.failure or len(ranges(db).starts) == 2, "a split", WAIT_S)
+        assert node.failure is None
+        assert table.count_rows() == 400
+    assert {EntryKind.SPLIT_RANGE, EntryKind.SET_SPAN, EntryKind.FILL_SPAN} <= {*offered}
+
+
+def test_a_range_that_was_restored_splits(host: Group) -> None:
+    """It shows no rows until all are there, and is not taken for a small one then."""
+    splits, first = RangeSplits(host, host.machines, 1000), host.machines[group_of(1, 0)]
+    for span in (CLOSED, KeySpan(1)):
+        host.apply(first, EntryKind.SET_SPAN, 1, payload.encode_span(span))
+        for _ in range(100):
+            splits.tick(host.tables())
+    assert host.keys(1) == [*range(50, 100)]
+
+
+@pytest.mark.parametrize("times", [0, 1, 2])
+def test_deleting_a_range_without_keys_does_nothing(tmp_path: Path, times: int) -> None:
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        written = table.write(some_rows([*range(10)], 1))
+        with db.transaction() as t:
+            for _ in range(times):
+                t.delete_range(table, between=(5, 4))
+        assert (t.index or table.delete_range(between=(5, 4))) > written
+        assert table.count_rows() == 10
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update events set n = n + 1 where id in (0, 399)",
+        "update events set n = n + 1 where id % 399 = 0",
+        "insert into events values (0, 1, ''), (399, 1, '') on conflict do update set n = n + 1",
+    ],
+)
+def test_a_statement_finds_keys_that_have_moved_since_it_divided_them(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    with make_cluster(1, range_bytes_max=16 * 1024).servers[1].database as db:
+        table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        table.write(some_rows([*range(400)], 1))
+        eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
+
+        def as_before(_: Partitions, info: TableInfo, rows: pa.RecordBatch) -> list[pa.RecordBatch]:
+            monkeypatch.undo()
+            return [rows]
+
+        monkeypatch.setattr(Partitions, "divide", as_before)
+        db.sql(text)
+        assert table.get_many([0, 1, 399])["n"].to_pylist() == [2, 1, 2]
