@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import tempfile
 from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,7 @@ from marble.database.single_rows import Part
 from marble.database.values import pieces
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
+from marble.model.partition_tables import alteration_to
 from marble.model.partitioning import Division
 from marble.model.schema import TableInfo
 from marble.node import restoring
@@ -50,8 +53,8 @@ def restore_table(
 
     `name` and `moment_us` are those of `marble.commands.backup.restore`.
 
-    It has the same key, partitions, merge operators, time to live and indexes, and answers for its rows when all of them are there. If
-    `target` has a table with which it lay together, it does so again.
+    It has the same key, partitions, merge operators, time to live, defaults and indexes, and answers for its rows when all of them are
+    there. If `target` has a table with which it lay together, it does so again.
 
     Raises
     ------
@@ -71,8 +74,12 @@ def restore_table(
         if any(info.name == called for info in db.tables()):
             raise UsageError(f"{target} has a table {called!r}: drop it first, or choose another name with --rename")
         beside = {each.name for each in source.tables() if each.lies_with(old.info)} - {table}
-        info = _made(db, old.info, called, beside)
+        definitions = [*old.info.definitions][::-1]
+        info = _made(db, replace(definitions[0], local=old.info.local), called, beside)
         try:
+            # So it has its defaults, and takes rows from programs that know former columns.
+            for before, after in itertools.pairwise(definitions):
+                info = db._backend.alter_table(info, alteration_to(after, before))
             for columns in old.info.indexes:
                 db.create_index(called, columns)
             _fill(old, db, info)

@@ -3,7 +3,8 @@
 Rule 1: entries are read when somebody asks for them, some MiB at a time, and given out whole: who is slow costs the log's files, which
 stay no longer for it.
 Rule 2: only what was applied here is given out, and only if it took effect (`marble.lsm.outcomes`).
-Rule 3: the rows that a partition is given before its range of keys opens are no changes, nor is anything else up to then.
+Rule 3: the rows that a partition is given before its range of keys opens are no changes, nor is anything else up to then. Those of a
+restored table nobody has had from elsewhere: its changes are kept from then on.
 """
 
 from __future__ import annotations
@@ -232,7 +233,7 @@ class LocalChanges:
         catalog = self._machine.catalog
         if len(tables) == 1 and catalog.has(tables[0].id):
             info = catalog.get(tables[0].id)
-            if info.span is not None:
+            if info.span is not None and (info.span.closed or self._machine.begins_closed):
                 return max(index, last if info.span.closed else self._outcomes.opened_with(info.origin))
         return index
 
@@ -300,7 +301,15 @@ class LocalChanges:
     def _floor(self) -> int:
         """All after this entry is kept."""
         replaced = self._outcomes.replaced.floor if self._before else 0
-        return max(self._outcomes.floor, replaced, self._node.log.first_index(self._group) - 1)
+        return max(self._outcomes.floor, replaced, self._restored, self._node.log.first_index(self._group) - 1)
+
+    @property
+    def _restored(self) -> int:
+        """The last entry with which one of the tables came back from a backup; 0: none did."""
+        opened = self._outcomes.opened
+        if not opened or self._machine.begins_closed:
+            return 0
+        return max((opened.get(each.info.origin, 0) for each in self._tables.values()), default=0)
 
     def _known(self, info: TableInfo, since: int | None) -> TableInfo | None:
         """What a table was after entry `since`; None if no changes of it come.
@@ -308,7 +317,7 @@ class LocalChanges:
         Raises UsageError if it went too long ago for anybody to know.
         """
         found = self._outcomes.dropped(info.id)
-        if found is not None and (since is None or since >= found[0]):
+        if found is not None and since is not None and since >= found[0]:
             return None
         present = self._present(info)
         if since is None:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import datetime
 import hashlib
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
+from marble.commands import table_restore
 from marble.commands.backup import backup
 from marble.commands.cli import main
 from marble.errors import UsageError
@@ -133,6 +137,82 @@ def test_who_follows_one_table_loses_nothing_when_another_comes_back(
     with marble.open(tmp_path / "db") as db:
         [batch] = db.table("plain").changes(since=position, timeout_s=0)
         assert batch["k"].to_pylist() == [ROWS]
+
+
+def operations(batches: Iterable[pa.RecordBatch]) -> Counter[str]:
+    return Counter(operation for batch in batches for operation in batch["_marble_operation"].to_pylist())
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_who_goes_on_from_before_a_table_came_back_gets_its_rows_or_is_told(
+    saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, name: str
+) -> None:
+    marble.open(tmp_path / "db").close()
+    assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", name]) == 0
+    with marble.open(tmp_path / "db") as db:
+        table = db.table(name)
+        since = 1 if table.info.partitioning is None else dict.fromkeys(range(table.partitions), 0)
+        with pytest.raises(UsageError, match="snapshot=True"):
+            list(table.changes(since=since, timeout_s=0))
+        found = operations(table.changes(since=since, snapshot=True, timeout_s=0))
+        assert found["write"] == ROWS
+        assert found["delete_range"] >= 1
+        if name == "plain":
+            db.create_table("other", SCHEMA, ["k"])
+            both = db.changes([name, "other"], since=since, snapshot=True, timeout_s=0)
+            assert operations(each[name] for each in both if name in each)["write"] == ROWS
+
+
+@pytest.mark.parametrize("name", ["plain", "spread", "ranged"])
+def test_who_follows_a_table_while_it_comes_back_gets_its_rows(
+    make_cluster: Callable[..., Cluster],
+    saved: tuple[Path, dict[str, pa.Table]],
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+) -> None:
+    url, fill = "grpc://" + ",".join(make_cluster().config.endpoints.values()), table_restore._fill
+
+    def written(changes: marble.Changes) -> int:
+        count = 0
+        while count < ROWS:
+            count += operations([next(changes)])["write"]
+        return count
+
+    with marble.connect(url, timeout_s=WAIT_S) as db, ThreadPoolExecutor(1) as threads:
+        followed: list[Future[int]] = []
+
+        def follow_and_fill(*given: Any) -> None:
+            followed.append(threads.submit(written, db.table(name).changes(snapshot=True, timeout_s=WAIT_S)))
+            fill(*given)
+
+        monkeypatch.setattr(table_restore, "_fill", follow_and_fill)
+        assert main(["restore", str(saved[0]), url, "--table", name]) == 0
+        assert followed[0].result() == ROWS
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name: str) -> None:
+    first = pa.schema([("k", pa.int64()), ("total", pa.int32()), ("old", pa.string()), ("gone", pa.bool_())])
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table(name, first, ["k"], **KINDS[name])
+        table.write({"k": 1, "total": 1, "old": "a", "gone": True})
+        table.alter(add={"state": pa.string()}, default={"state": "new"}, drop=["gone"])
+        table.alter(rename={"old": "text"}, widen={"total": pa.float64()})
+        schema = table.schema
+        db.checkpoint(tmp_path / "backup")
+        db.drop_table(name)
+    assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "db"), "--table", name]) == 0
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table(name, first, ["k"], exist_ok=True, **KINDS[name])
+        assert table.schema == schema
+        table.write({"k": 2, "total": 2, "text": "b"})
+        table.write(pa.table([[3], [3], ["c"], [False]], schema=first))
+        assert table.scan().to_table().to_pydict() == {
+            "k": [1, 2, 3],
+            "total": [1, 2, 3],
+            "text": [*"abc"],
+            "state": ["new"] * 3,
+        }
 
 
 def test_a_drop_is_taken_back(make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]) -> None:
