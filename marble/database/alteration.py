@@ -201,7 +201,16 @@ def _new_columns(
     for field in schema:
         value = default.get(field.name)
         try:
-            columns.append(pa.array([value.as_py() if isinstance(value, pa.Scalar) else value], field.type))
+            columns.append(_default(value, field.type))
         except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
             raise UsageError(f"{where}: the default of column {field.name!r} must be {field.type}: {error}") from None
     return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _default(value: object, type_: pa.DataType) -> pa.Array:
+    if isinstance(value, pa.Scalar):
+        # Python has no values for nanoseconds.
+        value = value if value.type == type_ else value.as_py()
+    if isinstance(value, float) and pa.types.is_integer(type_):
+        return pa.array([value]).cast(type_)  # Else 1.5 would be cut to 1 without a word.
+    return pa.array([value], type_)

@@ -21,6 +21,7 @@ from marble.model.additions import addend_field
 from marble.model.conditions import BOUNDS, ConditionKind, has_bounds, same_values
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
+from marble.model.selection import take_rows
 from marble.types import INDEX_MAX, EntryKind
 
 _PLAIN: Final = frozenset({int, str, bytes})
@@ -66,14 +67,20 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
         if name not in table.schema.names:
             raise UsageError(f"table {table.name!r} has no column {name!r}{nearest(str(name), table.schema.names)}")
     fields = [field for field in table.schema if field.name in names]
-    defaults: dict[str, object] = {}
-    if table.lineage is not None and any(len(row) < len(names) for row in rows):
-        defaults = next(iter(table.lineage.defaults.to_pylist()), {})
     columns = []
     for field in fields:
-        name, default = field.name, defaults.get(field.name)
-        columns.append(_column_of(table, field, [row.get(name, default) for row in rows]))
+        name = field.name
+        column = _column_of(table, field, [row.get(name) for row in rows])
+        columns.append(column if table.lineage is None else _with_default(column, name, rows, table.lineage.defaults))
     return batch_of(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
+
+
+def _with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.RecordBatch) -> pa.Array:
+    """`column` with its default in the rows that do not name it. By Arrow: Python has no values for nanoseconds."""
+    if not column.null_count or name not in defaults.schema.names:
+        return column
+    places = [at if name in row else len(rows) for at, row in enumerate(rows)]
+    return take_rows(pa.concat_arrays([column, defaults.column(name)]), places)
 
 
 def _column_of(table: TableInfo, field: pa.Field, values: Sequence[Any]) -> pa.Array:

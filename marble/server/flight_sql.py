@@ -22,7 +22,8 @@ from marble.database import Backend
 from marble.database.rows import check_valid
 from marble.database.sql import described, read, run, run_each
 from marble.database.sql_changes import UPDATE_ATTEMPTS
-from marble.errors import ConditionError, ProtocolError, UnavailableError, UsageError
+from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
+from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.node.status import versions
 from marble.server.caller_partitions import CallerPartitions
@@ -258,15 +259,26 @@ class FlightSql:
             if context.is_cancelled():
                 # What the caller could not send looks like the end of the rows.
                 raise UnavailableError(f"the rows for table {info.name!r} were broken off, and nothing was changed")
-            if target.replaces:
-                self._act(context, "drop_table", json_values.encode_json({"name": info.name}))
-            info = tables_wire.decode_table_info(self._act(context, "create_table", target.creation))
+            info = self._made(context, info.name, target.creation, target.replaces)
         with self._caller(context) as caller:
             for batch in rows:
                 caller.write(info, batch)
                 caller.flush()
                 count += batch.num_rows
         return count
+
+    def _made(self, context: Any, name: str, creation: bytes, replaces: bool) -> TableInfo:
+        if replaces:
+            self._act(context, "drop_table", json_values.encode_json({"name": name}))
+        try:
+            return tables_wire.decode_table_info(self._act(context, "create_table", creation))
+        except MarbleError as error:
+            if not replaces:
+                raise
+            # A repeat would not find the key any more.
+            raise OutcomeUnknownError(
+                f"table {name!r} was dropped, and may not have been made anew: create it, and ingest the rows again ({error})"
+            ) from error
 
     # -- what there is -------------------------------------------------------------------------------------------------
 

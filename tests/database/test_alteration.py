@@ -53,6 +53,23 @@ def test_a_dict_gets_the_default_among_others_that_have_the_column(orders: Table
     assert found == {"state": ["new", None, "old"], "note": [None, "n", None]}
 
 
+@pytest.mark.parametrize(
+    "default",
+    [
+        pa.scalar(1001, pa.time64("ns")),
+        pa.scalar(10**8, pa.date32()),
+    ],
+    ids=lambda default: str(default.type),
+)
+def test_a_dict_gets_a_default_as_it_is(orders: Table, default: pa.Scalar) -> None:
+    with pytest.raises(UsageError, match=r"the default of column 'more' must be int8: .*1\.5"):
+        orders.alter(add={"more": pa.int8()}, default={"more": 1.5})
+    orders.alter(add={"more": default.type}, default={"more": default})
+    row = {"price": None, "city": "x"}
+    orders.write([row | {"id": 1}, row | {"id": 2, "more": None}])
+    assert [*orders.get_many([1, 2])["more"]] == [default, pa.scalar(None, default.type)]
+
+
 def test_new_columns_have_their_defaults_wherever_rows_are_read(orders: Table, db: Database, tmp_path: Path) -> None:
     before = orders.write(rows(1, 2))
     index = orders.alter(

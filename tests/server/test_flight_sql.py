@@ -293,6 +293,17 @@ def test_an_ingestion_that_breaks_off_says_that_rows_were_written(
         assert ask(cursor, "select name from people where id = 7") == [("g",)]
 
 
+def test_a_replacement_that_breaks_off_says_that_the_table_is_gone(
+    connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_leader(_: bytes) -> TableInfo:
+        raise marble.UnavailableError("no leader")
+
+    monkeypatch.setattr(flight_sql, "tables_wire", SimpleNamespace(decode_table_info=no_leader))
+    with connection.cursor() as cursor, pytest.raises(adbc.Error, match=r"'people' was dropped.*create it.*no leader"):
+        cursor.adbc_ingest("people", ROWS, mode="replace")
+
+
 NULL_KEY = pa.table({"id": pa.array([1, None], pa.int64()), "name": ["x", "y"]})
 
 
