@@ -25,6 +25,22 @@ READ_PATIENCE_S: Final = 2.0
 """After so long a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
 
+GivenUp = Callable[[Future[Any]], object]
+"""Hears of a source for which nobody waits any more, perhaps twice."""
+
+
+class _Waiter(asyncio.Future[T]):
+    """Says at once that its task is cancelled. The task itself hears it a turn of the loop later, when the next change may have begun."""
+
+    __slots__ = ("given_up", "source")
+    given_up: GivenUp
+    source: Future[Any]
+
+    def cancel(self, msg: object = None) -> bool:
+        self.given_up(self.source)
+        return super().cancel(msg)
+
+
 class Answers:
     """To one loop. Used on its thread, except where it says otherwise.
 
@@ -50,15 +66,15 @@ class Answers:
         self._writes = _Deadlines(loop, ANSWER_TIMEOUT_S, _leave_open)
         self._reads = _Deadlines(loop, READ_PATIENCE_S, lambda waiter: waiter.set_result(False))
 
-    async def wait(self, source: Future[T], size: int | None = None) -> T:
+    async def wait(self, source: Future[T], size: int | None = None, given_up: GivenUp | None = None) -> T:
         """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
-        waiter: asyncio.Future[T] = self.loop.create_future()
+        waiter = self.loop.create_future() if given_up is None else self._waiter(source, given_up)
         source.add_done_callback(functools.partial(self._put, waiter, size))
         return await waiter
 
-    async def index(self, sent: Future[Any], size: int, *, nested: bool) -> int:
+    async def index(self, sent: Future[Any], size: int, given_up: GivenUp, *, nested: bool) -> int:
         """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
-        waiter: asyncio.Future[int] = self._writes.waiter()
+        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up))
         sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, size))
         try:
             return await waiter
@@ -67,12 +83,17 @@ class Answers:
 
     async def row(self, asked: Future[Any]) -> Any:
         """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
-        waiter = self._reads.waiter()
+        waiter = self._reads.watch(self.loop.create_future())
         asked.add_done_callback(functools.partial(self._put, waiter, None))
         try:
             return await waiter
         finally:
             del self._reads.owed[waiter]
+
+    def _waiter(self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
+        waiter: _Waiter[T] = _Waiter(loop=self.loop)
+        waiter.source, waiter.given_up = source, given_up
+        return waiter
 
     def tell(self, function: Callable[[], object]) -> None:
         """Have the loop call `function`. On any thread."""
@@ -128,8 +149,7 @@ class _Deadlines:
         self._late = late
         self._timer: asyncio.TimerHandle | None = None
 
-    def waiter(self) -> asyncio.Future[Any]:
-        waiter = self._loop.create_future()
+    def watch(self, waiter: asyncio.Future[Any]) -> asyncio.Future[Any]:
         self.owed[waiter] = self._loop.time() + self._seconds
         if self._timer is None:
             self._timer = self._loop.call_later(self._seconds, self._expire)

@@ -132,12 +132,13 @@ class Calls:
         source = self.submit_long(function, *args, **kwargs)
         self.at_end(source, stop)
         source.add_done_callback(lambda source: self.at_end(source, None))
-        try:
-            return await self.wait(source)
-        except asyncio.CancelledError:
+
+        def give_up(_: object) -> None:
             if not source.cancel() and not stop():
                 self._abandoned.add(source)
-            raise
+
+        try:
+            return await self.here.wait(source, given_up=give_up)
         except MarbleError:
             self.check_open()
             raise
@@ -149,20 +150,15 @@ class Calls:
 
     async def _end_of(self, source: Future[T], size: int | None = None) -> T:
         """As `wait`, for a change that a shared thread is to make. Cancelled before its turn, it is not made."""
-        try:
-            return await self.here.wait(source, size)
-        except asyncio.CancelledError:
-            if not source.cancel():
-                self._abandoned.add(source)
-            raise
+        return await self.here.wait(source, size, self._call_off)
+
+    def _call_off(self, source: Future[Any]) -> None:
+        if not source.cancel():
+            self._abandoned.add(source)
 
     async def outcome(self, sent: Future[T]) -> T:
         """As `wait`, for a change that was sent."""
-        try:
-            return await self.wait(sent)
-        except asyncio.CancelledError:
-            self._abandoned.add(sent)
-            raise
+        return await self.here.wait(sent, given_up=self._abandoned.add)
 
     async def transact(
         self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
@@ -269,11 +265,7 @@ class Calls:
         if sent is None:
             window.leave(size)
             return 0
-        try:
-            return await here.index(sent, size, nested=nested)
-        except asyncio.CancelledError:
-            self._abandoned.add(sent)
-            raise
+        return await here.index(sent, size, self._abandoned.add, nested=nested)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 

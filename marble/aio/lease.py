@@ -6,6 +6,7 @@ Rule 1: whoever stops waiting for a lease does not have it: if it is granted all
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -98,6 +99,10 @@ class Lease(AsyncOnly):
             await self._calls.wait(self._calls.submit(self._release))
 
     async def __aenter__(self) -> Lease:
+        if self._taken is not None and self._waiting.given_up.is_set():
+            with contextlib.suppress(Exception):  # That was told to the attempt before.
+                await self._calls.wait(self._taken)
+            self._waiting.given_up.clear()
         self._calls.check_open()
         self._answers = self._calls.here
         # It may wait for ever, so it has a thread of its own.

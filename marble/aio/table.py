@@ -200,7 +200,8 @@ class Table:
     def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
         """Who takes such a look-up without a thread."""
         self._calls.check_open()
-        return self._asking if at_index is None and consistency in ("linearizable", "local") else None
+        known = isinstance(consistency, str) and consistency in ("linearizable", "local")
+        return self._asking if at_index is None and known else None
 
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
         return False if asked is None else await self._calls.here.row(asked)
@@ -262,8 +263,9 @@ class Table:
 
     def _shared_changes(self) -> SharedChanges:
         """Those of this table, for all who follow it."""
-        calls, info = self._calls, self.info
-        place = "changes", info.local, info.origin
+        calls, whole = self._calls, self._plain.whole
+        # Each partition counts the ids of its tables by itself.
+        place = "changes", whole.local, whole.origin, whole.partitioning and self._plain._number
 
         def make() -> SharedChanges:
             return SharedChanges(calls, self._plain.changes, lambda ended: calls.give_up(place, ended))

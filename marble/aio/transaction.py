@@ -58,7 +58,7 @@ class Transaction(AsyncOnly):
         unchanged_since: int | None = None,
     ) -> None:
         """Take effect only if this holds; see `marble.database.Transaction.require`."""
-        known = table if isinstance(table, str) else table._plain
+        known = table._plain if isinstance(table, Lease) else _plain(table)
         self._collected.require(
             known,
             key,

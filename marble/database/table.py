@@ -801,8 +801,8 @@ class Scan:
         """Begin to read, batch by batch, in bounded memory."""
         return self._begin().to_reader()
 
-    def _begin(self) -> Batches:
-        batches = self._batches(self._request)
+    def _begin(self, request: ScanRequest | None = None) -> Batches:
+        batches = self._batches(request or self._request)
         self.index = batches.index
         return batches
 
@@ -819,7 +819,7 @@ class Scan:
 
     def count_rows(self) -> int:
         """How many rows it gives."""
-        return sum(batch.num_rows for batch in self._batches(replace(self._request, ordered=False)))
+        return sum(batch.num_rows for batch in self._begin(replace(self._request, ordered=False)))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         yield from self._begin()

@@ -7,6 +7,7 @@ import gc
 import itertools
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,8 @@ from aio.running import cancelled_at, own_threads, run, wait_until
 from server.cluster import SCHEMA, WAIT_S, rows
 
 import marble.aio
-from marble.aio.calls import ALONE_AFTER
-from marble.errors import MarbleError
+from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX
+from marble.errors import MarbleError, UsageError
 
 Work = Callable[[marble.aio.Database, marble.aio.Table, int], Coroutine[Any, Any, Any]]
 """Writes rows ``first`` and ``first + 1`` together, or nothing."""
@@ -130,6 +131,42 @@ def test_a_large_frame_or_many_keys_whose_call_is_cancelled_end_there(tmp_path: 
     run(main)
 
 
+@pytest.mark.parametrize("call", ["write", "delete", "sql"])
+def test_a_write_right_after_cancelling_waits_for_what_was_cancelled(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """The cancelled task has not had its turn yet."""
+    at_work, go_on = threading.Event(), threading.Event()
+
+    def slow(*_: object) -> Future[int]:
+        at_work.set()
+        go_on.wait(WAIT_S)
+        done: Future[int] = Future()
+        done.set_result(1)
+        return done
+
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("late", SCHEMA, ["id"])
+            calls, sent = db._calls, list[bool]()
+            begin = {
+                "write": lambda: calls.write(AT_ONCE_BYTES_MAX + 1, slow),
+                "delete": lambda: calls.change(slow),
+                "sql": lambda: calls.run_long(lambda: False, slow),
+            }
+            task = asyncio.create_task(begin[call]())
+            await asyncio.to_thread(at_work.wait, WAIT_S)
+            send = table._plain.write_async
+            monkeypatch.setattr(table._plain, "write_async", lambda batch: sent.append(go_on.is_set()) or send(batch))
+            asyncio.get_running_loop().call_soon(go_on.set)
+            task.cancel()
+            await table.write(rows(0, 1))
+            assert sent == [True]
+            await db.drop_table("late")
+
+    run(main)
+
+
 def test_a_change_that_came_while_its_wait_was_cancelled_is_not_lost(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:
@@ -183,6 +220,21 @@ def test_who_waits_for_a_lease_can_give_up(connect: Connect) -> None:
                 assert task.cancelled()
             async with db.lease("held", ttl_s=5) as next_one:
                 assert next_one.token > held.token
+
+    run(main)
+
+
+def test_a_lease_that_was_not_got_can_be_waited_for_again(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            wanted = db.lease("again", ttl_s=5, wait_s=0.05)
+            async with db.lease("again", ttl_s=5):
+                for _ in range(2):
+                    with pytest.raises(MarbleError) as refusal:
+                        await wanted.__aenter__()
+                    assert not isinstance(refusal.value, UsageError)
+            async with wanted:
+                assert wanted.is_held
 
     run(main)
 

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
@@ -210,3 +211,17 @@ def test_names_and_arguments_are_those_of_the_plain_classes(ours: Any, theirs: A
         return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
 
     assert arguments(ours) == arguments(theirs)
+
+
+def test_wrong_arguments_are_told_as_without_a_loop(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("wrong", pa.schema([("id", pa.int64())]), ["id"])
+            with pytest.raises(UsageError, match="consistency"):
+                await table.get_many([1], consistency=np.array(["local", "local"]))
+            with pytest.raises(UsageError, match="name"):
+                async with db.transaction() as t:
+                    t.require(5, 1)
+            await db.drop_table("wrong")
+
+    run(main)

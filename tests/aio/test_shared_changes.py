@@ -125,3 +125,20 @@ def test_who_waits_hears_of_the_end(tmp_path: Path) -> None:
         assert await late is None
 
     run(main)
+
+
+def test_partitions_and_tables_with_the_same_id_share_nothing(tmp_path: Path) -> None:
+    """Each group counts ids from 1."""
+
+    async def main() -> None:
+        async with marble.aio.open(tmp_path / "db") as db:
+            plain = await db.create_table("plain", SCHEMA, ["id"])
+            spread = await db.create_table("spread", SCHEMA, ["id"], partitions=2)
+            keys = [next(key for key in range(100) if spread.partition_of(key) == number) for number in range(2)]
+            tables = [await spread.partition(0), await spread.partition(1), plain]
+            followed = [table.changes(0) for table in tables]
+            await spread.write([row(key) for key in keys])
+            await plain.write(row(100))
+            assert [await take(changes, 1) for changes in followed] == [[keys[0]], [keys[1]], [100]]
+
+    run(main)
