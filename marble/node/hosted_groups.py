@@ -175,6 +175,8 @@ class HostedGroups:
         """See `GroupHost`."""
         requests = self.requests[group]
         driver = self._groups.use(group)
+        if dropped:
+            requests.refusal = ended  # Who goes on writing would keep it from coming to rest, and lose his rows.
         if driver.lending is not None and not driver.lending.finish():
             return False
         if not driver.at_rest or driver.has_ready():

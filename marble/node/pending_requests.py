@@ -104,6 +104,8 @@ class PendingRequests:
         has ended in which they came, and with that this is False."""
         self.watchers = 0
         """How many wait for whatever is applied next."""
+        self.refusal: Callable[[], UnavailableError] | None = None
+        """Gives what all offers are answered with, once the group is to end."""
         self.members: Members = driver.raft.members
         self.endpoints: Mapping[int, str] = driver.endpoints
         self._places = places
@@ -171,6 +173,9 @@ class PendingRequests:
         batch = [offer for offer in self._offers if offer.term in (None, leading)] if over else self._offers
         self._offers = []
         self._refuse(over, NotLeaderError("this node's leadership is over"))
+        if self.refusal is not None:
+            self._refuse(batch, self.refusal())
+            return self._waits
         limit = self._options.log_bytes_max
         if limit is not None and self._log_bytes() > limit:
             # A snapshot should have made room before. If one can be written by now, it will.
@@ -209,6 +214,7 @@ class PendingRequests:
         machine, log = self._stored, self.driver.raft.log
         return (
             not self._waits
+            and self.refusal is None
             and self._options.log_bytes_max is None
             and isinstance(machine, TableMachine)
             and machine.sessions_are_roomy
