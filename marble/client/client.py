@@ -99,6 +99,7 @@ from marble.transport.wire.tables import (
     DELETE,
     GET,
     INDEX_KEY,
+    ORIGIN_KEY,
     UPSERT,
     CatalogDecoder,
     decode_index,
@@ -741,7 +742,14 @@ class RemoteBackend:
         if (few := self._small_reads.scan(table, request)) is not None:
             return few, few.close
         reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, request)), request.consistency)
-        index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
+        said = reader.schema.metadata or {}
+        index, origin = decode_index(said.get(INDEX_KEY)), decode_index(said.get(ORIGIN_KEY))
+        if origin not in (None, table.origin) and (request.lower or request.upper or request.entries):
+            # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
+            found = self.find(table.name)
+            if found is None or (found.origin, found.key, found.schema) != (origin, table.key, table.schema):
+                reader.cancel()
+                raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
         return Batches(reader.schema.remove_metadata(), batches, index), reader.cancel
 
     def _begin_scan(

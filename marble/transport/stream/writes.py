@@ -409,7 +409,8 @@ class WriteStream:
 
     def _give_up(self, message: Message, why: MarbleError) -> None:
         """End `message` with what is known: `why` if nothing was replicated."""
-        if message.open:
+        # Of a table that is gone nothing stays, and no repeat would help.
+        if message.open and "that was meant has been dropped" not in str(why):
             why = OutcomeUnknownError(f"the write was sent and its answer was lost ({why})")
         self._pipeline.fail(message, why)
 

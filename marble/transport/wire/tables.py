@@ -63,6 +63,9 @@ GET: Final = "get"
 INDEX_KEY: Final = b"marble.index"
 """In the metadata of a scan's schema: of which state its rows are, as `encode_index` writes it."""
 
+ORIGIN_KEY: Final = b"marble.origin"
+"""The same for the id that their table was created with."""
+
 
 def encode_index(index: int) -> bytes:
     """An index of the log as digits: what comes with the rows that were read."""

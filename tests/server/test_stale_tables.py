@@ -1,0 +1,98 @@
+"""A `Table` whose table has been dropped gives the right rows, or says so."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+from server.cluster import WAIT_S, Cluster, eventually
+
+import marble
+from marble.errors import UsageError
+
+SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.int64())])
+ROWS = [{"k": 1, "v": 2}, {"k": 2, "v": 1}]
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    cluster = Cluster(tmp_path_factory.mktemp("stale"), 1)
+    yield "grpc://" + ",".join(cluster.config.endpoints.values())
+    cluster.stop()
+
+
+@pytest.fixture
+def db(url: str) -> Iterator[marble.Database]:
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        for info in db.tables():
+            db.drop_table(info.name)
+        yield db
+
+
+@pytest.mark.parametrize(
+    ("schema", "key"), [(SCHEMA, ["v"]), (SCHEMA, ["v", "k"]), (SCHEMA.set(0, pa.field("k", pa.int32())), ["k"])]
+)
+def test_keys_are_not_taken_for_those_of_another_table(db: marble.Database, schema: pa.Schema, key: list[str]) -> None:
+    old = db.create_table("t", SCHEMA, ["k"])
+    db.drop_table("t")
+    db.create_table("t", schema, key).write(ROWS)
+    for scan in (old.scan(prefix=1), old.scan(filter=pc.field("k") == 1)):
+        with pytest.raises(UsageError, match="has been dropped"):
+            scan.to_table()
+
+
+def test_a_table_that_was_made_just_so_again_is_read(db: marble.Database) -> None:
+    old = db.create_table("t", SCHEMA, ["k"])
+    db.drop_table("t")
+    written = db.create_table("t", SCHEMA, ["k"]).write(ROWS)
+    scan = old.scan(prefix=1)
+    assert (scan.count_rows(), scan.index) == (1, written)
+    assert scan.to_table().to_pylist() == ROWS[:1]
+
+
+@pytest.mark.parametrize("options", [{"partitions": 2}, {"partitions": 2, "partition_by": marble.ranges}])
+def test_a_write_is_not_called_open(db: marble.Database, url: str, options: dict[str, object]) -> None:
+    """Its caller would repeat it for ever."""
+    old = db.create_table("t", SCHEMA, ["k"], **options)
+    old.write(ROWS[0])
+    old.delete([1])
+    with marble.connect(url, timeout_s=WAIT_S) as other:
+        other.drop_table("t")
+    for change in (lambda: old.write(ROWS[0]), lambda: old.delete([1])):
+        with pytest.raises(UsageError, match="has been dropped"):
+            # The partitions end a moment after their table.
+            eventually(lambda change=change: not change(), "the refusal")
+
+
+def test_who_keeps_writing_does_not_keep_a_dropped_table_alive(db: marble.Database, url: str) -> None:
+    """His rows would be acknowledged, and never reach the next table of that name."""
+    old, written = db.create_table("t", SCHEMA, ["k"], partitions=2), threading.Event()
+    deadline = time.monotonic() + WAIT_S
+
+    def write() -> None:
+        while time.monotonic() < deadline:
+            old.write(ROWS[0])
+            written.set()
+
+    with ThreadPoolExecutor(4) as threads, marble.connect(url, timeout_s=WAIT_S) as other:
+        writers = [threads.submit(write) for _ in range(4)]
+        assert written.wait(WAIT_S)
+        other.drop_table("t")
+        for writer in writers:
+            with pytest.raises(UsageError, match="has been dropped"):
+                writer.result()
+
+
+def test_who_wants_the_rows_first_hears_of_the_drop(tmp_path: Path) -> None:
+    """A cache that is repaired so would keep its rows."""
+    with marble.open(tmp_path / "db") as db:
+        old = db.create_table("t", SCHEMA, ["k"])
+        db.drop_table("t")
+        [batch] = old.changes(snapshot=True, timeout_s=0)
+        assert batch["_marble_operation"].to_pylist() == ["drop"]
