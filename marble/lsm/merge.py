@@ -69,7 +69,7 @@ def merge(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> pa
     Returns
     -------
     pyarrow.RecordBatch
-        One row of the table's schema for each key of `written`.
+        One row of the table's schema for each key of `written`: first those of `there` in their order, then the others as they come.
 
     Raises
     ------
@@ -99,6 +99,7 @@ def _merged(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> 
         ordered, ends = rows, np.array([rows.num_rows])
     else:
         groups = _grouped(rows.select(list(info.key)), [("place", "list")]).column("place_list").combine_chunks()
+        groups = groups.take(pc.sort_indices(pc.list_element(groups, 0)))  # Of many Arrow keeps no order.
         ordered = take_rows(rows, groups.flatten())
         ends = np.cumsum(groups.value_lengths().to_numpy(zero_copy_only=False), dtype=np.int64)
     merged = []

@@ -229,3 +229,16 @@ def test_files_go_with_the_log_and_the_table(tmp_path: Path, monkeypatch: pytest
         for _ in range(3):
             write(db.table("other"), 5)
         assert files() == 0
+
+
+def test_each_of_many_merged_rows_comes_with_its_own_former_one(tmp_path: Path) -> None:
+    """Arrow's groups are in the order of their rows only while they are few."""
+    chance, schema = Random(1), pa.schema([("k", pa.int64()), ("n", pa.int64())])
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("sums", schema, ["k"], keep_before=True, merge={"n": "sum"})
+        there = chance.sample(range(4000), 2000)
+        since = table.write(pa.table({"k": there, "n": there}))
+        table.write(pa.table({"k": chance.sample(range(4000), 2000), "n": [1] * 2000}))
+        [batch] = table.changes(since=since, timeout_s=0, before=True)
+    known = {key: {"k": key, "n": key} for key in there}
+    assert batch["_marble_before"].to_pylist() == [known.get(key) for key in batch["k"].to_pylist()]
