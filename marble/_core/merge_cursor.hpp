@@ -505,10 +505,10 @@ class MergeCursor {
   }
 
   // Rows of a batch, at most: so many that they have about as many bytes as wanted, if all are as long as those of that source
-  // whose rows are longest.
+  // whose rows are longest. Long rows are counted instead: a few of them would let all others go out one by one.
   uint64_t RowsMost() const noexcept {
     if (options_.versions) return std::min(options_.batch_rows_max, versions_rows_);
-    const uint64_t fit = longest_ == 0 ? options_.batch_rows_max : options_.batch_bytes_max / longest_;
+    const uint64_t fit = longest_ == 0 || rows_are_long_ ? options_.batch_rows_max : options_.batch_bytes_max / longest_;
     return std::min(options_.batch_rows_max, std::max<uint64_t>(1, fit));
   }
 
@@ -543,6 +543,7 @@ class MergeCursor {
     uint64_t bytes = 0;
     for (size_t i = 0; rows_are_long_ && i < most; ++i) {
       bytes += BytesOf(pending_[pending_at_ + i]);
+      if (bytes > options_.batch_bytes_max && !options_.versions) return std::max<size_t>(1, i);
       if (bytes > kScanBytesMax) return i + 1;
     }
     return most;

@@ -13,7 +13,7 @@ The engine thread owns it.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import itertools
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping
 from concurrent.futures import Future
@@ -32,6 +32,7 @@ from marble.lsm.view import TableView
 from marble.model.key_ranges import KeyRanges, KeySpan, Split
 from marble.model.partitioning import group_of
 from marble.model.schema import TableInfo
+from marble.model.selection import take_rows
 from marble.types import EntryKind
 
 FILL_BYTES: Final = 1024 * 1024
@@ -44,8 +45,8 @@ times as long, and whoever writes into these keys waits for it."""
 LOOK_TICKS: Final = 10
 """How often it is looked whether a range has grown, and how often the catalog is told again what it has not heard."""
 
-SAMPLE_ROWS: Final = 1024
-"""By which the size of all rows is estimated."""
+SAMPLE_ROWS: Final = 32
+"""Of each batch of keys, evenly spread: each stands for the rows up to the next."""
 
 GROWN: Final = 8
 """A range that was found to be small enough is counted again when it has grown by this part."""
@@ -236,24 +237,23 @@ class RangeSplits:
 
 
 def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | None]:
-    """Find the key before which half of the rows are, batch by batch; None if all of them take no more than `bytes_max`.
+    """Find the key before which about half of the bytes are, batch by batch; None if all rows take no more than `bytes_max`.
 
     What files have beside them (old versions, deletions) goes with time, and does not count.
     """
-    key, codec = list(view.info.key), KeyCodec(view.info.key_schema)
-    rows, counts, starts = 0, list[int](), list[bytes]()
-    for batch in view.scan(key):
-        counts.append(rows)
-        starts += codec.encode(batch.slice(0, 1)).to_pylist()
-        rows += batch.num_rows
+    codec = KeyCodec(view.info.key_schema)
+    starts, ends = list[bytes](), [0]
+    for keys in view.scan(list(view.info.key)):
+        places = sorted({keys.num_rows * each // SAMPLE_ROWS for each in range(SAMPLE_ROWS + 1)})
+        sample = take_rows(keys, pa.array(places[:-1], pa.int64()))
+        rows = view.get_many(sample)
+        starts += codec.encode(sample).to_pylist()
+        for at, (first, end) in enumerate(itertools.pairwise(places)):
+            ends.append(ends[-1] + rows.slice(at, 1).nbytes * (end - first))
         yield
-    sample = [(batch.num_rows, batch.nbytes) for batch in view.scan(limit=SAMPLE_ROWS)]
-    if rows < 2 or rows * sum(nbytes for _, nbytes in sample) <= bytes_max * sum(count for count, _ in sample):
+    if len(starts) < 2 or ends[-1] <= bytes_max:
         return None
-    at = bisect_right(counts, rows // 2) - 1
-    upper = None if view.info.span is None else view.info.span.upper
-    *_, keys = view.scan(key, keys=KeyRange(starts[at], upper), limit=rows // 2 - counts[at] + 1)
-    return codec.encode(keys.slice(keys.num_rows - 1)).to_pylist()[0]
+    return starts[min(range(1, len(starts)), key=lambda at: abs(2 * ends[at] - ends[-1]))]
 
 
 def _ranges(info: TableInfo) -> KeyRanges:

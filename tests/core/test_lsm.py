@@ -431,3 +431,16 @@ def test_a_batch_has_about_so_many_bytes() -> None:
         assert len(found) <= max(1, 2 * sum(batch.nbytes for batch in found) // most)
     with pytest.raises(UsageError, match="at least 1"):
         reader.scan(batch_bytes_max=0)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_few_long_rows_do_not_make_all_batches_small(reverse: bool) -> None:
+    schema = pa.schema([pa.field("k", pa.int64()), pa.field("v", pa.binary())])
+    memtable, most = Memtable(schema, ["k"], keep_tombstones=True), 200_000
+    memtable.upsert(pa.record_batch({"k": range(0, 40_000, 2), "v": [bytes(10)] * 20_000}, schema=schema), 1)
+    memtable.upsert(pa.record_batch({"k": [1, 9001, 9003], "v": [bytes(150_000)] * 3}, schema=schema), 2)
+    found = list(Reader([memtable.snapshot()], []).scan(batch_bytes_max=most, reverse=reverse))
+    keys = [k for batch in found for k in batch.column("k").to_pylist()]
+    assert keys == sorted([*range(0, 40_000, 2), 1, 9001, 9003], reverse=reverse)
+    assert max(batch.nbytes for batch in found) <= most * 1.1
+    assert len(found) <= 10

@@ -486,3 +486,16 @@ def test_a_statement_finds_keys_that_have_moved_since_it_divided_them(
         monkeypatch.setattr(Partitions, "divide", as_before)
         db.sql(text)
         assert table.get_many([0, 1, 399])["n"].to_pylist() == [2, 1, 2]
+
+
+def test_a_range_splits_by_the_bytes_of_all_its_rows(host: Group) -> None:
+    """Its first ones are small."""
+    first, small, large = host.machines[group_of(1, 0)], [*range(2000)], [*range(2000, 2400)]
+    long = pa.record_batch({"id": large, "n": large, "more": ["x" * 20_000] * len(large)}, SCHEMA)
+    for rows in (some_rows(small, 1), long):
+        host.apply(first, EntryKind.WRITE, 1, payload.encode_rows(rows))
+    splits = RangeSplits(host, host.machines, 6_000_000)
+    for _ in range(100):
+        splits.tick(host.tables())
+    assert host.keys(0) + host.keys(1) == small + large
+    assert 100 <= len(host.keys(1)) <= 300
