@@ -23,7 +23,7 @@ from marble.database.divisions import division_beside, division_of
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
 from marble.database.partitions import PartitionPlace, Partitions
-from marble.database.table import Table
+from marble.database.table import Table, database_of
 from marble.database.transaction import Transaction
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
@@ -141,7 +141,7 @@ class Database:
         if together_with is None:
             division = division_of(name, key, partitions, partition_by, replicas)
         else:
-            beside = together_with if isinstance(together_with, Table) else self.table(together_with)
+            beside = self._meant(together_with)
             division = division_beside(name, stored, key, partition_by, beside.whole, partitions, replicas)
         if division is not None and not replicated:
             raise UsageError(f"table {name!r}: a table of this process alone has no partitions")
@@ -385,8 +385,14 @@ class Database:
         """Who has a lease: the partition that is named, or else group 0."""
         if table is None:
             return self._backend
-        found = table if isinstance(table, Table) else None
-        return PartitionLeases(self._partitions, lambda: (found or self.table(str(table))).whole, partition)
+        meant = table if isinstance(table, Table) else str(table)
+        return PartitionLeases(self._partitions, lambda: self._meant(meant).whole, partition)
+
+    def _meant(self, table: Table | str) -> Table:
+        """The table of this database that an argument names."""
+        if isinstance(table, Table):
+            return table._check_in(database_of(self._backend), self.table)
+        return self.table(table)
 
     def changes(
         self,
@@ -418,7 +424,7 @@ class Database:
         """
         if isinstance(tables, str | Table) or not isinstance(tables, Sequence) or not tables:
             raise UsageError(f"tables must be a list of at least one table, not {tables!r}")
-        found = [table if isinstance(table, Table) else self.table(table) for table in tables]
+        found = [self._meant(table) for table in tables]
         infos = [table.info for table in found]
         if any(table.whole is not table.info for table in found):
             raise UsageError("one partition of a table is followed by itself: with its own changes()")

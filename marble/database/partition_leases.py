@@ -43,7 +43,13 @@ class PartitionLeases:
 
     @property
     def _part(self) -> Part:
-        return self._partitions.part(self._table, self._number)
+        table = self._table
+        try:
+            return self._partitions.part(table, self._number)
+        except UsageError:
+            # It is the partition's, which stays for the tables that lie there, too.
+            self._table = self._partitions.at_home(table.home)
+            return self._partitions.part(self._table, self._number)
 
     @property
     def place(self) -> tuple[int, int]:

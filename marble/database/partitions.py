@@ -295,8 +295,9 @@ class Partitions:
 
     def writer(self, table: TableInfo) -> SingleRows | None:
         """The short ways into `table`, and out of it."""
-        found = self._single_rows.get(table.id)
-        if found is not None or table.partitioning is None:
+        if table.partitioning is None:
+            return None  # If it is a local one, one with partitions may have its id.
+        if (found := self._single_rows.get(table.id)) is not None:
             return found
         catalog = self._catalog
         home, id_, ids = table.home, table.id, [each.id for each in table.definitions]
@@ -365,7 +366,7 @@ class Partitions:
                 return send_now(number, rows)
             return self._first_writes.write(place, rows, partial(find, number))
 
-        catalog = self._catalog
+        catalog, entry_bytes_max = self._catalog, self.entry_bytes_max
 
         def together(numbers: Iterable[int]) -> contextlib.AbstractContextManager[None]:
             # A first write waits for others, which must not be held back then.
@@ -393,6 +394,7 @@ class Partitions:
                 self._write_s,
                 None if known[0] is None else renew,
                 together,
+                entry_bytes_max,
             )
             return self._gatherings.setdefault(table.id, made)
 
@@ -519,7 +521,7 @@ class Partitions:
         for at, condition in enumerate(conditions):
             table = condition.table
             if condition.place is not None:
-                table = homes.get(condition.place[0]) or self._at_home(condition.place[0])
+                table = homes.get(condition.place[0]) or self.at_home(condition.place[0])
             split = places.get(len(changes) + at)
             home = None if condition.place is None else condition.place[1]
             for place, batch in ({home: condition.batch} if split is None else split).items():
@@ -543,7 +545,7 @@ class Partitions:
                 found[at] = self._split(table, batch) if number is None else {number: batch}
         return found
 
-    def _at_home(self, home: int) -> TableInfo:
+    def at_home(self, home: int) -> TableInfo:
         """Some table whose partitions are there."""
         for table in self._catalog.tables():
             if table.partitioning is not None and table.home == home:
@@ -557,8 +559,14 @@ class Partitions:
             return [(None, change)]
         ranges = self._routing.ranges(table)
         if ranges is None:
-            return [(number, change) for number in self._within(table, change.lower, change.upper)]
+            return [(number, change) for number in self._reached(change)]
         return [*_of_ranges(change, ranges).items()]
+
+    def _reached(self, change: TableChange) -> Sequence[int]:
+        """The partitions in which a range of keys is deleted, if hashes divide them."""
+        return (
+            self._within(change.table, change.lower, change.upper) if change.partition is None else [change.partition]
+        )
 
     def _delete_range(self, change: TableChange) -> Future[int]:
         if _division(change.table).ranges is not None:
@@ -568,7 +576,7 @@ class Partitions:
                 _of_ranges,
                 lambda part, each: part.backend.change([replace(each, table=part.info)]),
             )
-        numbers = self._within(change.table, change.lower, change.upper)
+        numbers = self._reached(change)
         # If one is not there, none has lost a row.
         parts = self._each(lambda number: self.part(change.table, number), numbers)
         answer = PartialOutcomes(change.table.name, len(numbers))
@@ -1012,7 +1020,7 @@ def _in_parts(changes: Sequence[TableChange], conditions: Sequence[TableConditio
 
 def _of_ranges(change: TableChange, ranges: KeyRanges) -> dict[int, TableChange]:
     """What each partition deletes of a range of keys. If that is empty, one deletes nothing, and gives an index."""
-    parts = ranges.within(change.lower, change.upper)
+    parts = [part for part in ranges.within(change.lower, change.upper) if change.partition in (None, part.partition)]
     found = {part.partition: replace(change, lower=part.lower, upper=part.upper) for part in parts}
     return found or {ranges.owners[0]: replace(change, lower=FIRST, upper=FIRST)}
 

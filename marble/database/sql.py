@@ -145,7 +145,7 @@ class _Reads:
     """The part of a `Backend` that queries need: scans, at one index if there are several. For one query at a time."""
 
     def __init__(self, tables: Sequence[TableInfo]) -> None:
-        self._tables = {info.id: info for info in tables}
+        self._tables = {info.name: info for info in tables}  # Local tables count ids by themselves.
         self._read: Callable[[TableInfo, ScanRequest], Batches] | None = None
         self.failure: MarbleError | None = None
         """The first error of a read: DuckDB raises its own."""
@@ -162,7 +162,7 @@ class _Reads:
         if self._read is None:
             raise UsageError("the query whose tables these are is over")
         try:
-            batches = scan_for_sql(self._read, self._tables[table.id], request)
+            batches = scan_for_sql(self._read, self._tables[table.name], request)
         except MarbleError as error:
             raise self._note(error) from None
         return Batches(batches.schema, self._noting(batches))

@@ -12,6 +12,7 @@ from functools import partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from marble._core.key_codec import KeyCodec
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.sql_changes import (
@@ -143,16 +144,16 @@ class _Conflicting:
 
     def _once(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """The first row of each key. Raises UsageError for others if they would be changed, since one statement changes a row once."""
-        keys = list(self._info.key)
-        numbered = pa.table(batch.select(keys)).append_column("_marble_row", pa.array(range(batch.num_rows)))
-        first = numbered.group_by(keys).aggregate([("_marble_row", "min")]).column("_marble_row_min")
+        first: dict[bytes, int] = {}
+        for place, key in enumerate(KeyCodec(self._info.key_schema).encode(batch.select(self._info.key)).to_pylist()):
+            first.setdefault(key, place)
         if len(first) == batch.num_rows:
             return batch
         if self._conflict.rows is not None:
             raise RepeatedKeyError(
                 f"{self._what}: several rows have the same key, and each may change only once: give one for each"
             )
-        return take_rows(batch, first.combine_chunks().sort())
+        return take_rows(batch, [*first.values()])
 
     def _plan(self, rows: pa.RecordBatch) -> Plan | None:
         """What is to be done with `rows`, which are in one partition; None: nothing."""

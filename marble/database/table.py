@@ -90,6 +90,11 @@ def database_of(backend: object) -> object:
     return getattr(backend, "catalog", backend)
 
 
+def _is_same(one: TableInfo, other: TableInfo) -> bool:
+    """Whether two definitions of one name are of one table. Local ones count ids by themselves."""
+    return (one.origin, one.local) == (other.origin, other.local)
+
+
 class Table:
     """A replicated table: rows of one Arrow schema, at most one for each value of the primary key."""
 
@@ -98,6 +103,7 @@ class Table:
 
     def __init__(self, backend: Backend, info: TableInfo) -> None:
         self._backend = backend
+        self._database = database_of(backend)
         self._near = backend if isinstance(backend, InProcessBackend) else None
         self._waiting = backend if isinstance(backend, WaitingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
@@ -153,13 +159,19 @@ class Table:
         assert isinstance(self._backend, Partitions)
         part = self._backend.part(self.info, number)
         made = Table(part.backend, part.info)
-        made._all, made._number = self.info, number
+        made._database, made._all, made._number = self._database, self.info, number
         return made
 
     @property
     def whole(self) -> TableInfo:
         """The table as its database knows it, also if this is one of its partitions, which has other ids."""
         return self.info if self._all is None else self._all
+
+    def _check_in(self, database: object, find: Callable[[str], Table]) -> Table:
+        """Itself, if `database` has it, whose tables `find` gives. Changes name a table by its id, and there another may have that."""
+        if self._database is not database and not _is_same(find(self.name).info, self.whole):
+            raise UsageError(f"table {self.name!r} is one of another database: look it up by name in this one")
+        return self
 
     def _index_in_whole(self, index: int | None) -> int | None:
         """What `index`, which a read of this table gave, is for conditions on `whole`."""
@@ -226,6 +238,8 @@ class Table:
         UsageError
             That cannot be done so: the key stays as it is, and types never become narrower. It says what to do instead.
         """
+        if self._all is not None:
+            raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
         Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
         present = self._present()
@@ -246,7 +260,7 @@ class Table:
     def _present(self) -> TableInfo:
         """The table as it is now."""
         present = self._backend.find(self.name)
-        if present is None or present.origin != self.info.origin:
+        if present is None or not _is_same(present, self.info):
             raise UsageError(f"the table {self.name!r} that was meant has been dropped: look it up by name again")
         return present
 

@@ -7,6 +7,7 @@ nothing is.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from types import TracebackType
 
 from marble._core.plain_table import PlainTable
@@ -53,6 +54,7 @@ class Transaction:
 
     def __init__(self, backend: Backend, find: Callable[[str], Table]) -> None:
         self._backend = backend
+        self._database = database_of(backend)
         self._find = find
         self._operations: list[TableChange] | None = None
         self._conditions: list[TableCondition] = []
@@ -181,10 +183,13 @@ class Transaction:
 
     def delete_range(self, table: Table | str, *, prefix: object = None, between: object = None) -> None:
         """Delete a range of keys, as `Table.delete_range` does."""
-        self._add(delete_range(self._table(table)[0], prefix, between))
+        change = delete_range(self._table(table)[0], prefix, between)
+        if isinstance(table, Table) and table._all is not None:
+            change = replace(change, partition=table._number)
+        self._add(change)
 
     def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable]:
-        self._latest = table if isinstance(table, Table) else self._named(table)
+        self._latest = table._check_in(self._database, self._named) if isinstance(table, Table) else self._named(table)
         info, plain = self._latest.plain
         whole = self._latest.whole
         return (info if whole is self._latest.info else whole), plain
@@ -217,7 +222,7 @@ class Transaction:
         self._operations = []
         self._around = in_transaction.get()
         try:
-            in_transaction.set(database_of(self._backend))
+            in_transaction.set(self._database)
         except BaseException:
             self._leave()
             raise

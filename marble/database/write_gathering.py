@@ -30,6 +30,7 @@ import pyarrow as pa
 
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.validity import mended
+from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
@@ -95,6 +96,8 @@ class WriteGathering:
         Looks where keys are now, for `divide`. None: they never move.
     together
         What is sent to these partitions in here may go out with its end.
+    entry_bytes_max
+        How large an entry may be: all that goes out together may be for one partition.
     """
 
     def __init__(
@@ -106,8 +109,10 @@ class WriteGathering:
         timeout_s: float,
         renew: Callable[[], None] | None = None,
         together: Callable[[Iterable[int]], AbstractContextManager[None]] = lambda numbers: nullcontext(),
+        entry_bytes_max: int = USUAL_BYTES_MAX,
     ) -> None:
         self._name = name
+        self._gathered_bytes_max = min(GATHERED_BYTES_MAX, entry_bytes_max // 2)
         self._small_bytes_max = min(partitions * SMALL_BYTES_MAX, SMALL_IN_ALL_MAX)
         self._divide = divide
         self._send = send
@@ -259,7 +264,7 @@ class WriteGathering:
         """One that goes alone, or all that may go together. Those behind it stay."""
         writes = [self._waiting.popleft()]
         nbytes = writes[0].nbytes
-        while nbytes and self._waiting and 0 < self._waiting[0].nbytes <= GATHERED_BYTES_MAX - nbytes:
+        while nbytes and self._waiting and 0 < self._waiting[0].nbytes <= self._gathered_bytes_max - nbytes:
             writes.append(self._waiting.popleft())
             nbytes += writes[-1].nbytes
         return writes

@@ -86,6 +86,8 @@ class TableChange:
         Rows of the table's schema, or keys of its key schema; None for a range.
     lower, upper
         The range: ``lower <= key < upper``, encoded; None is no bound.
+    partition
+        The one in which the range is deleted; None: all.
     """
 
     kind: EntryKind
@@ -93,6 +95,7 @@ class TableChange:
     batch: pa.RecordBatch | None = None
     lower: bytes | None = None
     upper: bytes | None = None
+    partition: int | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -111,3 +111,9 @@ def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
     with pytest.raises(error, match="no leader"):
         db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
     assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)
+
+
+def test_keys_that_are_equal_conflict_with_each_other(db: marble.Database) -> None:
+    table = db.create_table("zeros", pa.schema([("x", pa.float64()), ("n", pa.int64())]), ["x"])
+    found = db.sql("insert into zeros values (?, 1), (?, 2) on conflict do nothing returning n", [0.0, -0.0])
+    assert found["n"].to_pylist() == [1] == table.scan().to_table()["n"].to_pylist()

@@ -271,3 +271,12 @@ def test_a_refusal_of_one_partition_tells_of_those_that_have_their_rows(tmp_path
             table.write({"id": 0, "n": 100})
         with pytest.raises(UsageError, match=r"1 of 2 partitions have done their part.*too large"):
             table.write([{"id": each, "n": 100} for each in range(20)])
+
+
+@pytest.mark.parametrize("partition_by", [None, marble.ranges])
+def test_writes_that_go_out_together_fit_into_an_entry(tmp_path: Path, partition_by: object) -> None:
+    schema = pa.schema([("id", pa.int64()), ("text", pa.string())])
+    with marble.open(tmp_path / "db", max_entry_size=1 << 18) as db:
+        table = db.create_table("small", schema, ["id"], partitions=2, partition_by=partition_by)
+        table.write(pa.table({"id": range(50_000), "text": ["x" * 100] * 50_000}))
+        assert table.count_rows() == 50_000

@@ -366,3 +366,13 @@ def test_they_lie_together_again_out_of_a_backup(place: Path, tmp_path: Path) ->
                 t.delete("orders", [(7, 1)])
                 t.delete("offsets", [("shop", 7)])
             assert db.table("offsets").count_rows() == len(CUSTOMERS) - 1
+
+
+def test_a_lease_stays_when_the_table_goes_by_which_its_partition_was_named(
+    db: marble.Database, orders: marble.Table, offsets: marble.Table
+) -> None:
+    with db.lease("worker", table=orders, partition=1):
+        db.drop_table("orders")
+    # It was given back, which asks the partition as a renewal does.
+    with db.lease("worker", table=offsets, partition=1, wait_s=0) as again:
+        assert again.is_held
