@@ -163,6 +163,10 @@ class HostedGroups:
         known = {**options.endpoints, **self.endpoints}
         self.add(group, machine, genesis, replace(options, endpoints=known), settled=True)
 
+    def set_leaving(self, group: int, leaving: bool) -> None:
+        """See `GroupHost`."""
+        self._groups.use(group).set_leaving(leaving)
+
     def empty_log(self, group: int) -> bool:
         """See `GroupHost`."""
         driver = self._groups.use(group)

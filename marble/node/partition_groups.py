@@ -133,6 +133,10 @@ class GroupHost(SplitHost, Protocol):
         """Run a group. The directories of snapshots and tables have been synced."""
         ...
 
+    def set_leaving(self, group: int, leaving: bool) -> None:
+        """Say whether a group is to take no more of what its leader sends."""
+        ...
+
     def empty_log(self, group: int) -> bool:
         """Have a snapshot take the place of all that the log has of a group. False while that is not written."""
         ...
@@ -229,6 +233,8 @@ class PartitionGroups:
         """Groups that have something on the disk and were not looked at in this run."""
         self._called: dict[int, int] = {}
         """Groups in which this node was asked for its vote, and until which tick it stays there."""
+        self._leaving: set[int] = set()
+        """Groups that wait for nothing but a snapshot to end here. They are restless, so each tick finds that anew."""
         self._left: set[int] = set()
         """Groups that this node has run, and is no member of any more."""
         self._seen: Catalog | None = None
@@ -392,10 +398,13 @@ class PartitionGroups:
                 self._restless |= self._running.keys()
         if self._restless or self._changing:
             self._changing = {group: future for group, future in self._changing.items() if not future.done()}
+        were_leaving, self._leaving = self._leaving, set()
         for group in sorted(self._restless & self._running.keys() - self._ended.keys()):
             followed = self._follow(group)
             if self._care(group, self._places[group].voters) and followed:
                 self._restless.discard(group)
+        for group in sorted((were_leaving ^ self._leaving) & self._running.keys()):
+            self._host.set_leaving(group, group in self._leaving)
 
     def _rest_early(self) -> None:
         """In a crowd, let the groups sleep that are where they belong and have had nothing to do since their last heartbeat."""
@@ -608,8 +617,11 @@ class PartitionGroups:
             if raft.leader == NO_NODE and self._ticks % CARE_TICKS == 0:
                 self._host.hail(group, voters)
             return False
+        if group in self._called:
+            return False
         # Nobody could let go of the log for a group that does not run: whatever the others write would stay.
-        if group in self._called or not self._host.empty_log(group) or not self._host.close_group(group):
+        if not self._host.empty_log(group) or not self._host.close_group(group):
+            self._leaving.add(group)
             return False
         del self._running[group]
         self._left.add(group)

@@ -133,6 +133,7 @@ class Driver:
         self.machine = machine
         self._healing = machine if isinstance(machine, HealingMachine) else None
         self.outcome = Outcome()
+        self._leaving = False
         self.strangers: set[int] = set()
         """Who asked for votes and is no member: it may have been removed while it was away."""
         self._sender = MessageSender(group, raft, log, send)
@@ -258,6 +259,8 @@ class Driver:
 
     def receive(self, envelope: Envelope) -> None:
         """Take a peer's message; its rows were checked by the transport. Raises ProtocolError if it is at fault."""
+        if self._leaving and envelope.message.kind in (MessageKind.APPEND_ENTRIES, MessageKind.HEARTBEAT):
+            return
         message: Message | None = envelope.message
         if envelope.message.kind in _OF_SNAPSHOTS:
             if self.snapshots is None:
@@ -322,13 +325,18 @@ class Driver:
             return True
         return self._healing is not None and bool(self._healing.damaged())
 
+    def set_leaving(self, leaving: bool) -> None:
+        """Take no more entries and heartbeats, as if it had ended; or take them again. While others write it comes to no rest else."""
+        self._leaving = leaving
+        self._note_missing()
+
     def _note_missing(self) -> None:
         if not self.lacks_files:
             self._incomplete, self._withheld = False, 0
         elif not self._incomplete and self.raft.id not in self.raft.voters:
             self._incomplete, self._incomplete_since = True, self.raft.last_index
         if self.lending is not None:
-            self.lending.barred = self._incomplete
+            self.lending.barred = self._incomplete or self._leaving
 
     def _post(self, messages: Sequence[Message]) -> None:
         """Send what the core says. Who lacks files acknowledges nothing from what may give it a vote on.

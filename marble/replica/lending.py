@@ -255,7 +255,7 @@ class Lending:
 
     def _fits(self) -> bool:
         """Whether what the core has decided since `enter` leaves the lend as it is."""
-        return self._now() == self._lent and self._raft.steady
+        return self._now() == self._lent and self._raft.steady and not self.barred
 
     def _useful(self) -> bool:
         """Whether the core could lend, and the borrower would have something to do."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from aio.running import run
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, refused, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, refused, rows
 
 import marble
 import marble.aio
@@ -117,6 +118,22 @@ def test_a_worker_gets_its_partitions_and_works_in_its_own_process(cluster: Clus
         cluster.servers[node].database.partitions("orders", prefer=[])
     eventually(lambda: all(len(led_by(db, node)) == 2 for node in cluster.servers), "even shares")
     assert table.count_rows() == 200
+
+
+def test_a_partition_ends_where_it_has_left_while_it_is_written(make_cluster: Callable[..., Cluster]) -> None:
+    """Its log is never empty there if it goes on taking entries."""
+    cluster = make_cluster(3)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("moving", SCHEMA, ["id"], partitions=1, replicas=1)
+        table.write(pa.table({"id": range(-10_000, 0), "name": ["x" * 2000] * 10_000}))  # Its snapshot takes a while.
+        [[old]] = (place.nodes for place in db.partitions("moving"))
+        new = cluster.servers[next(node for node in cluster.servers if node != old)].database
+        with Writer(table) as writer, Writer(table), Writer(table):
+            writer.wait_for_more()
+            new.partitions("moving", prefer=[0])
+            eventually(lambda: cluster.servers[old].database.status()["partitions"] == 0, "the end of the group")
+            writer.wait_for_more()
+        assert table.count_rows() >= 10_000 + writer.written
 
 
 def test_partitions_that_sleep_are_handed_over_too(cluster: Cluster) -> None:
