@@ -588,6 +588,7 @@ class RemoteBackend:
             text = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
             tables = self._catalog_decoder.decode(text)
             self._catalog_known = mark, tables
+            self._learn_limit()
         return [*tables]
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
@@ -607,7 +608,14 @@ class RemoteBackend:
     @in_time
     def find(self, name: str) -> TableInfo | None:
         self._start_watch()  # Who does nothing else must hear of new nodes, too.
-        return self._small_reads.find(name) or self._find(name, "linearizable")
+        found = self._small_reads.find(name) or self._find(name, "linearizable")
+        self._learn_limit()
+        return found
+
+    def _learn_limit(self) -> None:
+        """Who has a table may write next, and is to cut his rows by the size of an entry."""
+        if not self._gather_bytes_max:
+            self._refresh()
 
     def status(self) -> dict[str, Any]:
         return as_object(

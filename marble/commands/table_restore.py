@@ -20,8 +20,9 @@ from marble.commands.backup import taken_out
 from marble.commands.data_commands import open_place
 from marble.database.backend import PartitionedBackend
 from marble.database.divisions import division_beside
+from marble.database.entries import limit_of
 from marble.database.single_rows import Part
-from marble.database.values import pieces
+from marble.database.values import ENTRY_BYTES_MAX, pieces
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.model.partition_tables import alteration_to
@@ -110,17 +111,17 @@ def _made(db: marble.Database, old: TableInfo, name: str, beside: Collection[str
 
 
 def _fill(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
-    plan = info.partitioning
+    plan, limit = info.partitioning, limit_of(db._backend)
     if plan is None:
-        _Target(Part(db._backend, info, 0)).take(table.scan())
+        _Target(Part(db._backend, info, 0), limit).take(table.scan())
     elif plan.ranges is not None:
         # Its ranges split as they grow, as those of any new table do.
-        _Target(db._partitions.part(info, 0)).take(table.scan())
+        _Target(db._partitions.part(info, 0), limit).take(table.scan())
     else:
         # Keys are divided alike wherever there are as many partitions.
         with ThreadPoolExecutor(WAITING_MAX, "marble-restore") as threads:
             parts = [
-                threads.submit(_Target(db._partitions.part(info, number)).take, table.partition(number).scan())
+                threads.submit(_Target(db._partitions.part(info, number), limit).take, table.partition(number).scan())
                 for number in range(plan.count)
             ]
             wait(parts, return_when=FIRST_EXCEPTION)
@@ -131,15 +132,16 @@ def _fill(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
 class _Target:
     """A table, or one of its partitions, that gets rows as they are."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: Part, entry_bytes_max: int) -> None:
         self._backend, self._info, _ = part
+        self._bytes_max = min(ENTRY_BYTES_MAX, entry_bytes_max // 4)
 
     def take(self, scan: marble.Scan) -> None:
         """Get all rows of `scan`, and answer for them."""
         self._step("begin_restore", restoring.begin)
         with ThreadPoolExecutor(WAITING_MAX, "marble-restore") as threads:
             under_way: list[Future[None]] = []
-            for batch in pieces(scan.schema, iter(scan)):
+            for batch in pieces(scan.schema, iter(scan), self._bytes_max):
                 under_way.append(threads.submit(self._send, batch))
                 if len(under_way) >= WAITING_MAX:
                     under_way.pop(0).result()

@@ -31,6 +31,11 @@ class LimitedBackend(Protocol):
         ...
 
 
+def limit_of(backend: object) -> int:
+    """How large an entry of `backend` may be."""
+    return backend.entry_bytes_max if isinstance(backend, LimitedBackend) else USUAL_BYTES_MAX
+
+
 def fits(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> bool:
     """Whether an entry of `bytes_max` bytes holds `batch`, and `more` bytes beside it."""
     if bytes_of_buffers(batch) + more <= bytes_max // 2 or mended(batch).nbytes + more <= bytes_max // 2:

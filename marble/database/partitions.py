@@ -40,7 +40,7 @@ from marble.database.backend import (
     ReplicatedBackend,
 )
 from marble.database.changes import FollowedBackend
-from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend
+from marble.database.entries import limit_of
 from marble.database.first_writes import FirstWrites
 from marble.database.held_states import HeldStates
 from marble.database.joint_alteration import alter_all
@@ -335,7 +335,7 @@ class Partitions:
 
     @property
     def entry_bytes_max(self) -> int:
-        return self._catalog.entry_bytes_max if isinstance(self._catalog, LimitedBackend) else USUAL_BYTES_MAX
+        return limit_of(self._catalog)
 
     @in_time
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:

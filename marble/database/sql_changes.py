@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -16,6 +17,7 @@ import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend, KeysApartError
+from marble.database.entries import fits
 from marble.database.sql_adjustments import adjustment
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
@@ -133,6 +135,7 @@ class _Change:
 
     def __init__(self, backend: Backend, table: Table, rows: Rows, columns: Sequence[str], asking: Asking) -> None:
         self._backend = backend
+        self._entry_bytes_max = table._entry_bytes_max
         self._table = table
         self._info = table.info
         self._rows = rows
@@ -179,8 +182,10 @@ class _Change:
 
         def change() -> int | None:
             plans = planned(self._backend, self._info, parts, self._plan)
-            if bytes_max is not None and sum(plan.nbytes for plan in plans) > bytes_max:
-                fewer.extend(_halved(parts))
+            if bytes_max is not None:
+                read = sum(plan.nbytes for plan in plans)
+                if read > bytes_max or not all(plan.fits(self._entry_bytes_max) for plan in plans):
+                    fewer.extend(_cut(parts, read // bytes_max + 2))
             return None if fewer else make(self._backend, plans, self._asking)
 
         index = attempted(change)
@@ -222,12 +227,11 @@ def _check_keys_are_kept(table: Table) -> None:
                 ) from None
 
 
-def _halved(parts: Sequence[pa.RecordBatch]) -> list[Sequence[pa.RecordBatch]]:
-    """The same rows, fewer at a time; nothing if it is one row."""
-    if len(parts) > 1:
-        return [[part] for part in parts]
-    half = parts[0].num_rows // 2
-    return [[parts[0].slice(0, half)], [parts[0].slice(half)]] if half else []
+def _cut(parts: Sequence[pa.RecordBatch], count: int) -> list[Sequence[pa.RecordBatch]]:
+    """The same rows in about `count` steps, or more; nothing if it is one row."""
+    total = sum(part.num_rows for part in parts)
+    rows = math.ceil(total / count)
+    return [[part.slice(first, rows)] for part in parts for first in range(0, part.num_rows, rows)] if total > 1 else []
 
 
 class Plan(NamedTuple):
@@ -237,6 +241,11 @@ class Plan(NamedTuple):
     conditions: Sequence[TableCondition]
     rows: Sequence[pa.RecordBatch]
     nbytes: int = 0
+
+    def fits(self, entry_bytes_max: int) -> bool:
+        """Whether one entry holds it."""
+        first, *others = (part.batch for parts in (self.changes, self.conditions) for part in parts if part.batch)
+        return fits(first, entry_bytes_max, sum(map(pa.ipc.get_record_batch_size, others)))
 
 
 def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from marble._core.key_codec import KeyCodec
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
+from marble.database.entries import fits
 from marble.database.sql_changes import (
     Asking,
     Plan,
@@ -109,6 +110,7 @@ class _Conflicting:
 
     def __init__(self, backend: Backend, table: Table, conflict: Conflict, asking: Asking) -> None:
         self._backend = backend
+        self._entry_bytes_max = table._entry_bytes_max
         self._info = info = table.info
         self._conflict = conflict
         self._what = f"insert into {info.name}"
@@ -133,8 +135,11 @@ class _Conflicting:
         batch = self._once(row_batch(self._info, one_batch(rows.combine_chunks())))
         parts = self._backend.divide(self._info, batch) if isinstance(self._backend, DividingBackend) else [batch]
         steps = [parts]
-        if batch.nbytes > ENTRY_BYTES_MAX or batch.num_rows > ENTRY_ROWS_MAX:
-            steps = [[step] for part in parts for step in pieces(part.schema, [part], ENTRY_BYTES_MAX)]
+        limit = self._entry_bytes_max
+        # The keys are in the entry once more.
+        fit = all(fits(part, limit, part.select(self._info.key).nbytes) for part in parts)
+        if batch.nbytes > ENTRY_BYTES_MAX or batch.num_rows > ENTRY_ROWS_MAX or not fit:
+            steps = [[step] for part in parts for step in pieces(part.schema, [part], min(ENTRY_BYTES_MAX, limit // 4))]
         if len(steps) > 1 and isinstance(self._backend, GatheringBackend):
             self._backend.apart()
         return last_of([attempted(partial(self._write, step)) for step in steps])

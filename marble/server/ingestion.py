@@ -125,10 +125,11 @@ def fitted(reader: Any, table: TableInfo, entry_bytes_max: int) -> Iterator[pa.R
         ]
         rows = pa.table(columns, names=batch.schema.names)
         for piece in pieces(rows.schema, rows.to_batches(), entry_bytes_max // 2):
-            found = conform_rows(piece, table)
-            if found.num_rows == 1:
-                _check_size(found, table, entry_bytes_max)
-            yield found
+            # Rows that shared their values take more than they did.
+            for found in pieces(table.schema, [conform_rows(piece, table)], entry_bytes_max // 2):
+                if found.num_rows == 1:
+                    _check_size(found, table, entry_bytes_max)
+                yield found
 
 
 def _check_size(row: pa.RecordBatch, table: TableInfo, entry_bytes_max: int) -> None:

@@ -82,6 +82,10 @@ class Caller:
         """Who has the rows of these."""
         return self._backend if all(table.partitioning is None for table in tables) else self._partitions
 
+    @property
+    def entry_bytes_max(self) -> int:
+        return self._backend.entry_bytes_max
+
     def tables(self) -> Sequence[TableInfo]:
         return self._tables
 

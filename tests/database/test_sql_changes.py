@@ -174,7 +174,7 @@ def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, mon
 
     def disturbed(backend: Backend, plans: Sequence[sql_changes.Plan], asking: sql_changes.Asking) -> int | None:
         if any(8 in rows.column("id").to_pylist() for plan in plans for rows in plan.rows) and len(failures) < 3:
-            failures.append(len(plans))
+            failures.append(sum(len(rows) for plan in plans for rows in plan.rows))
             raise marble.ConditionError("somebody else wrote")
         return make(backend, plans, asking)
 
@@ -183,4 +183,5 @@ def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, mon
     monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", 100)
     with pytest.raises(marble.ConditionError, match="somebody else"):
         db.sql("update orders set price = price + 10 where price >= 0")
-    assert [row["price"] - row["id"] for row in rows(db)] == [10.0] * 7 + [0.0] * 2
+    assert failures == [1] * 3, "the last step has one row"
+    assert [row["price"] - row["id"] for row in rows(db)] == [10.0] * 8 + [0.0]

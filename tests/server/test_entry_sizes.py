@@ -1,0 +1,91 @@
+"""Calls that are cut into entries go by the `max_entry_size` of their cluster, and by the rows as they will be."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import adbc_driver_flightsql.dbapi as adbc
+import pyarrow as pa
+import pytest
+from server.cluster import WAIT_S, Cluster
+
+import marble
+import marble.database.sql_changes as sql_changes
+from marble.commands.cli import main
+from marble.config import SqlConfig
+
+LIMIT = 1 << 18
+COUNT = 5000
+ROWS = pa.table({"k": range(COUNT), "v": ["x" * 200] * COUNT})
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    class WithSql(Cluster):
+        sql = SqlConfig(timeout_ms=60_000)
+
+    made = WithSql(tmp_path_factory.mktemp("sizes"), 1, max_entry_size=LIMIT)
+    yield made
+    made.stop()
+
+
+@pytest.fixture(params=[None, 2])
+def url(cluster: Cluster, request: pytest.FixtureRequest) -> str:
+    """Of a cluster that has an empty table, of which a new client knows nothing."""
+    url = f"grpc://{cluster.config.endpoints[1]}"
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        for info in db.tables():
+            db.drop_table(info.name)
+        db.create_table("t", ROWS.schema, ["k"], partitions=request.param)
+    return url
+
+
+def test_the_first_write_of_a_client_is_cut(url: str) -> None:
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        db.table("t").write(ROWS)
+        assert db.table("t").scan().to_table() == ROWS
+
+
+@pytest.mark.parametrize("ending", ["", "on conflict do nothing", "on conflict do update set v = excluded.v"])
+def test_inserts_go_in_steps(url: str, ending: str) -> None:
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        db.sql(f"insert into t select range, repeat('x', 200) from range({COUNT}) {ending}")
+        assert db.table("t").scan().to_table() == ROWS
+
+
+@pytest.mark.parametrize("by_flight_sql", [False, True])
+def test_an_update_that_makes_rows_large_goes_in_steps(url: str, by_flight_sql: bool) -> None:
+    text = "update t set v = repeat(v, 200) where k >= 0"
+    with marble.connect(url, timeout_s=WAIT_S) as db, adbc.connect(url, autocommit=True) as other:
+        db.table("t").write(pa.table({"k": range(COUNT), "v": ["x"] * COUNT}))
+        if by_flight_sql:
+            with other.cursor() as cursor:
+                cursor.execute(text)
+        else:
+            db.sql(text)
+        assert db.table("t").scan().to_table() == ROWS
+
+
+def test_an_update_in_steps_reads_its_rows_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_rows, read = sql_changes.read_rows, list[int]()
+    monkeypatch.setattr(sql_changes, "read_rows", lambda *given: read.append(len(given[2])) or read_rows(*given))
+    monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", ROWS.nbytes // 16)
+    with marble.open(tmp_path / "db") as db:
+        db.create_table("t", ROWS.schema, ["k"]).write(ROWS)
+        db.sql("update t set v = 'y' where k >= 0")
+        assert db.sql("select count(*) as n from t where v = 'y'")["n"].to_pylist() == [COUNT]
+    assert sum(read) == 2 * COUNT
+
+
+def test_rows_that_share_their_texts_are_ingested(url: str) -> None:
+    with adbc.connect(url, autocommit=True) as connection, connection.cursor() as cursor:
+        assert cursor.adbc_ingest("t", ROWS.set_column(1, "v", ROWS["v"].dictionary_encode()), mode="append") == COUNT
+
+
+def test_a_table_is_restored(url: str, tmp_path: Path) -> None:
+    with marble.connect(url, timeout_s=WAIT_S) as db, marble.open(tmp_path / "db") as source:
+        source.create_table("saved", ROWS.schema, ["k"], partitions=db.table("t").partitions or None).write(ROWS)
+        source.checkpoint(tmp_path / "backup")
+        assert main(["restore", str(tmp_path / "backup"), url, "--table", "saved"]) == 0
+        assert db.table("saved").scan().to_table() == ROWS
