@@ -10,10 +10,12 @@ import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from functools import partial
 from types import TracebackType
 from typing import Final
 
 from marble import database
+from marble.aio.answers import Answers
 from marble.aio.calls import Calls
 from marble.aio.forgotten import AsyncOnly
 from marble.database.lease import LeaseKeeper, place_of
@@ -68,14 +70,10 @@ class Lease(AsyncOnly):
         self._calls = calls
         self._on_lost = on_lost
         self._taken: Future[database.Lease] | None = None
+        self._answers: Answers
         self._waiting = _Waiting(backend, name)
-        self._plain = database.Lease(
-            self._waiting,
-            name,
-            ttl_s,
-            wait_s,
-            lambda: self._answers.tell(self._lose),
-        )
+        self._make = partial(database.Lease, self._waiting, name, ttl_s, wait_s, lambda: self._answers.tell(self._lose))
+        self._plain = self._make()
 
     @property
     def name(self) -> str:
@@ -102,6 +100,7 @@ class Lease(AsyncOnly):
         if self._taken is not None and self._waiting.given_up.is_set():
             with contextlib.suppress(Exception):  # That was told to the attempt before.
                 await self._calls.wait(self._taken)
+            self._plain = self._make()  # That one may have been granted, and given back.
             self._waiting.given_up.clear()
         self._calls.check_open()
         self._answers = self._calls.here
@@ -133,7 +132,7 @@ class Lease(AsyncOnly):
 
     def _give_back(self, taken: Future[database.Lease]) -> None:
         if taken.exception() is None:
-            self._plain.release()
+            taken.result().release()
 
     def _end(self) -> None:
         """The database is being closed. What is just being granted is given back, too."""

@@ -22,7 +22,7 @@ from marble.database.arguments import absence, is_one_key, key_values, row_batch
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
-from marble.database.table import delete_range, warn_beside
+from marble.database.table import warn_beside
 from marble.database.write_gathering import size_of
 from marble.errors import UnavailableError, UsageError
 from marble.model.batches import Batches
@@ -140,7 +140,7 @@ class Table:
     async def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; see `marble.database.Table.delete_range`."""
         warn_beside(self._backend, "delete_range")
-        return await self._calls.transact(self._backend, [delete_range(self.info, prefix, between)])
+        return await self._calls.transact(self._backend, [self._plain._deletion(prefix, between)])
 
     @overload
     async def get(

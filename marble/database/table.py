@@ -21,7 +21,7 @@ from uuid import UUID
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import key_bounds
+from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
@@ -50,7 +50,7 @@ from marble.database.backend import (
 )
 from marble.database.changes import Changes, check_timeout
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
-from marble.database.key_routing import index_of
+from marble.database.key_routing import FIRST, index_of
 from marble.database.partition_changes import PartitionChanges, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
 from marble.database.range_changes import follow_ranges
@@ -159,7 +159,8 @@ class Table:
         assert isinstance(self._backend, Partitions)
         part = self._backend.part(self.info, number)
         made = Table(part.backend, part.info)
-        made._database, made._all, made._number = self._database, self.info, number
+        made._all, made._number = self.info, number
+        made._database, made._limited = self._database, self._limited
         return made
 
     @property
@@ -183,7 +184,8 @@ class Table:
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values in the columns by which the table is divided.
 
-        A single value, or a tuple of them where there are several columns. With ranges of keys it is the present one.
+        A single value, or a tuple of them where there are several columns. With ranges of keys it is the one that was last heard of:
+        `Database.table` looks anew.
         """
         rows = dividing_values(self.info, values)
         assert isinstance(self._backend, Partitions)
@@ -468,7 +470,21 @@ class Table:
             The index at which the deletion is committed, durable on a majority, and visible.
         """
         warn_beside(self._backend, "delete_range")
-        return outcome(self._backend.change([delete_range(self.info, prefix, between)]))
+        return outcome(self._backend.change([self._deletion(prefix, between)]))
+
+    def _deletion(self, prefix: object, between: object) -> TableChange:
+        change = delete_range(self.info, prefix, between)
+        lower, upper = self._own_keys(change.lower, change.upper)
+        return replace(change, lower=lower, upper=upper)
+
+    def _own_keys(self, lower: bytes | None, upper: bytes | None) -> tuple[bytes | None, bytes | None]:
+        """Those between these bounds that it answers for, if it is a partition with a range of them: it refuses all others."""
+        ranges = None if self._all is None or self._all.partitioning is None else self._all.partitioning.ranges
+        own = None if ranges is None else ranges.part_of(self._number)
+        if own is None:
+            return lower, upper
+        lower, upper = within((lower, upper), (own.lower, own.upper))
+        return (lower, upper) if upper is None or (lower or b"") < upper else (own.lower or FIRST,) * 2
 
     @overload
     def get(
@@ -620,6 +636,11 @@ class Table:
             filter = None  # noqa: A001  (it is a range of keys and nothing else, and so it fits)
         schema = check_scan(info, columns, filter)
         lower, upper = within(key_range(info, prefix, between), known)
+        # A filter on the key has bounds, too. Without any, a partition gives what it has.
+        if self._all is not None and (
+            lower or upper or (filter is not None and info.key[0] in (columns_in(filter) or ()))
+        ):
+            lower, upper = self._own_keys(lower, upper)
         request = ScanRequest(
             None if columns is None else tuple(columns),
             filter,

@@ -168,6 +168,9 @@ class WriteStreams:
             present = self._backend.machine.table(name)
         except UsageError:
             raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
+        if self._backend.group and definition < present.origin:
+            # Its writer has chosen this partition by how the former table was divided.
+            raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
         return _as_learnt(present, definition)
 
     @contextlib.contextmanager

@@ -239,6 +239,17 @@ def test_a_lease_that_was_not_got_can_be_waited_for_again(connect: Connect) -> N
     run(main)
 
 
+def test_a_lease_that_was_granted_too_late_can_be_waited_for_again(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            wanted = db.lease("late", ttl_s=5)
+            assert await cancelled_at(0, wanted.__aenter__())
+            async with wanted:
+                assert wanted.is_held
+
+    run(main)
+
+
 def test_closing_gives_leases_back(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from replica.refounded import check_refounded
 from server.cluster import Cluster, eventually
@@ -499,3 +500,22 @@ def test_a_range_splits_by_the_bytes_of_all_its_rows(host: Group) -> None:
         splits.tick(host.tables())
     assert host.keys(0) + host.keys(1) == small + large
     assert 100 <= len(host.keys(1)) <= 300
+
+
+def test_a_partition_is_read_and_emptied_within_its_own_range(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1, range_bytes_max=16 * 1024)
+    with marble.connect(f"grpc://{cluster.config.endpoints[1]}", timeout_s=WAIT_S) as client:
+        client.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2).write(
+            some_rows([*range(400)], 1)
+        )
+        eventually(lambda: len(ranges(client).starts) == 2 and ranges(client).split is None, "a split", WAIT_S)
+        for number, db in enumerate((client, cluster.servers[1].database)):
+            part = db.table("events").partition(number)
+            assert part.scan(filter=pc.field("id") >= 0).count_rows() == 200
+            assert part.scan(filter=(pc.field("id") >= 0) & (pc.field("n") == 1)).count_rows() == 200
+            assert part.scan(between=(190, 209)).count_rows() == 10
+            assert part.scan(prefix=399 * (1 - number)).count_rows() == 0
+            assert part.scan(filter=pc.field("id") == 399 * (1 - number)).count_rows() == 0
+            part.delete_range(prefix=399 * (1 - number))
+            part.delete_range(between=(None, None))
+            assert client.table("events").count_rows() == 200 * (1 - number)

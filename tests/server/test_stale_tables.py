@@ -89,6 +89,20 @@ def test_who_keeps_writing_does_not_keep_a_dropped_table_alive(db: marble.Databa
                 writer.result()
 
 
+def test_rows_are_not_divided_as_those_of_a_former_table(db: marble.Database, url: str) -> None:
+    """They would lie where no look-up finds them."""
+    rows = pa.table({"k": range(30), "v": range(100, 130)})
+    db.create_table("home", SCHEMA, ["k"], partitions=3)
+    old = db.create_table("t", SCHEMA, ["k", "v"], partition_by=["k"], together_with="home")
+    old.write(rows)
+    with marble.connect(url, timeout_s=WAIT_S) as other:
+        other.drop_table("t")
+        new = other.create_table("t", SCHEMA, ["k", "v"], partition_by=["v"], together_with="home")
+        with pytest.raises(UsageError, match="has been dropped"):
+            old.write(rows)
+        assert new.count_rows() == 0
+
+
 def test_who_wants_the_rows_first_hears_of_the_drop(tmp_path: Path) -> None:
     """A cache that is repaired so would keep its rows."""
     with marble.open(tmp_path / "db") as db:
