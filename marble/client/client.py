@@ -68,7 +68,7 @@ from marble.lsm import payload
 from marble.lsm.indexes import IndexShape, entries_for, shapes_of
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import push_down
-from marble.model.alteration import Alteration
+from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.features import ADVICE
@@ -96,10 +96,10 @@ from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import (
+    DEFINITION_KEY,
     DELETE,
     GET,
     INDEX_KEY,
-    ORIGIN_KEY,
     UPSERT,
     CatalogDecoder,
     decode_index,
@@ -719,11 +719,11 @@ class RemoteBackend:
         if request.filter is None:
             return self._unfiltered(table, request)[0]
         # The filter runs here; the columns that it looks at must travel too, but only the rows that it leaves possible.
-        chosen = table.schema.names if request.columns is None else request.columns
+        chosen = request.columns and tuple(columns_read(table.schema, request.columns, request.filter))
         keys = KeyRange(request.lower or b"", request.upper) & push_down(table, request.filter).keys
         asked = dataclasses.replace(
             request,
-            columns=tuple(columns_read(table.schema, chosen, request.filter)),
+            columns=chosen,
             filter=None,
             limit=None,
             lower=keys.lower or None,
@@ -751,13 +751,17 @@ class RemoteBackend:
             return few, few.close
         reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, request)), request.consistency)
         said = reader.schema.metadata or {}
-        index, origin = decode_index(said.get(INDEX_KEY)), decode_index(said.get(ORIGIN_KEY))
-        if origin not in (None, table.origin) and (request.lower or request.upper or request.entries):
+        index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
+        if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
-            found = self.find(table.name)
-            if found is None or (found.origin, found.key, found.schema) != (origin, table.key, table.schema):
+            present = self.find(table.name)
+            if present is None or not (present.origin == table.origin or _is_alike(present, table)):
                 reader.cancel()
                 raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
+            read = next((each for each in present.definitions if each.id == definition), None)
+            if request.entries and (read is None or not names_agree(table, read)):
+                reader.cancel()
+                return self._unfiltered(table, dataclasses.replace(request, entries=None))
         return Batches(reader.schema.remove_metadata(), batches, index), reader.cancel
 
     def _begin_scan(
@@ -1040,6 +1044,10 @@ class RemotePartition(RemoteBackend):
 
 def _tables_of(changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Iterable[TableInfo]:
     return {part.table.id: part.table for parts in (changes, conditions) for part in parts}.values()
+
+
+def _is_alike(one: TableInfo, other: TableInfo) -> bool:
+    return bool(one.key == other.key and one.schema == other.schema)
 
 
 def _is_unknown_action(error: UsageError) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import itertools
 import json
 import sys
 from collections.abc import Iterator
@@ -273,8 +274,11 @@ def _changes(options: argparse.Namespace) -> int:
         table, snapshot = db.table(options.table), options.snapshot or (here and since is None)
         with table.changes(since, timeout_s=0 if here else None, snapshot=snapshot) as changes:
             kept.keep(changes.index)
+            # They come in the columns of their time, which only the first of them tells.
+            may_be_former = since is not None and table.info.lineage is not None
+            first = list(itertools.islice(changes, int(may_be_former)))
             with begin(sys.stdout.buffer, schema := changes.schema, False) as write:
-                for batch in changes:
+                for batch in itertools.chain(first, changes):
                     if options.output == "csv" and batch.schema.names != schema.names:
                         raise UsageError(
                             f"table {table.name!r} has other columns now, and needs another header: go on with --since "

@@ -86,16 +86,16 @@ def csv_writer(file: IO[bytes], schema: pa.Schema, plain: bool = False) -> Itera
 
     names = marked(pa.array(schema.names, pa.string())).to_pylist()
     written = pa.schema([(name, _csv_type(type_)) for name, type_ in zip(names, schema.types, strict=True)])
-    with pyarrow.csv.CSVWriter(file, written) as writer:
+    pyarrow.csv.CSVWriter(file, written).close()
 
-        def write(batch: pa.RecordBatch) -> None:
-            _check_times(batch)
-            columns = [
-                as_text(marked(column), type_) for column, type_ in zip(batch.columns, written.types, strict=True)
-            ]
-            writer.write(pa.RecordBatch.from_arrays(columns, schema=written))
+    def write(batch: pa.RecordBatch) -> None:
+        """By its own types: a column may have been widened since the header."""
+        _check_times(batch)
+        columns = [as_text(marked(column), _csv_type(column.type)) for column in batch.columns]
+        rows = pa.RecordBatch.from_arrays(columns, names=names)
+        pyarrow.csv.write_csv(rows, file, pyarrow.csv.WriteOptions(include_header=False))
 
-        yield write
+    yield write
 
 
 def _no_formula(column: pa.Array) -> pa.Array:

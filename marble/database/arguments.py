@@ -65,6 +65,10 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
             names |= dict.fromkeys(row)
     for name in names:
         if name not in table.schema.names:
+            # As a program writes that knows the table as it was.
+            former = next((each for each in table.definitions if names.keys() <= {*each.schema.names}), None)
+            if former is not None:
+                return python_rows(former, rows)
             raise UsageError(f"table {table.name!r} has no column {name!r}{nearest(str(name), table.schema.names)}")
     fields = [field for field in table.schema if field.name in names]
     columns = []

@@ -16,6 +16,7 @@ import pyarrow.types as pt
 
 from marble._core.validity import mended
 from marble.errors import UsageError
+from marble.model.alteration import is_wider
 
 ENTRY_BYTES_MAX: Final = 4 << 20
 """Of one entry, far below what nodes accept unless told otherwise."""
@@ -152,6 +153,9 @@ def cast_rows(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
         if column.null_count and not field.nullable:
             raise ValueError(f"column {field.name!r} has nulls")
         columns.append(column if column.type == field.type else column.cast(field.type))
+        is_narrowed = pt.is_floating(field.type) and is_wider(field.type, column.type)
+        if is_narrowed and not _same(columns[-1].cast(column.type), column):  # Arrow rounds without a word.
+            raise ValueError(f"column {field.name!r} has values that {field.type} does not hold")
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 

@@ -192,6 +192,13 @@ def column_numbers(table: TableInfo) -> tuple[int, ...]:
     return tuple(range(len(table.schema))) if table.lineage is None else table.lineage.columns
 
 
+def names_agree(one: TableInfo, other: TableInfo) -> bool:
+    """Whether each name that two definitions of a table have means the same column in both."""
+    numbers = dict(zip(one.schema.names, column_numbers(one), strict=True))
+    pairs = zip(other.schema.names, column_numbers(other), strict=True)
+    return all(numbers.get(name, number) == number for name, number in pairs)
+
+
 def _defaults(table: TableInfo, change: Alteration, schema: pa.Schema, numbers: Sequence[int]) -> pa.RecordBatch:
     """What the columns of `schema` that were ever added have in rows written without them."""
     old = (

@@ -308,7 +308,7 @@ class TablesService:
             view = self._view(asked.table, asked.request.consistency, asked.request.at_index)
         check_scan(view.info, asked.request.columns, None)
         reader = scan_view(view, asked.request, READ_BATCH_BYTES_MAX)
-        said = {wire.INDEX_KEY: view.index, wire.ORIGIN_KEY: view.info.origin}
+        said = {wire.INDEX_KEY: view.index, wire.DEFINITION_KEY: view.info.id}
         schema = reader.schema.with_metadata({key: wire.encode_index(number) for key, number in said.items()})
         return flight.GeneratorStream(schema, self._rows(reader))
 

@@ -95,3 +95,39 @@ def test_what_only_looks_like_a_mistake_is_done() -> None:
     assert main(["certs", "certs", "--name", "x" * 64]) == 0
     assert main(["certs", "certs", "--name", "", "--node", "n,ca"]) == 0
     assert main(["backups", "directory.csv"]) == 0
+
+
+def test_changes_as_csv_go_on_behind_an_alteration(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("moving", pa.schema([("k", pa.int64()), ("x", pa.float32())]), ["k"])
+        table.write({"k": 1, "x": 0.5})
+        table.alter(widen={"x": pa.float64()})
+        table.write({"k": 2, "x": 123456789.125})
+        table.alter(rename={"x": "y"})
+        table.write({"k": 3, "y": 1.5})
+    command = [
+        "changes",
+        str(tmp_path / "db"),
+        "moving",
+        "--output",
+        "csv",
+        "--position",
+        str(tmp_path / "at"),
+        "--since",
+        "0",
+    ]
+    assert main(command) == 2
+    out, err = capfd.readouterr()
+    assert "needs another header" in err
+    assert [line.split(",")[:2] for line in out.splitlines()] == [
+        ['"k"', '"x"'],
+        ["1", "0.5"],
+        ["", ""],
+        ["2", "123456789.125"],
+    ]
+    assert main(command) == 0
+    assert [line.split(",")[:2] for line in capfd.readouterr().out.splitlines()] == [
+        ['"k"', '"y"'],
+        ["", ""],
+        ["3", "1.5"],
+    ]

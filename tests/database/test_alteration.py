@@ -345,3 +345,25 @@ def test_an_older_marble_refuses_altered_tables_and_no_others(monkeypatch: pytes
     TableMachine().restore(1, before)
     with pytest.raises(CorruptionError, match=r"written by a later marble.*upgrade this node"):
         TableMachine().restore(2, after)
+
+
+def test_a_dataset_does_not_round_what_has_been_widened(db: marble.Database) -> None:
+    table = db.create_table("floats", pa.schema([("k", pa.int64()), ("x", pa.float32())]), ["k"])
+    dataset = table.dataset()
+    table.alter(widen={"x": pa.float64()})
+    table.write([{"k": 1, "x": 0.5}, {"k": 2, "x": float("nan")}, {"k": 3, "x": None}])
+    assert dataset.to_table()["x"][0].as_py() == 0.5
+    table.write({"k": 1, "x": 123456789.123})
+    with pytest.raises(UsageError, match="has other columns than its dataset"):
+        dataset.to_table()
+
+
+def test_a_program_that_starts_again_writes_dicts_of_former_columns(db: marble.Database) -> None:
+    first = pa.schema([("k", pa.int64()), ("a", pa.int64()), ("b", pa.int64())])
+    db.create_table("former", first, ["k"]).alter(rename={"a": "c"}, drop=["b"])
+    table = db.create_table("former", first, ["k"], exist_ok=True)
+    table.write({"k": 1, "a": 2, "b": 3})
+    assert table.get(1) == {"k": 1, "c": 2}
+    for wrong in ({"k": 1, "a": 2}, {"k": 1, "a": 2, "c": 3}):
+        with pytest.raises(UsageError, match="'a'"):
+            table.write(wrong)

@@ -1,4 +1,4 @@
-"""A `Table` whose table has been dropped gives the right rows, or says so."""
+"""A `Table` whose table has been dropped or altered gives the right rows, or says so."""
 
 from __future__ import annotations
 
@@ -110,3 +110,26 @@ def test_who_wants_the_rows_first_hears_of_the_drop(tmp_path: Path) -> None:
         db.drop_table("t")
         [batch] = old.changes(snapshot=True, timeout_s=0)
         assert batch["_marble_operation"].to_pylist() == ["drop"]
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_a_filter_means_the_column_that_has_its_name_now(db: marble.Database, url: str, partitions: int | None) -> None:
+    """The index that the `Table` knows under that name is of another."""
+    rows = pa.table({"k": range(6), "a": range(6), "b": range(100, 106)})
+    old = db.create_table("t", rows.schema, ["k"], index=["a"], partitions=partitions)
+    written = old.write(rows)
+    with marble.connect(url, timeout_s=WAIT_S) as other:
+        other.table("t").alter(rename={"a": "b", "b": "a"})
+    assert old.scan(["k"], pc.field("a") == 103).to_table().to_pylist() == [{"k": 3}]
+    if partitions is None:
+        assert db.table("t").scan(["k"], pc.field("b") == 103, at_index=written).to_table().to_pylist() == [{"k": 3}]
+
+
+def test_a_filter_leaves_the_columns_that_the_table_has(db: marble.Database, url: str) -> None:
+    old = db.create_table("t", SCHEMA, ["k"])
+    written = old.write(ROWS)
+    with marble.connect(url, timeout_s=WAIT_S) as other:
+        other.table("t").alter(drop=["v"], add={"n": pa.int8()}, default={"n": 7})
+    odd = pc.bit_wise_and(pc.field("k"), 1) == 1
+    assert old.scan(filter=odd).to_table().to_pylist() == [{"k": 1, "n": 7}]
+    assert db.table("t").scan(filter=odd, at_index=written).to_table().to_pylist() == ROWS[:1]

@@ -63,8 +63,8 @@ GET: Final = "get"
 INDEX_KEY: Final = b"marble.index"
 """In the metadata of a scan's schema: of which state its rows are, as `encode_index` writes it."""
 
-ORIGIN_KEY: Final = b"marble.origin"
-"""The same for the id that their table was created with."""
+DEFINITION_KEY: Final = b"marble.definition"
+"""The same for the id that their table had then."""
 
 
 def encode_index(index: int) -> bytes:
