@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -19,9 +20,10 @@ import marble.aio
 from marble.database import joint_changes
 from marble.database.backend import JointBackend
 from marble.database.partitions import Partitions
-from marble.errors import ConditionError, UnavailableError, UsageError
+from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.features import FeatureLevel
 from marble.model.joint_changes import JointStep, StepKind, Steps, carried_out
+from marble.node.local import PartitionBackend
 
 ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
 OWNERS = range(20)
@@ -277,3 +279,27 @@ def test_clients_do_not_take_the_steps_of_leaders(accounts: marble.Table) -> Non
     for step in (StepKind.ASK, StepKind.FORGET, StepKind.TELL):
         with pytest.raises(UsageError, match="one that leaders take"):
             group.change_jointly(JointStep(step, 7))
+
+
+@pytest.mark.parametrize("other", [None, "plain", "spread"])
+def test_it_is_acknowledged_only_if_no_drop_can_take_its_decision_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other: str | None
+) -> None:
+    """A partition that is not reached asks the one that has decided, which goes with its table."""
+    step_there = PartitionBackend.change_jointly
+
+    def never_made(backend: PartitionBackend, step: JointStep, *rest: Any) -> tuple[int, int]:
+        if step.kind is StepKind.MAKE:
+            raise OutcomeUnknownError("no answer")
+        return step_there(backend, step, *rest)
+
+    with marble.open(tmp_path / "data") as db:
+        accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=2)
+        db.create_table("plain", ACCOUNTS, ["owner"])
+        db.create_table("spread", ACCOUNTS, ["owner"], partitions=2)
+        monkeypatch.setattr(PartitionBackend, "change_jointly", never_made)
+        told = pytest.raises(OutcomeUnknownError, match="unless one of its tables is dropped")
+        with told if other == "spread" else contextlib.nullcontext(), db.transaction() as t:
+            t.write(accounts, [{"owner": owner, "money": 1} for owner in OWNERS])
+            t.write(other or accounts, {"owner": 0, "money": 1})
+        assert money(accounts, None) == [1] * len(OWNERS)
