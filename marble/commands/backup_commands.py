@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from marble.commands.columns import in_columns
 from marble.commands.member_commands import place_of
+from marble.commands.signals import signals_raise
 from marble.errors import UnavailableError, UsageError
 
 if TYPE_CHECKING:
@@ -201,9 +202,10 @@ def _restore(options: argparse.Namespace) -> int:
             raise UsageError(
                 "--table brings a table into a cluster that there is: leave out --cluster-id, --node and --as"
             )
-        rows = restore_table(
-            options.backup, options.directory, options.table, options.rename, name=options.name, moment_us=moment
-        )
+        with signals_raise():
+            rows = restore_table(
+                options.backup, options.directory, options.table, options.rename, name=options.name, moment_us=moment
+            )
         print(f"{options.directory}: table {options.rename or options.table} restored, {rows:,} rows")
         return 0
     if options.rename is not None:

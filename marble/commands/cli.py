@@ -20,7 +20,7 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -33,6 +33,7 @@ from marble.commands.certs import add_certs_commands, add_credentials_options, c
 from marble.commands.columns import as_line, width_of, widths_of
 from marble.commands.data_commands import add_data_commands
 from marble.commands.member_commands import add_member_commands
+from marble.commands.signals import Stopped, signals_raise
 from marble.commands.status_commands import add_status_commands
 from marble.errors import InvariantError, MarbleError, UsageError
 
@@ -43,14 +44,6 @@ EXIT_USAGE: Final = 2
 _PR_SET_PDEATHSIG: Final = 1
 _ALIVE_CHECK_S: Final = 0.5
 """How often a serving process looks whether its engine still runs, and whether there is nothing else to do than to tidy up."""
-
-
-class _Stopped(BaseException):
-    """A signal asks the process to end. Not an Exception, so that nothing on the way out mistakes it for a failure."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__(number)
-        self.number = number
 
 
 def run() -> int:
@@ -118,7 +111,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return EXIT_FAILED
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
-    except _Stopped as stopped:
+    except Stopped as stopped:
         return 128 + stopped.number
 
 
@@ -221,7 +214,7 @@ def _demo(options: argparse.Namespace) -> int:
         raise UsageError(f"--rows {options.rows}: there must be 1 or more")
     if (options.file is None) != (options.key_columns is None):
         raise UsageError("--file and --key belong together: the key names the rows of the file")
-    with _signals_raise():
+    with signals_raise():
         source = (
             load_flights(options.rows)
             if options.file is None
@@ -229,23 +222,6 @@ def _demo(options: argparse.Namespace) -> int:
         )
         chosen = DemoOptions(source, options.nodes, options.batch_rows, options.keep, not options.no_kill)
         return EXIT_OK if run_demo(chosen, choose_display(), connect) else EXIT_FAILED
-
-
-@contextlib.contextmanager
-def _signals_raise() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that what was started is stopped."""
-
-    def stop(number: int, frame: FrameType | None) -> None:
-        raise _Stopped(number)
-
-    # Under nohup the end of the terminal is to be ignored, and stays so.
-    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, stop) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 # -- serve -------------------------------------------------------------------------------------------------------------
@@ -377,7 +353,7 @@ def _print_table(rows: Iterable[Any]) -> None:
 def _simulate(options: argparse.Namespace) -> int:
     from marble.commands.simulate import run
 
-    with _signals_raise():
+    with signals_raise():
         return EXIT_OK if run(options) else EXIT_FAILED
 
 

@@ -7,7 +7,7 @@ import itertools
 import os
 import tempfile
 from collections.abc import Callable, Collection
-from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -78,6 +78,8 @@ def restore_table(
         definitions = [*old.info.definitions][::-1]
         info = _made(db, replace(definitions[0], local=old.info.local), called, beside)
         try:
+            if info.partitioning is not None:
+                db._partitions.ready(info)
             # So it has its defaults, and takes rows from programs that know former columns.
             for before, after in itertools.pairwise(definitions):
                 info = db._backend.alter_table(info, alteration_to(after, before))
@@ -85,7 +87,9 @@ def restore_table(
                 db.create_index(called, columns)
             _fill(old, db, info)
         except BaseException:
-            db.drop_table(called)  # A part would look like the whole.
+            # A part would look like the whole. If somebody has dropped it, the name may be another table's by now.
+            if any((each.origin, each.local) == (info.origin, info.local) for each in db.tables()):
+                db.drop_table(called)
             raise
         rows: int = db.table(called).count_rows()
         return rows
@@ -105,48 +109,57 @@ def _made(db: marble.Database, old: TableInfo, name: str, beside: Collection[str
         if other.name in beside and other.partitioning is not None and other.partitioning.count == old_plan.count:
             with contextlib.suppress(UsageError):  # It is divided by something else now.
                 division = division_beside(name, old.schema, old.key, old_plan.by, other)
-    info = backend.create_partitioned(name, old.schema, old.key, old.options, division)
-    db._partitions.ready(info)
-    return info
+    return backend.create_partitioned(name, old.schema, old.key, old.options, division)
 
 
 def _fill(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
-    plan, limit = info.partitioning, limit_of(db._backend)
+    """All partitions are closed before one gets rows, and opened when all have them."""
+    plan = info.partitioning
     if plan is None:
-        _Target(Part(db._backend, info, 0), limit).take(table.scan())
+        parts = [(Part(db._backend, info, 0), table)]
     elif plan.ranges is not None:
         # Its ranges split as they grow, as those of any new table do.
-        _Target(db._partitions.part(info, 0), limit).take(table.scan())
+        parts = [(db._partitions.part(info, 0), table)]
     else:
         # Keys are divided alike wherever there are as many partitions.
-        with ThreadPoolExecutor(WAITING_MAX, "marble-restore") as threads:
-            parts = [
-                threads.submit(_Target(db._partitions.part(info, number), limit).take, table.partition(number).scan())
-                for number in range(plan.count)
-            ]
-            wait(parts, return_when=FIRST_EXCEPTION)
-            for part in parts:
-                part.result()
+        parts = [(db._partitions.part(info, number), table.partition(number)) for number in range(plan.count)]
+    targets = [_Target(part, source, limit_of(db._backend)) for part, source in parts]
+    threads = ThreadPoolExecutor(WAITING_MAX, "marble-restore")
+    try:
+        for step in (_Target.close, _Target.fill, _Target.open):
+            list(threads.map(step, targets))
+    finally:
+        for target in targets:
+            target.given_up = True
+        threads.shutdown(cancel_futures=True)
 
 
 class _Target:
     """A table, or one of its partitions, that gets rows as they are."""
 
-    def __init__(self, part: Part, entry_bytes_max: int) -> None:
+    def __init__(self, part: Part, source: marble.Table, entry_bytes_max: int) -> None:
+        self.given_up = False
         self._backend, self._info, _ = part
+        self._source = source
         self._bytes_max = min(ENTRY_BYTES_MAX, entry_bytes_max // 4)
 
-    def take(self, scan: marble.Scan) -> None:
-        """Get all rows of `scan`, and answer for them."""
+    def close(self) -> None:
         self._step("begin_restore", restoring.begin)
+
+    def fill(self) -> None:
+        scan = self._source.scan()
         with ThreadPoolExecutor(WAITING_MAX, "marble-restore") as threads:
             under_way: list[Future[None]] = []
             for batch in pieces(scan.schema, iter(scan), self._bytes_max):
+                if self.given_up:
+                    return
                 under_way.append(threads.submit(self._send, batch))
                 if len(under_way) >= WAITING_MAX:
                     under_way.pop(0).result()
             for each in under_way:
                 each.result()
+
+    def open(self) -> None:
         self._step("end_restore", restoring.end)
 
     def _step(self, name: str, step: Callable[..., Future[object]]) -> None:

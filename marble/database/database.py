@@ -205,7 +205,7 @@ class Database:
         try:
             self._partitions.ready(info)
         except UnavailableError as error:
-            if not division.home:
+            if existing is not None and not division.home:
                 raise
             raise OutcomeUnknownError(
                 f"table {name!r} is made, and some partitions do not have it yet ({error}): they follow by themselves when they are there; "

@@ -140,6 +140,8 @@ def test_one_is_made_while_a_partition_is_away(cluster: Cluster, db: marble.Data
             OutcomeUnknownError, match="table 'offsets' is made, and some partitions do not have it yet"
         ):
             hasty.create_table("offsets", OFFSETS, ["customer", "source"], together_with="orders")
+        with pytest.raises(OutcomeUnknownError, match="table 'apart' is made"):
+            hasty.create_table("apart", ORDERS, ["customer", "id"], partitions=3, replicas=1)
     cluster.start_node(away)
     take(db, 0)
     check_taken(db, 0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import hashlib
+import signal
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -19,6 +20,7 @@ from marble.commands import table_restore
 from marble.commands.backup import backup
 from marble.commands.cli import main
 from marble.errors import UsageError
+from marble.node import restoring
 
 ROWS = 3000
 SCHEMA = pa.schema(
@@ -213,6 +215,39 @@ def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name
             "text": [*"abc"],
             "state": ["new"] * 3,
         }
+
+
+def test_no_partition_answers_before_all_have_their_rows(
+    saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps: list[str] = []
+    for name in ("begin", "fill", "end"):
+        step = getattr(restoring, name)
+        monkeypatch.setattr(
+            restoring, name, lambda *given, name=name, step=step, **more: steps.append(name) or step(*given, **more)
+        )
+    marble.open(tmp_path / "db").close()
+    monkeypatch.setattr(table_restore, "WAITING_MAX", 1)
+    assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", "spread"]) == 0
+    assert steps == ["begin"] * 3 + ["fill"] * 3 + ["end"] * 3
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_restore_that_is_stopped_takes_its_own_table_away(
+    saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: bool
+) -> None:
+    def stopped(_: marble.Table, db: marble.Database, info: object) -> None:
+        if replaced:
+            db.drop_table("plain")
+            db.create_table("plain", SCHEMA, ["k"])
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+        signal.raise_signal(signal.SIGTERM)
+
+    marble.open(tmp_path / "db").close()
+    monkeypatch.setattr(table_restore, "_fill", stopped)
+    assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", "plain"]) == 128 + signal.SIGTERM
+    with marble.open(tmp_path / "db") as db:
+        assert [info.name for info in db.tables()] == ["plain"] * replaced
 
 
 def test_a_drop_is_taken_back(make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]) -> None:
