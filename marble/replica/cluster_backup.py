@@ -8,6 +8,7 @@ Invariants:
   it, whoever leads;
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
 - no range of keys has split meanwhile (`marble.model.key_ranges`): what left a partition could be in neither. Else it is made anew;
+- nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
 - the identity says that partitions of several nodes are in it (`CLUSTER_FORMAT`). A marble that would take it for the data of one node
   does not take it at all.
 
@@ -17,10 +18,11 @@ Rule 1: what a node gives is put aside until all of it is there. So another node
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from marble._core import entry_batch
@@ -32,6 +34,8 @@ from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
+from marble.model.alteration import to_promise
+from marble.model.partition_tables import alteration_to
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
 from marble.replica.backup import (
@@ -121,9 +125,18 @@ class _RangesSplitError(Exception):
     """A range of keys has split meanwhile."""
 
 
-def splits_of(tables: Iterable[TableInfo]) -> dict[str, tuple[int, bool]]:
-    """Of each table with ranges of keys: how many splits have begun, and whether one is under way."""
-    return {
+def splits_of(tables: Collection[TableInfo]) -> dict[str, tuple[int, bool]]:
+    """Of each table with ranges of keys: how many splits have begun, and whether one is under way.
+
+    An alteration that all partitions had to agree to counts as a table that has split once.
+    """
+    agreed = {
+        f"definition {after.id}": (1, False)
+        for table in tables
+        for after, before in itertools.pairwise(table.definitions)
+        if to_promise(replace(before, partitioning=table.partitioning), alteration_to(after, before))
+    }
+    return agreed | {
         table.name: (ranges.splits, ranges.split is not None)
         for table in tables
         if table.partitioning is not None and (ranges := table.partitioning.ranges) is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -180,3 +181,25 @@ def test_a_stopped_node_that_has_all_partitions(make_cluster: Make, tmp_path: Pa
     for number, source in enumerate((cluster.directory / str(stopped), tmp_path / "copy", tmp_path / "another")):
         with restored(source, tmp_path / f"new {number}", (1, 2)) as db:
             assert db.table("orders").scan(["id"]).to_table()["id"].to_pylist() == list(range(200))
+
+
+def test_a_backup_begins_anew_when_integers_have_become_floats_meanwhile(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its partitions would have a number that the table's column does not hold, and never get that column."""
+    url, gather = f"grpc://{make_cluster(1).config.endpoints[1]}", cluster_backup._gather
+    with marble.connect(url) as db:
+        table = db.create_table("numbers", pa.schema([("k", pa.int64()), ("n", pa.int64())]), ["k"], partitions=2)
+        table.write({"k": 1, "n": 2**53 + 1})
+
+        def gather_and_widen(*given: Any) -> bytes:
+            monkeypatch.undo()
+            identity = gather(*given)
+            table.write({"k": 1, "n": 5})
+            table.alter(widen={"n": pa.float64()})
+            return identity
+
+        monkeypatch.setattr(cluster_backup, "_gather", gather_and_widen)
+        backup(url, tmp_path / "backup")
+    with marble.open(tmp_path / "backup") as saved:
+        assert saved.table("numbers").get(1) == {"k": 1, "n": 5.0}
