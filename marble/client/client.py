@@ -755,7 +755,7 @@ class RemoteBackend:
         if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
             present = self.find(table.name)
-            if present is None or not (present.origin == table.origin or _is_alike(present, table)):
+            if present is None or not (present.is_same_table(table) or _is_alike(present, table)):
                 reader.cancel()
                 raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
             read = next((each for each in present.definitions if each.id == definition), None)

@@ -20,9 +20,9 @@ from marble.commands.backup import taken_out
 from marble.commands.data_commands import open_place
 from marble.database.backend import PartitionedBackend
 from marble.database.divisions import division_beside
-from marble.database.entries import limit_of
+from marble.database.entries import limit_of, piece_bytes_max
 from marble.database.single_rows import Part
-from marble.database.values import ENTRY_BYTES_MAX, pieces
+from marble.database.values import pieces
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.model.partition_tables import alteration_to
@@ -88,7 +88,7 @@ def restore_table(
             _fill(old, db, info)
         except BaseException:
             # A part would look like the whole. If somebody has dropped it, the name may be another table's by now.
-            if any((each.origin, each.local) == (info.origin, info.local) for each in db.tables()):
+            if any(map(info.is_same_table, db.tables())):
                 db.drop_table(called)
             raise
         rows: int = db.table(called).count_rows()
@@ -141,7 +141,7 @@ class _Target:
         self.given_up = False
         self._backend, self._info, _ = part
         self._source = source
-        self._bytes_max = min(ENTRY_BYTES_MAX, entry_bytes_max // 4)
+        self._bytes_max = piece_bytes_max(entry_bytes_max)
 
     def close(self) -> None:
         self._step("begin_restore", restoring.begin)

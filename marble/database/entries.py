@@ -36,6 +36,11 @@ def limit_of(backend: object) -> int:
     return backend.entry_bytes_max if isinstance(backend, LimitedBackend) else USUAL_BYTES_MAX
 
 
+def piece_bytes_max(entry_bytes_max: int) -> int:
+    """Of the parts of what does not fit into one entry: with room for their keys, and for what Arrow puts around them."""
+    return min(ENTRY_BYTES_MAX, entry_bytes_max // 4)
+
+
 def fits(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> bool:
     """Whether an entry of `bytes_max` bytes holds `batch`, and `more` bytes beside it."""
     if bytes_of_buffers(batch) + more <= bytes_max // 2 or mended(batch).nbytes + more <= bytes_max // 2:
@@ -48,4 +53,4 @@ def parts(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> Iterator[pa.R
     if fits(batch, bytes_max, more):
         yield batch
     else:
-        yield from pieces(batch.schema, [batch], min(ENTRY_BYTES_MAX, bytes_max // 4))
+        yield from pieces(batch.schema, [batch], piece_bytes_max(bytes_max))

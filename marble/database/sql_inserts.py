@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from marble._core.key_codec import KeyCodec
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
-from marble.database.entries import fits
+from marble.database.entries import fits, piece_bytes_max
 from marble.database.sql_changes import (
     Asking,
     Plan,
@@ -139,7 +139,7 @@ class _Conflicting:
         # The keys are in the entry once more.
         fit = all(fits(part, limit, part.select(self._info.key).nbytes) for part in parts)
         if batch.nbytes > ENTRY_BYTES_MAX or batch.num_rows > ENTRY_ROWS_MAX or not fit:
-            steps = [[step] for part in parts for step in pieces(part.schema, [part], min(ENTRY_BYTES_MAX, limit // 4))]
+            steps = [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
         if len(steps) > 1 and isinstance(self._backend, GatheringBackend):
             self._backend.apart()
         return last_of([attempted(partial(self._write, step)) for step in steps])

@@ -90,11 +90,6 @@ def database_of(backend: object) -> object:
     return getattr(backend, "catalog", backend)
 
 
-def _is_same(one: TableInfo, other: TableInfo) -> bool:
-    """Whether two definitions of one name are of one table. Local ones count ids by themselves."""
-    return (one.origin, one.local) == (other.origin, other.local)
-
-
 class Table:
     """A replicated table: rows of one Arrow schema, at most one for each value of the primary key."""
 
@@ -170,7 +165,7 @@ class Table:
 
     def _check_in(self, database: object, find: Callable[[str], Table]) -> Table:
         """Itself, if `database` has it, whose tables `find` gives. Changes name a table by its id, and there another may have that."""
-        if self._database is not database and not _is_same(find(self.name).info, self.whole):
+        if self._database is not database and not find(self.name).info.is_same_table(self.whole):
             raise UsageError(f"table {self.name!r} is one of another database: look it up by name in this one")
         return self
 
@@ -262,7 +257,7 @@ class Table:
     def _present(self) -> TableInfo:
         """The table as it is now."""
         present = self._backend.find(self.name)
-        if present is None or not _is_same(present, self.info):
+        if present is None or not present.is_same_table(self.info):
             raise UsageError(f"the table {self.name!r} that was meant has been dropped: look it up by name again")
         return present
 

@@ -190,6 +190,10 @@ class TableInfo:
         """The id that numbers the groups of its partitions: its first one, or that of the table with which it was made to lie."""
         return (self.partitioning and self.partitioning.home) or self.origin
 
+    def is_same_table(self, other: TableInfo) -> bool:
+        """Whether both are definitions of one table of a database. Local ones count ids by themselves."""
+        return (self.origin, self.local) == (other.origin, other.local)
+
     def lies_with(self, other: TableInfo) -> bool:
         """Whether both have partitions, in the same groups. Tables of one process have ids of their own."""
         return self.partitioning is not None and other.partitioning is not None and self.home == other.home
