@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from marble.database.backend import JointBackend
-from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError
-from marble.model.joint_changes import CATALOG_GROUP, Answer, JointStep, StepKind, Steps, carried_out, order_of
-from marble.model.partitioning import partition_of
+from marble.errors import ConditionError, MarbleError, UnavailableError
+from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
 from marble.model.requests import TableChange, TableCondition
 
 AGAIN_S: Final = 0.01
@@ -48,7 +47,6 @@ def change_all(
         What one of them answered: none has made anything.
     """
     made: list[int] = []
-    unmade: dict[int, MarbleError] = {}
 
     def take(order: tuple[int, JointStep]) -> Answer:
         group, step = order
@@ -64,8 +62,6 @@ def change_all(
             except MarbleError as error:
                 # Nothing was done: its clock may be behind, say.
                 if not isinstance(error, UnavailableError) or time.monotonic() + AGAIN_S > deadline:
-                    if step.kind is StepKind.MAKE:
-                        unmade[group] = error
                     return error
             pause(AGAIN_S)
         if step.kind is not StepKind.HOLD:
@@ -80,19 +76,9 @@ def change_all(
                 orders = steps.send(each(take, orders))
         except StopIteration as end:
             if end.value:
-                _check_sure(max(parts, key=order_of), unmade)
                 return max(made)
         if time.monotonic() > deadline:
             raise UnavailableError("the transaction took too long, and nothing of it was done: retry")
-
-
-def _check_sure(decides: int, unmade: Mapping[int, MarbleError]) -> None:
-    """Raise OutcomeUnknownError unless the groups that were not reached are sure to hear of the decision: it goes with its table."""
-    for group, error in unmade.items():
-        if decides != CATALOG_GROUP and partition_of(group)[0] != partition_of(decides)[0]:
-            raise OutcomeUnknownError(
-                f"the transaction takes effect, unless one of its tables is dropped before a partition is back ({error})"
-            ) from error
 
 
 def _renumbered(error: ConditionError, numbers: Sequence[int]) -> ConditionError:

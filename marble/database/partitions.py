@@ -54,7 +54,7 @@ from marble.errors import MarbleError, MovedError, OutcomeUnknownError, Unavaila
 from marble.model.alteration import Alteration, to_promise
 from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
-from marble.model.joint_changes import CATALOG_GROUP
+from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseRequest
 from marble.model.partition_tables import as_there
@@ -483,6 +483,8 @@ class Partitions:
         if len(parts) == 1:
             [part] = parts.values()
             return part.backend.change(part.changes, part.conditions)
+        if needs_catalog(parts):
+            parts = {CATALOG_GROUP: _part_of(self._catalog), **parts}
         answer: Future[int] = Future()
         try:
             answer.set_result(change_all(parts, self._each, until(self._write_s), self._closed.wait))

@@ -7,6 +7,7 @@ the groups that hold something ask the one that decides, and finish it (`marble.
 Invariants:
 - a transaction has one outcome. It is made if its DECIDE took effect, and given up if an ASK did so before that, or it came too late;
 - from a HOLD until the outcome is carried out nobody else changes what is held, nor reads it as present;
+- the group that decides is there as long as one that holds a part (`needs_catalog`);
 - by the times of the groups' logs no HOLD is later than the DECIDE, and no MAKE earlier. So each moment has all of it or nothing.
 
 Rule 1: who waits for what another transaction holds has nothing held in a group that comes later (`order_of`). So none waits for itself.
@@ -22,6 +23,7 @@ from typing import Final
 import pyarrow as pa
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.model.partitioning import partition_of
 
 CATALOG_GROUP: Final = 0
 """The group of all tables without partitions."""
@@ -134,6 +136,11 @@ def holders(held: Iterable[HeldPart], table: int, keys: Keys) -> list[int]:
 def order_of(group: int) -> tuple[bool, int]:
     """Orders groups as transactions go through them. Group 0, which all share, is the last, which decides: nothing is ever held there."""
     return group == CATALOG_GROUP, group
+
+
+def needs_catalog(groups: Iterable[int]) -> bool:
+    """Whether group 0 must decide for these `groups`, if only with an empty part: some can be dropped while others stay."""
+    return len({partition_of(group)[0] for group in groups}) > 1
 
 
 Answer = int | MarbleError

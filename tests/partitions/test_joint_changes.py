@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -20,10 +19,9 @@ import marble.aio
 from marble.database import joint_changes
 from marble.database.backend import JointBackend
 from marble.database.partitions import Partitions
-from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import ConditionError, UnavailableError, UsageError
 from marble.model.features import FeatureLevel
-from marble.model.joint_changes import JointStep, StepKind, Steps, carried_out
-from marble.node.local import PartitionBackend
+from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
 
 ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
 OWNERS = range(20)
@@ -281,25 +279,22 @@ def test_clients_do_not_take_the_steps_of_leaders(accounts: marble.Table) -> Non
             group.change_jointly(JointStep(step, 7))
 
 
-@pytest.mark.parametrize("other", [None, "plain", "spread"])
-def test_it_is_acknowledged_only_if_no_drop_can_take_its_decision_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other: str | None
-) -> None:
-    """A partition that is not reached asks the one that has decided, which goes with its table."""
-    step_there = PartitionBackend.change_jointly
+@pytest.mark.parametrize("dropped", ["first", "second"])
+def test_no_drop_takes_a_decision_away(db: marble.Database, monkeypatch: pytest.MonkeyPatch, dropped: str) -> None:
+    """Partitions that have not heard of it ask whoever has decided, and a partition goes with its table."""
 
-    def never_made(backend: PartitionBackend, step: JointStep, *rest: Any) -> tuple[int, int]:
-        if step.kind is StepKind.MAKE:
-            raise OutcomeUnknownError("no answer")
-        return step_there(backend, step, *rest)
+    def unheard(transaction: int, groups: Mapping[int, object]) -> Generator[Steps, Sequence[Answer], bool]:
+        carried = carried_out(transaction, groups)
+        orders = next(carried)
+        while orders[0][1].kind is not StepKind.MAKE:
+            orders = carried.send((yield orders))
+        return True
 
-    with marble.open(tmp_path / "data") as db:
-        accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=2)
-        db.create_table("plain", ACCOUNTS, ["owner"])
-        db.create_table("spread", ACCOUNTS, ["owner"], partitions=2)
-        monkeypatch.setattr(PartitionBackend, "change_jointly", never_made)
-        told = pytest.raises(OutcomeUnknownError, match="unless one of its tables is dropped")
-        with told if other == "spread" else contextlib.nullcontext(), db.transaction() as t:
-            t.write(accounts, [{"owner": owner, "money": 1} for owner in OWNERS])
-            t.write(other or accounts, {"owner": 0, "money": 1})
-        assert money(accounts, None) == [1] * len(OWNERS)
+    tables = {name: db.create_table(name, ACCOUNTS, ["owner"], partitions=2) for name in ("first", "second")}
+    monkeypatch.setattr(joint_changes, "carried_out", unheard)
+    with db.transaction() as t:
+        for table in tables.values():
+            t.write(table, [{"owner": owner, "money": 1} for owner in OWNERS])
+    db.drop_table(dropped)
+    [kept] = tables.keys() - {dropped}
+    assert money(tables[kept]) == [1] * len(OWNERS)
