@@ -14,7 +14,7 @@ from typing import Final
 from marble._core.entry_batch import Proposal
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.lsm import payload
-from marble.model.joint_changes import Answer, StepKind, Steps, carried_out
+from marble.model.joint_changes import CATALOG_GROUP, Answer, StepKind, Steps, carried_out
 from marble.model.requests import TableChange, TableCondition
 from marble.replica.futures import Committed
 from marble.testing.loop import SECOND, Loop
@@ -26,6 +26,9 @@ STALL_US: Final = 3 * SECOND
 
 GONE: Final = 0.08
 """Chance that this is the last step that is taken."""
+
+APART: Final = 0.2
+"""How many go as if their tables lay apart."""
 
 STEP_US: Final = SECOND // 50
 """How long at most an answer takes to come."""
@@ -51,6 +54,9 @@ class JointTransactions:
         """Have all groups do their `parts`. `done` tells what became of it, if anybody ever hears of that."""
         if len(parts) > 1:
             self._injected["transactions over partitions"] += 1
+            if self._loop.chance(APART):
+                self._injected["transactions that group 0 decides"] += 1
+                parts = {CATALOG_GROUP: ((), ()), **parts}
             self._go_on(carried_out(self._loop.random.getrandbits(63) + 1, parts), None, parts, done)
             return
 
