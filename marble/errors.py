@@ -137,6 +137,9 @@ class InvariantError(MarbleError):
     code = "invariant"
 
 
+REFUSALS = (NotLeaderError, UnavailableError, UnauthenticatedError, ForbiddenError)
+"""These say that nothing was done and that the same call may succeed later. A call that has done a part must not pass them on."""
+
 ERROR_CODES: dict[str, type[MarbleError]] = {
     error.code: error
     for error in (

@@ -20,7 +20,7 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
 from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
 from marble.runtime.threads import Event
@@ -243,9 +243,8 @@ class RemoteChanges:
     def _lose(self, error: MarbleError) -> None:
         """The stream has ended with `error`: go on with another one, if that can help, after a moment."""
         had, self._reader = self._reader, None
-        if had is None or not (
-            isinstance(error, UnavailableError | OutcomeUnknownError | NotLeaderError) or is_too_old(error)
-        ):
+        # Its token may have been replaced since it began. Who has lost the right is refused the next one.
+        if had is None or not (isinstance(error, (*REFUSALS, OutcomeUnknownError)) or is_too_old(error)):
             raise error
         self._tracker.refused(had[0])
         if self._backoff is None:

@@ -1013,6 +1013,9 @@ class RemotePartition(RemoteBackend):
     def _refresh(self) -> None:
         self._tracker.learn_all(self._tracker.presence.nodes())
 
+    def _replicas(self, consistency: str) -> None:
+        """Any: no user has named its nodes, and it may have left them."""
+
     def _applied(self, endpoint: str) -> int:
         try:
             return int(self.ask_one(endpoint, "status", BRIEF, PROBE_TIMEOUT_S)["applied_index"])

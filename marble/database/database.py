@@ -528,11 +528,12 @@ def _numbers(table: TableInfo, numbers: Collection[int]) -> list[int]:
 
 
 def _indexes_of(table: TableInfo, index: Any) -> list[tuple[str, ...]]:
-    """The columns of each index that `Database.create_table` is asked for. Raises UsageError, before there is a table without them."""
+    """The columns of each index that `Database.create_table` is to add. Raises UsageError, before there is a table without them."""
     if not index:
         return []
     several = isinstance(index, Sequence) and not isinstance(index[0], str)
-    return [check_index(table, columns) for columns in (index if several else [index])]
+    asked = [check_index(table, columns) for columns in (index if several else [index])]
+    return [columns for columns in asked if columns not in table.indexes]
 
 
 def _options(

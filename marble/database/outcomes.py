@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 
-from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import REFUSALS, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.settling import EngineFuture
 
 
@@ -51,7 +51,7 @@ class PartialOutcomes(EngineFuture):
         nothing_done = len(self._failed) == self.count and not any(
             isinstance(each, OutcomeUnknownError) for each in self._failed.values()
         )
-        if nothing_done or not isinstance(error, (*undecided, UsageError)):
+        if nothing_done or not isinstance(error, (*REFUSALS, OutcomeUnknownError, UsageError)):
             return error
         done = (
             f"table {self._table!r}: {self.count - len(self._failed)} of {self.count} partitions have done their part"

@@ -24,7 +24,13 @@ from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
-from marble.errors import InvariantError, MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import (
+    REFUSALS,
+    InvariantError,
+    MarbleError,
+    OutcomeUnknownError,
+    UsageError,
+)
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
@@ -102,7 +108,7 @@ def _run_change(
                 raise UsageError(
                     f"table {table.name!r} was altered while the statement ran: run it again, for the rows that it has not changed"
                 ) from None
-        except (UnavailableError, NotLeaderError) as error:
+        except REFUSALS as error:
             if not any(asking.made):  # 0: it is only gathered yet.
                 raise
             raise OutcomeUnknownError(

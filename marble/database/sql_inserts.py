@@ -32,7 +32,7 @@ from marble.database.sql_changes import (
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
-from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import REFUSALS, OutcomeUnknownError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.selection import filter_rows, take_rows
@@ -67,7 +67,7 @@ def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
     begin_change()
     try:
         index = table.write(pa.RecordBatchReader.from_batches(batches[0].schema, batches))
-    except (UnavailableError, NotLeaderError) as error:
+    except REFUSALS as error:
         if len(batches) == 1:
             raise
         raise OutcomeUnknownError(f"insert into {table.name}: some of its rows may be written: {error}") from error

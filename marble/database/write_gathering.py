@@ -35,7 +35,7 @@ from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
-from marble.runtime.settling import PendingWrites
+from marble.runtime.settling import PendingWrites, waits_for_room
 from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
@@ -168,7 +168,8 @@ class WriteGathering:
     def _may_go(self, write: _Write, round_: _Round) -> bool:
         """Whether its caller is to send `write`, as that round. If not, it waits."""
         with self._changed:
-            if len(self._waiting) >= WAITING_MAX and not self._changed.wait_for(
+            is_held = len(self._waiting) >= WAITING_MAX and waits_for_room()
+            if is_held and not self._changed.wait_for(
                 lambda: len(self._waiting) < WAITING_MAX or self._closed, left_s(self._timeout_s)
             ):
                 raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")

@@ -576,6 +576,15 @@ class TableMachine:
         self.moments.forget()
         self._failed = False
 
+    def let_go(self) -> None:
+        """Have no tables any more: its group has ended. Whoever still knows of the machine would keep their memory and mapped files."""
+        self._catalog, self._encoded, self._sessions = Catalog(), {}, Sessions()
+        self.moments.forget()
+        with self._lock:
+            self._trees = {}
+            self._history.restart(PublishedState(self.applied_index, self._time_us, 0, self._catalog, _published({})))
+            self._account()
+
     def salvage(self, index: int, batches: Iterable[pa.RecordBatch]) -> None:
         """As `restore`, also if files are missing or damaged."""
         self._restore(index, batches, salvage=True)

@@ -24,6 +24,7 @@ The engine thread owns it.
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
@@ -56,6 +57,9 @@ BEGIN_MAX: Final = 32
 
 CAMPAIGN_TICKS: Final = 2
 """For how long each node of a group that begins lets those who come before it go first: see `attempt_ticks`."""
+
+SPENT_S: Final = 5.0
+"""For so long a group that has ended keeps its rows, for reads that had just been confirmed."""
 
 CARE_TICKS: Final = 10
 """How often it is looked whether partitions are to move, and who is to lead."""
@@ -272,6 +276,8 @@ class PartitionGroups:
         """The tables whose partitions have ranges of keys."""
         self._ended: dict[int, tuple[int, int]] = {}
         """Groups of tables that are gone: what had been applied when that was seen, and in which tick."""
+        self._spent: deque[tuple[int, TableMachine]] = deque()
+        """The machines of groups that have ended here, and until which tick they keep their rows."""
         self._dropped_ticks = round(DROPPED_S * 1000 / options.tick_ms)
         self._ticks = 0
         self._settled = False
@@ -366,6 +372,8 @@ class PartitionGroups:
         self._begin()
         if self._ended:
             self._remove_ended()
+        while self._spent and self._spent[0][0] <= self._ticks:
+            self._spent.popleft()[1].let_go()
         if not self._places:
             return
         for proposal in self._host.take_asked():
@@ -623,11 +631,15 @@ class PartitionGroups:
         if not self._host.empty_log(group) or not self._host.close_group(group):
             self._leaving.add(group)
             return False
-        del self._running[group]
+        self._retire(group)
         self._left.add(group)
-        self._blank.pop(group, None)
         remove_files(self._files, group, "tables")  # If it comes back, it gets them as it does any lost file.
         return True
+
+    def _retire(self, group: int) -> None:
+        """`group` runs here no more."""
+        self._spent.append((self._ticks + round(SPENT_S * 1000 / self._options.tick_ms), self._running.pop(group)))
+        self._blank.pop(group, None)
 
     def _change(self, group: int, changes: Sequence[Change]) -> None:
         if self.moving < MOVES_MAX:
@@ -671,8 +683,7 @@ class PartitionGroups:
         newest = self._host.core(0).snapshot
         for group, (index, since) in list(self._ended.items()):
             if group in self._running and self._host.close_group(group, dropped=True):
-                del self._running[group]
-                self._blank.pop(group, None)
+                self._retire(group)
             if group in self._running:
                 continue
             if newest is None or newest.index < index:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 import weakref
@@ -27,13 +28,19 @@ class Pool:
         self._started = started
         self._name = name
         self._most = most
-        self._work = _Work()
         self._ended = False
+        self._begin()
+
+    def _begin(self) -> None:
+        self._process = os.getpid()
+        self._work = _Work()
         weakref.finalize(self, self._work.jobs.put, None).atexit = False
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Have `job` done. After `end` the future has a UsageError."""
         future: Future[T] = Outcome()
+        if self._process != os.getpid():
+            self._begin()  # A forked child has none of the threads.
         work = self._work
         with work.lock:
             if self._ended:

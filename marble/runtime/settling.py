@@ -49,6 +49,11 @@ def is_completing() -> bool:
     return _here.completes
 
 
+def waits_for_room() -> bool:
+    """Whether the calling thread is held up by too many writes under way. A callback is not: its own thread makes the room."""
+    return not (_here.tells or _here.completes)
+
+
 class EngineFuture(Outcome):
     """One that an engine's thread ends, and therefore cannot wait for."""
 

@@ -30,8 +30,8 @@ from marble.node.node import GROUP
 from marble.replica.futures import Committed
 from marble.server.admission import check_change
 from marble.server.backup_actions import BackupActions, Waiter
-from marble.server.bodies import aligned, stamp_of
-from marble.server.call_changes import LEASE_BYTES_MAX, check_size, checked_transaction
+from marble.server.bodies import stamp_of
+from marble.server.call_changes import LEASE_BYTES_MAX, check_size, checked_lease, checked_transaction
 from marble.server.membership import check_node, decode_changes, members_to_json
 from marble.transport.port.authentication import authority, demand, may
 from marble.transport.port.relay import Authority, Relays
@@ -366,7 +366,7 @@ class Actions:
         return checked_transaction(context, self._backend, body, kind)
 
     def _lease(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        encoded = payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
+        encoded = checked_lease(context, self._backend, body)
         stamp = stamp_of(context)
 
         def act() -> bytes:

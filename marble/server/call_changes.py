@@ -16,13 +16,14 @@ import pyarrow as pa
 from marble.errors import InvariantError, MarbleError, UsageError
 from marble.fast_path._client_streams import ClientCalls
 from marble.lsm import payload
+from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import StepKind
 from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
 from marble.server.bodies import aligned
-from marble.transport.port.authentication import demand
+from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Ack, Stamp, encode_ack
 from marble.types import EntryKind
@@ -65,7 +66,7 @@ class CallChanges:
         demand(self._context, Access.WRITE, ANYWHERE)
         backend = self._backend if group == GROUP else self._backend.replica_of(group)
         if kind == EntryKind.LEASE:
-            data = payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
+            data = checked_lease(self._context, backend, body)
         elif kind in payload.TOGETHER:
             check_size(body, backend.entry_bytes_max)
             data = checked_transaction(self._context, backend, body, EntryKind(kind))
@@ -78,6 +79,19 @@ def check_size(body: bytes | pa.Buffer, limit: int) -> None:
     """Raise UsageError if a transaction is too large for an entry."""
     if len(body) > limit:
         raise UsageError(f"the transaction has {len(body):,} bytes, more than max_entry_size ({limit:,}): split it")
+
+
+def demand_leases(context: Any, group: int, machine: TableMachine) -> None:
+    """Raise ForbiddenError unless the caller may hold leases of `group`: those of a partition are for who writes one of its tables."""
+    names = [] if group == GROUP else [each.name for each in machine.tables()]
+    if not any(may(context, Access.WRITE, name) for name in names):
+        demand(context, Access.WRITE, names[0] if names else ANYWHERE)
+
+
+def checked_lease(context: Any, backend: LocalBackend, body: bytes | pa.Buffer) -> pa.Buffer:
+    """`body` as the payload of a LEASE, if its sender may."""
+    demand_leases(context, backend.group, backend.machine)
+    return payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
 
 
 def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:

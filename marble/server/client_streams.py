@@ -28,10 +28,10 @@ from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed, OfferStream
-from marble.server.call_changes import CallChanges
+from marble.server.call_changes import CallChanges, demand_leases
 from marble.server.call_reads import CallReads, or_elsewhere
 from marble.transport.port.authentication import demand
-from marble.transport.security.tokens import ANYWHERE, Access
+from marble.transport.security.tokens import Access
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
 
@@ -116,7 +116,10 @@ class _Lines:
         term, known_at = node.requests(group).leading_term, machine.applied_index
         used_us, sequence = machine.session_used_us(session), machine.last_sequence(session)
         info = LEASES if table == LEASES.id else machine.table(self._name or table)
-        demand(self._context, Access.WRITE, ANYWHERE if info is LEASES else info.name)
+        if info is LEASES:
+            demand_leases(self._context, group, machine)
+        else:
+            demand(self._context, Access.WRITE, info.name)
         if not term or used_us is None or info.id != table:
             return None
         plain = None

@@ -22,6 +22,7 @@ from marble.database import Backend
 from marble.database.rows import check_valid
 from marble.database.sql import described, read, run, run_each
 from marble.database.sql_changes import UPDATE_ATTEMPTS
+from marble.database.values import pieces
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
@@ -135,7 +136,9 @@ class FlightSql:
                 return flight.RecordBatchStream(given)  # What a change has returned.
             if not is_query(text):
                 raise UsageError("a change is made by GetFlightInfo or DoPut, and not again by its ticket")
-            return flight.RecordBatchStream(self._run(context, text, given))
+            rows = self._run(context, text, given)
+            # Drivers refuse large messages.
+            return flight.RecordBatchStream(pieces(rows.schema, rows.to_batches()).read_all())
         return flight.RecordBatchStream(self._catalog(context, name, command))
 
     def do_put(self, context: Any, command: bytes, reader: Any, writer: Any) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from typing import Any
 
 import pyarrow.flight as flight
@@ -20,8 +19,9 @@ from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.service import TablesService
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
-from marble.transport.wire.calls import GROUP_HEADER, CallHeaders
+from marble.transport.wire.calls import CallHeaders
 from marble.transport.wire.errors import to_flight_error
 from marble.web.monitoring import Monitoring
 
@@ -48,7 +48,8 @@ class GroupServices:
         self._backend = backend
         self._watch = watch
         self._credentials = credentials
-        self.main = TablesService(backend, watch, credentials, sql, partitions)
+        self._clients = ClientPool(credentials)
+        self.main = TablesService(backend, watch, credentials, self._clients, sql, partitions)
         self._lock = threading.Lock()
         self._services: dict[int, tuple[object, TablesService]] = {}
         self._stopped = False
@@ -131,13 +132,15 @@ class GroupServices:
         if known is not None and known[0] is machine:
             return known[1]
         with self._lock:
-            known = self._services.pop(group, None)
-            if known is not None and known[0] is not machine:
-                known[1].stop()
-                known = None
+            machines = self._backend.node.machines
+            for ended in [each for each, (its, _) in self._services.items() if machines.get(each) is not its]:
+                self._services.pop(ended)[1].stop()
+            known, machine = self._services.get(group), machines.get(group)
             if machine is None:
                 raise self._elsewhere(group)
-            service = self._make(group) if known is None else known[1]
+            if known is not None:
+                return known[1]
+            service = self._make(group)
             if self._stopped:
                 service.stop()
             self._services[group] = machine, service
@@ -145,10 +148,8 @@ class GroupServices:
 
     def _make(self, group: int) -> TablesService:
         # What it hands on to the leader is for the same group.
-        header = GROUP_HEADER, str(group)
-        return TablesService(
-            self._backend.replica_of(group), self._watch, lambda: replace(self._credentials(), headers=(header,))
-        )
+        clients = GroupClients(self._clients, group)
+        return TablesService(self._backend.replica_of(group), self._watch, self._credentials, clients)
 
     def _elsewhere(self, group: int) -> MarbleError:
         """Why this node does not answer for `group`."""

@@ -79,6 +79,8 @@ class Replicas:
             return None
         known = every.get(group)
         if known is None or known[0] is not machine:
+            for ended in every.copy().keys() - backend.node.machines.keys():
+                every.pop(ended, None)
             try:
                 every[group] = known = machine, backend.replica_of(group)
             except UnavailableError:
@@ -177,6 +179,8 @@ class NodeClient(RemoteBackend):
         return None if client is None else NodeWriter(table, self._leader, client, self._pending, self._writes)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+        if is_telling():
+            return self.change([TableChange(EntryKind.WRITE, table, batch)])
         written = self._ordered(EntryKind.WRITE, table).write(batch)
         self._pending.add(written)
         return written
@@ -365,8 +369,9 @@ class NodeClient(RemoteBackend):
         """Take no more writes; those that are under way may take so long."""
         with self._lock:
             writes = list(self._writes.values())
+        deadline = time.monotonic() + timeout_s
         for each in writes:
-            each.stop(timeout_s)
+            each.stop(max(0.0, deadline - time.monotonic()))
 
 
 class _Followed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from typing import Final
@@ -35,6 +36,8 @@ class NodePartition(NodeClient, RemotePartition):
         What is known of the nodes elsewhere, too.
     clients
         The connections to them.
+    options
+        Deadlines.
     """
 
     def __init__(
@@ -44,9 +47,10 @@ class NodePartition(NodeClient, RemotePartition):
         endpoints: Collection[str],
         presence: Presence,
         clients: ClientPool,
+        options: ClientOptions,
     ) -> None:
         self._group = group
-        super().__init__(replicas, [*endpoints], ClientOptions(), None, presence, GroupClients(clients, group))
+        super().__init__(replicas, [*endpoints], options, None, presence, GroupClients(clients, group))
 
     def drop_table(self, table: TableInfo) -> int:
         client = super().drop_table
@@ -60,10 +64,10 @@ class NodePartition(NodeClient, RemotePartition):
     def close(self) -> None:
         """It ends with the server."""
 
-    def stop(self) -> None:
-        """Close it in `END_S`."""
-        self._stop_writes(END_S)
-        self.close_within(END_S)
+    def stop(self, deadline: float) -> None:
+        """Close it by `deadline` (``time.monotonic()``)."""
+        self._stop_writes(max(0.0, deadline - time.monotonic()))
+        self.close_within(max(0.0, deadline - time.monotonic()))
 
 
 class PartitionClients:
@@ -77,11 +81,18 @@ class PartitionClients:
         Where the nodes of the cluster are now.
     credentials
         What this process brings to other nodes.
+    options
+        Deadlines.
     """
 
     def __init__(
-        self, replicas: Replicas, endpoints: Callable[[], Collection[str]], credentials: Callable[[], Credentials]
+        self,
+        replicas: Replicas,
+        endpoints: Callable[[], Collection[str]],
+        credentials: Callable[[], Credentials],
+        options: ClientOptions,
     ) -> None:
+        self._options = options
         self._replicas = replicas
         self._endpoints = endpoints
         self._lock = threading.Lock()
@@ -98,7 +109,7 @@ class PartitionClients:
             found = self._partitions.get(group)
             if found is None:
                 found = self._partitions[group] = NodePartition(
-                    self._replicas, group, self._others(), self._presence, self._clients
+                    self._replicas, group, self._others(), self._presence, self._clients, self._options
                 )
                 found.share(self._streams, group)
             return found
@@ -117,7 +128,8 @@ class PartitionClients:
         """Close all. Idempotent."""
         with self._lock:
             partitions, self._partitions = self._partitions or {}, None
+        deadline = time.monotonic() + END_S
         for partition in partitions.values():
-            partition.stop()
+            partition.stop(deadline)
         self._streams.close()
         self._clients.close()

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from marble._core.sstable import BlockCache
+from marble.client.client import ClientOptions
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.errors import UnavailableError
 from marble.lsm.files import TableFiles
@@ -104,6 +105,7 @@ def _partitions(backend: LocalBackend, watched: WatchedSecurity, token: Callable
         Replicas(backend),
         lambda: backend.node.endpoints.values(),
         lambda: replace(watched.relay_credentials(), token=token),
+        ClientOptions(),
     )
 
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import os
-import weakref
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -30,7 +29,6 @@ import pyarrow as pa
 from marble._core.entry_batch import Proposal
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
 from marble.database import Database
-from marble.database.partitions import Partitions
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -38,7 +36,7 @@ from marble.node.local import LocalBackend, check_all_here
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
 from marble.server.running import STOP_GRACE_S, RunningServer
-from marble.server.server_tables import LeaderTables, ServerTables
+from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTables
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
 from marble.types import Change, ChangeKind, EntryKind, Members, Role, Transition
 from marble.web.health import Check
@@ -154,7 +152,7 @@ class RaftServer:
         self._config: RaftClusterConfig | None = None
         self._options: NodeOptions | None = None
         self._running: RunningServer | None = None
-        self._partitions: weakref.WeakValueDictionary[int, Partitions] = weakref.WeakValueDictionary()
+        self._databases: dict[type[LeaderTables], ServerDatabase] = {}
         """Of the databases that it has given out."""
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -271,9 +269,8 @@ class RaftServer:
         started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED
         if started and self._running is not None:
             self._running.stop(timeout_s)
-            for known in self._partitions.valuerefs():
-                if (partitions := known()) is not None:
-                    partitions.end_threads()
+            for database in [*self._databases.values()]:
+                database.end_threads()
 
     def __enter__(self) -> RaftServer:
         return self
@@ -375,18 +372,16 @@ class RaftServer:
 
         Tables of this node alone (``create_table(..., replicated=False)``) need no leader.
         """
-        return self._database_of(ServerTables(self._started("database"), self._machine))
+        return self._database_of(ServerTables)
 
     @property
     def leader_database(self) -> Database:
         """As `database`, but tables without partitions are changed only while this node leads: else NotLeaderError, and nothing is done."""
-        return self._database_of(self.backend)
+        return self._database_of(LeaderTables)
 
-    def _database_of(self, backend: LocalBackend) -> Database:
-        """One whose threads end with this server: who writes ``server.database.table(…)`` has nothing to close."""
-        made = Database(backend)
-        self._partitions[id(made._partitions)] = made._partitions
-        return made
+    def _database_of(self, tables: type[LeaderTables]) -> Database:
+        running, known = self._started("database"), self._databases.get(tables)
+        return known or self._databases.setdefault(tables, ServerDatabase(tables(running, self._machine)))
 
     @property
     def backend(self) -> LocalBackend:

@@ -14,7 +14,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 import pyarrow as pa
 
 from marble.client.client import known_to_leader
-from marble.database import Backend
+from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
 from marble.errors import MarbleError, NotLeaderError
 from marble.lsm.machine import TableMachine
@@ -30,6 +30,17 @@ from marble.transport.wire.json_values import encode_json
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class ServerDatabase(Database):
+    """One that all users of a server share, since it keeps the order of their writes into partitions."""
+
+    def close(self) -> None:
+        """It ends with the server."""
+
+    def end_threads(self) -> None:
+        """The server has stopped."""
+        self._partitions.end_threads()
 
 
 class LeaderTables(LocalBackend):
@@ -85,7 +96,7 @@ def _of_catalog(method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[C
 
 
 class ServerTables(LeaderTables):
-    """All are changed whoever leads, in one order for all databases of this process."""
+    """All are changed whoever leads, in the order of the calls."""
 
     def __init__(self, running: RunningServer, machine: TableMachine) -> None:
         super().__init__(running, machine)

@@ -59,10 +59,11 @@ from marble.server.flight_sql import ACTIONS as SQL_ACTIONS
 from marble.server.flight_sql import FlightSql
 from marble.server.plain_writes import PlainWrites
 from marble.server.write_streams import WriteStreams, abroad, chunks_of
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.port.acks import Acks
 from marble.transport.port.authentication import demand, demand_lasting, may
 from marble.transport.port.relay import Authority, Relays
-from marble.transport.security.files import PLAIN, Credentials
+from marble.transport.security.files import Credentials
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as wire
@@ -158,6 +159,8 @@ class TablesService:
         The node and its tables.
     watch
         Knows how the node is.
+    credentials, clients
+        What this node brings to others, and its connections to them.
     sql
         What queries may take. None: there are none.
     partitions
@@ -168,7 +171,8 @@ class TablesService:
         self,
         backend: LocalBackend,
         watch: Monitoring,
-        credentials: Callable[[], Credentials] = lambda: PLAIN,
+        credentials: Callable[[], Credentials],
+        clients: ClientPool | GroupClients,
         sql: SqlConfig | None = None,
         partitions: CallerPartitions | None = None,
     ) -> None:
@@ -179,7 +183,7 @@ class TablesService:
         self._machine = backend.machine
         self._timeout_s = backend.node.options.propose_timeout_s
         self._calls = CallMetrics(backend.node.metrics)
-        self._relays = Relays(self._find_leader, self._timeout_s, credentials, backend.node.metrics.failures)
+        self._relays = Relays(self._find_leader, self._timeout_s, clients, backend.node.metrics.failures)
         self._stopped: Future[None] = Future()
         self._lock = threading.Lock()
         self._streams = OpenStreams(STREAMS_MAX, "streams")

@@ -51,13 +51,28 @@ class WorkerTables(NodeClient):
         self._config = config
         places = [address for place in config.endpoints.values() for address in addresses_of(place)]
         super().__init__(Replicas(), places, options, credentials)
-        self._partitions = PartitionClients(self._near, self._tracker.candidates, credentials)
+        self._partitions = PartitionClients(self._near, self._nodes_heard_of, credentials, options)
+        self._gather_bytes_max = config.max_entry_size // 2  # No other node may ever be asked.
         self.ending: Callable[[float], object] = lambda timeout_s: None
         """Ends what else there is for this database, within so many seconds."""
 
     def attach(self, server: RaftServer | None) -> None:
         """The node of this process runs, or does no longer."""
+        self._nodes_heard_of()
         self._near.take(None if server is None else server.backend)
+
+    def _nodes_heard_of(self) -> list[str]:
+        """Where nodes are, also by what the own one knows: the configuration may name no other, and it may be removed."""
+        if (own := self._near.backend) is not None:
+            self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *own.node.endpoints.values())))
+        return self._tracker.candidates()
+
+    def _replicas(self, consistency: str) -> None:
+        """Any: all that the configuration names may be gone."""
+
+    def _look_around(self) -> None:
+        self._nodes_heard_of()
+        super()._look_around()
 
     def alter_table(self, table: TableInfo, change: Alteration) -> TableInfo:
         self.settle()

@@ -22,7 +22,7 @@ from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
 from marble.database.sql_columns import Read
 from marble.database.window import outcome
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -73,8 +73,7 @@ class Caller:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stack.close()
-        # These say that nothing was done, and the first two that the call may be repeated.
-        if self._index is not None and isinstance(error, UnavailableError | NotLeaderError | UsageError):
+        if self._index is not None and isinstance(error, (*REFUSALS, UsageError)):
             told = UsageError if isinstance(error, UsageError) else OutcomeUnknownError
             raise told(f"the call has changed some of its rows, and could not go on: {error}") from error
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pytest
-from server.cluster import WAIT_S, Cluster
+from server.cluster import WAIT_S, Cluster, eventually, free_endpoints
 
 import marble
 import marble.database.sql_changes as sql_changes
@@ -89,3 +89,23 @@ def test_a_table_is_restored(url: str, tmp_path: Path) -> None:
         source.checkpoint(tmp_path / "backup")
         assert main(["restore", str(tmp_path / "backup"), url, "--table", "saved"]) == 0
         assert db.table("saved").scan().to_table() == ROWS
+
+
+def test_a_worker_that_asks_no_other_node_cuts_its_writes(tmp_path: Path) -> None:
+    config = marble.RaftClusterConfig("alone", free_endpoints(1), max_entry_size=LIMIT)
+    with marble.serve(config, tmp_path) as db:
+        db.create_table("t", ROWS.schema, ["k"])
+    with marble.serve(config, tmp_path) as db:
+        eventually(db._backend._leader, "the lead")
+        table = db.table("t")
+        table.write(ROWS)
+        assert table.count_rows() == COUNT
+
+
+def test_results_of_flight_sql_come_in_messages_that_drivers_take(cluster: Cluster) -> None:
+    with (
+        adbc.connect(f"grpc://{cluster.config.endpoints[1]}", autocommit=True) as connection,
+        connection.cursor() as cursor,
+    ):
+        cursor.execute("select range as n, repeat('x', 1000) as text from range(30000)")
+        assert cursor.fetch_arrow_table()["n"].to_pylist() == list(range(30000))

@@ -50,9 +50,12 @@ warnings.simplefilter("ignore", DeprecationWarning)
 db = marble.connect(sys.argv[1])
 table = db.create_table("t", pa.schema([("id", pa.int64())]), ["id"])
 table.write(pa.table({"id": [1]}))
+parts = db.create_table("p", table.schema, ["id"], partitions=3)
+parts.scan().to_table()
 child = os.fork()
 if child == 0:
-    for use in (lambda: marble.connect(sys.argv[1]), lambda: table.get(1), lambda: table.write(pa.table({"id": [2]}))):
+    uses = lambda: marble.connect(sys.argv[1]), lambda: table.get(1), lambda: table.write(pa.table({"id": [2]}))
+    for use in (*uses, parts.count_rows, parts.scan().to_table):
         try:
             use()
         except UsageError as error:

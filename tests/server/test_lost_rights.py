@@ -5,17 +5,20 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
+import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pytest
 from server.cluster import free_endpoints
 from transport.pki import Files
 
 import marble
-from marble.config import RaftClusterConfig, SecurityConfig
+from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
+from marble.database.outcomes import PartialOutcomes
 from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
 from marble.runtime.metrics import Metrics
 from marble.transport.security.reloading import WatchedSecurity
@@ -38,7 +41,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
     tokens = files.tokens(STAYS + LEAVES)
     endpoints = free_endpoints(1)
     security = SecurityConfig(tokens=tokens, secret_file=files.secret())
-    server = marble.create_raft_server(data_dir=tmp_path / "node", node_id=1, security=security)
+    server = marble.create_raft_server(data_dir=tmp_path / "node", node_id=1, security=security, sql=SqlConfig())
     server.initialize(RaftClusterConfig("rights", endpoints, election_timeout_ms=500, heartbeat_interval_ms=50))
     server.start()
     with server:
@@ -49,7 +52,7 @@ def rows(*ids: int) -> pa.RecordBatch:
     return pa.record_batch([pa.array(ids, pa.int64())], schema=SCHEMA)
 
 
-def error_of(act: Callable[[], object], kind: type[Exception]) -> str:
+def error_of(act: Callable[[], object], kind: type[Exception] | tuple[type[Exception], ...]) -> str:
     """What `act`, which is done again and again, raises in the end."""
     end = time.monotonic() + DEADLINE_S
     while time.monotonic() < end:
@@ -89,6 +92,77 @@ def test_writes_and_changes_end_with_the_rights(
         for each in range(50):
             mine.write(rows(each + 50))
         assert mine.count_rows() in (150, 151)
+
+
+def take_back(node: Node, token: str, then: str) -> None:
+    """Returns when the node has read a file of tokens in which `token` may not use table ``t``."""
+    with marble.connect(node.url, token=token) as db:
+        table = db.table("t")
+        node.tokens.write_text(then)
+        error_of(lambda: table.get(0), (UnauthenticatedError, ForbiddenError))
+
+
+def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
+    with marble.connect(node.url, token=ADMIN) as ops:
+        table = ops.create_table("t", SCHEMA, key=["id"])
+
+        def batches() -> Iterator[pa.RecordBatch]:
+            while not table.count_rows():  # The driver holds some back.
+                yield rows(1)
+            take_back(node, LEAVER, STAYS)
+            yield rows(2)
+
+        header = {"adbc.flight.sql.authorization_header": f"Bearer {LEAVER}"}
+        with adbc.connect(node.url, db_kwargs=header, autocommit=True) as connection, connection.cursor() as cursor:
+            stream = pa.RecordBatchReader.from_batches(SCHEMA, batches())
+            with pytest.raises(adbc.Error, match=r"some of its rows.*taken back"):
+                cursor.adbc_ingest("t", stream, mode="append")
+        assert table.count_rows() == 1
+
+
+def test_who_follows_changes_goes_on_with_his_next_token(node: Node, tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text(LEAVER)
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token_file=file) as follower:
+        table = ops.create_table("t", SCHEMA, key=["id"], keep_before=True)
+        with follower.table("t").changes(before=True) as changes:
+            for each in range(10):
+                if each == 5:
+                    file.write_text(ADMIN)
+                    take_back(node, LEAVER, STAYS)
+                table.write(rows(each))
+                assert next(changes)["id"].to_pylist() == [each]
+
+
+def test_the_lease_of_a_partition_ends_with_the_right_to_its_tables(node: Node) -> None:
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as leaver:
+        ops.create_table("t", SCHEMA, key=["id"], partitions=2)
+        table = leaver.table("t")
+        with leaver.lease("work", table=table, partition=1, ttl_s=1) as held:
+            take_back(node, LEAVER, STAYS + LEAVES + 'tables = ["other"]\n')
+            with ops.lease("work", table="t", partition=1, timeout_s=DEADLINE_S) as taken:
+                assert taken.token > held.token
+        with pytest.raises(ForbiddenError, match="table 't'"):
+            leaver.lease("work", table=table, partition=1).__enter__()
+
+
+def test_finding_a_table_with_its_indexes_needs_no_right_to_make_them(node: Node) -> None:
+    schema = SCHEMA.append(pa.field("name", pa.string()))
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as writer:
+        for db in (ops, writer):
+            assert db.create_table("t", schema, ["id"], index=["name"], exist_ok=True).info.indexes == (("name",),)
+
+
+@pytest.mark.parametrize("refusal", [UnauthenticatedError, ForbiddenError])
+def test_a_refusal_by_one_partition_does_not_say_that_nothing_was_written(refusal: type[Exception]) -> None:
+    answers: list[Future[int]] = [Future(), Future()]
+    outcome = PartialOutcomes("t", len(answers))
+    for number, answer in enumerate(answers):
+        outcome.wait_for(number, answer)
+    answers[0].set_result(7)
+    answers[1].set_exception(refusal("not you"))
+    with pytest.raises(OutcomeUnknownError, match=r"1 of 2 partitions have done their part.*not you"):
+        outcome.result(0)
 
 
 @pytest.mark.parametrize("half", ["", STAYS, STAYS + LEAVES], ids=["nothing", "a token less", "more rights"])

@@ -128,3 +128,15 @@ def test_it_goes_on_when_the_leader_is_gone_and_ends_with_its_own_node(make_clus
     cluster.stop_node(follower)
     with pytest.raises(UnavailableError, match="has stopped"):
         table.write(rows(2, 3))
+
+
+def test_writes_into_partitions_keep_their_order_however_often_the_database_is_asked_for(shared: Cluster) -> None:
+    server = shared.servers[shared.follower()]
+    server.database.create_table("asked_anew", SCHEMA, ["id"], partitions=2)
+    with server.database as db:  # Who closes it leaves it to the others.
+        early = db.table("asked_anew")
+    for _ in range(20):
+        sent = [early.write_async(rows(0, 4, f"early{number}")) for number in range(10)]
+        server.database.table("asked_anew").write(rows(0, 4, "late"))
+        assert all(each.result(WAIT_S) for each in sent)
+        assert early.get(1) == {"id": 1, "name": "late1"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -11,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from server.cluster import SCHEMA, eventually, free_endpoints
+from server.cluster import SCHEMA, eventually, free_endpoints, rows
 
 import marble
 from marble.client.admin import ClusterAdmin
-from marble.errors import UsageError
+from marble.commands.cli import main
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.node.node import Node
 from marble.server.worker_node import ADD_ATTEMPTS, WorkerNode
 
@@ -294,3 +296,46 @@ def test_mistakes_are_named(tmp_path: Path) -> None:
             db.create_table("own", SCHEMA, ["id"], replicated=False)
     with pytest.raises(UsageError, match="closed"):
         db.tables()
+
+
+def test_the_first_worker_goes_on_when_its_partitions_and_its_node_have_gone(tmp_path: Path) -> None:
+    endpoints = free_endpoints(2)
+    with ExitStack() as stack:
+
+        def worker(node: int) -> marble.Database:
+            config = marble.RaftClusterConfig("grown", endpoints[:node], **TIMES)
+            return stack.enter_context(marble.serve(config, tmp_path, node=node, first=1))
+
+        first = worker(1)
+        tables = [
+            first.create_table(f"t{count}", SCHEMA, ["id"], partitions=count, replicas=count and 1)
+            for count in (None, 2)
+        ]
+        for table in tables:
+            table.write(rows(0, 10))
+        worker(2)
+        with ClusterAdmin(f"grpc://{endpoints[1]}") as admin:
+            eventually(lambda: len(admin.members().members.voters) == 2, "the second voter")
+        assert main(["members", f"grpc://{endpoints[1]}", "--drain", "1", "--remove", "1"]) == 0
+        eventually(lambda: node_of(first) is None, "the end of the first node")
+        for table in tables:
+            assert table.scan(consistency="local").count_rows() == 10
+            table.write(rows(10, 11))
+            assert table.count_rows() == 11
+
+
+def test_without_a_majority_writes_into_partitions_end_in_time_and_so_does_the_worker(
+    config: marble.RaftClusterConfig, tmp_path: Path
+) -> None:
+    with marble.serve(config, tmp_path, timeout_s=3) as db:
+        with marble.serve(config, tmp_path) as other, marble.serve(config, tmp_path):
+            other.create_table("t", SCHEMA, ["id"], partitions=24)
+            table = db.table("t")
+            table.write(rows(0, 200))
+        begun = time.monotonic()
+        with pytest.raises((UnavailableError, OutcomeUnknownError)):
+            table.write(rows(0, 200))
+        assert time.monotonic() - begun < 20
+        table.write_async(rows(0, 200))
+        begun = time.monotonic()
+    assert time.monotonic() - begun < 20

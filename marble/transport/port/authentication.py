@@ -177,13 +177,21 @@ class CallIdentity(fl.ServerMiddleware):  # type: ignore[misc]  # pyarrow has no
         self._certificate = ""
 
     def principal(self, context: fl.ServerCallContext) -> Principal:
-        """The client that calls. Raises UnauthenticatedError for a node that only said that it is one, and for strangers."""
+        """The client that calls, with its rights of now. Raises UnauthenticatedError for a node that only said that it is one, and for
+        strangers."""
         if self._principal is None:
             if self._security.tokens is None:
                 self._principal = ANYONE
             else:
                 self._certificate = _name_of(context)
                 self._principal = self._authenticator.by_certificate(self._security, self._certificate)
+        return self._principal_now()
+
+    def _principal_now(self) -> Principal:
+        assert self._principal is not None
+        self._security, self._principal = self._authenticator.holder_now(
+            self._principal, self._security, self._bearer, self._certificate
+        )
         return self._principal
 
     @property
@@ -199,12 +207,8 @@ class CallIdentity(fl.ServerMiddleware):  # type: ignore[misc]  # pyarrow has no
         self._demand(self.principal(context), access, table)
 
     def demand_still(self, access: Access, table: str | None) -> None:
-        """As `demand`, which came first, by what the files say now. On any thread, also after the call's handler has returned."""
-        assert self._principal is not None
-        self._security, self._principal = self._authenticator.holder_now(
-            self._principal, self._security, self._bearer, self._certificate
-        )
-        self._demand(self._principal, access, table)
+        """As `demand`, which came first. On any thread, also after the call's handler has returned."""
+        self._demand(self._principal_now(), access, table)
 
     def _demand(self, principal: Principal, access: Access, table: str | None) -> None:
         try:

@@ -25,9 +25,8 @@ from marble.errors import NotLeaderError, OutcomeUnknownError, ProtocolError, Un
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.main_thread import beside
 from marble.runtime.threads import Thread
-from marble.transport.link.pool import ClientPool
+from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.port.relayed_writes import RelayedWrites
-from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import CallOptions, call_options
 from marble.transport.wire.errors import from_flight_error
@@ -83,8 +82,8 @@ class Relays:
         Waits up to the given seconds for a leader; its endpoint, or None.
     timeout_s
         Deadline of a call, and of each batch of a stream.
-    credentials
-        What this node brings to others.
+    clients
+        The connections to other nodes, which end with `stop` unless groups share them.
     failures
         Where it shows that the watch over the streams fails.
     """
@@ -93,13 +92,13 @@ class Relays:
         self,
         find_leader: Callable[[float], str | None],
         timeout_s: float,
-        credentials: Callable[[], Credentials] = lambda: PLAIN,
+        clients: ClientPool | GroupClients,
         failures: CurrentFailures | None = None,
     ) -> None:
         self.timeout_s = timeout_s
         self._find_leader = find_leader
         self._lock = threading.Lock()
-        self._clients = ClientPool(credentials)
+        self._clients = clients
         self._streams: set[RelayStream] = set()
         self._actions: set[threading.Event] = set()
         """What ends the wait for each one that is under way."""

@@ -1,0 +1,34 @@
+"""Partitions that have ended at a node leave neither rows nor connections behind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from server.cluster import SCHEMA, Cluster, eventually, rows
+
+import marble
+from marble.lsm.machine import TableMachine
+
+
+def test_tables_that_come_and_go_cost_a_node_nothing(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3)
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    machines: list[TableMachine] = []
+    for _ in range(4):
+        with marble.connect(url) as db:
+            table = db.create_table("t", SCHEMA, ["id"], partitions=4)
+            table.write(rows(0, 100))
+            groups = [table.info.group(number) for number in range(4)]
+        nodes = [server.backend.node for server in cluster.servers.values()]
+        for server in cluster.servers.values():
+            assert server.database.table("t").count_rows() == 100
+        machines += [node.machines[group] for node in nodes for group in groups if group in node.machines]
+        with marble.connect(url) as db:  # It has used no partition, and tells none.
+            db.drop_table("t")
+        eventually(lambda: not any(group in node.machines for node in nodes for group in groups), "their end")  # noqa: B023
+    assert len(machines) >= 32
+    eventually(lambda: not any(machine.table_bytes for machine in machines), "machines without rows")
+    for server in cluster.servers.values():
+        running = server._running
+        assert len(running.groups._services) <= 4
+        assert len(running.partitions._replicas._known) <= 5
