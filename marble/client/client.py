@@ -198,7 +198,8 @@ class RemoteBackend:
         self.timeout_s: float | None = options.timeout_s
         """See `marble.runtime.deadlines.in_time`."""
         self._lock = threading.Lock()
-        self._clients = clients or ClientPool(credentials or options.credentials.current)
+        self._owns_clients = clients is None
+        self._clients = clients or GroupClients(ClientPool(credentials or options.credentials.current), 0)
         self._puts: dict[tuple[int, str], WriteStream] = {}
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
         self._closed = Event()
@@ -387,6 +388,7 @@ class RemoteBackend:
 
     def _learn(self, status: dict[str, Any]) -> None:
         self._tracker.learn(status)
+        self._clients.pool.meet(status.get("incarnations", {}))
         self._gather_bytes_max = status.get("max_entry_size", 0) // 2
 
     # -- catalog and actions -------------------------------------------------------------------------------------------
@@ -428,13 +430,12 @@ class RemoteBackend:
         assert table.partitioning is not None
         nodes = self._nodes()
         voters = [nodes[str(node)] for node in table.partitioning.voters[number] if str(node) in nodes]
-        assert isinstance(self._clients, ClientPool)
         self._start_watch()  # It hears of new nodes for all partitions.
         made = RemotePartition(
             voters or list(nodes.values()),
             self._options,
             presence=self._tracker.presence,
-            clients=GroupClients(self._clients, table.group(number)),
+            clients=GroupClients(self._clients.pool, table.group(number)),
         )
         made.share(self._call_streams, table.group(number))
         return made
@@ -895,7 +896,8 @@ class RemoteBackend:
         self._own_calls.close()
         self._closed.set()
         self._watchdog.join()
-        self._clients.close()
+        if self._owns_clients:
+            self._clients.pool.close()
 
     def leave(self) -> None:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""

@@ -28,7 +28,7 @@ from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
-from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.link.pool import GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S
 from marble.transport.stream.writes import WriteStream
@@ -73,7 +73,7 @@ class StreamWatchdog:
     def __init__(
         self,
         tracker: EndpointTracker,
-        clients: ClientPool | GroupClients,
+        clients: GroupClients,
         closed: threading.Event,
         puts: Callable[[], Sequence[WriteStream]],
         refresh: Callable[[], None] | None,

@@ -483,9 +483,13 @@ class TableMachine:
                 PublishedState(applied_index, self._time_us, len(self._sessions), self._catalog, tables)
             )
 
-    def jump(self, index: int) -> None:
-        """Go on behind entry `index`, as if all up to there had done nothing: whoever knows something of an older one asks anew."""
+    def jump(self, index: int, ids: int = 0) -> None:
+        """Go on behind entry `index`, as if all up to there had done nothing: whoever knows something of an older one asks anew.
+
+        So many `ids` of tables are passed over.
+        """
         check(index > self.applied_index, f"entry {index} is not behind applied index {self.applied_index}")
+        self._catalog = replace(self._catalog, next_id=self._catalog.next_id + ids)
         if self._dated_from:
             self._dated_from = index
         self._publish(index)

@@ -735,6 +735,7 @@ class Node:
 
     def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
+        status["incarnations"] = self.incarnations.texts(self.options.node_id, map(int, status["nodes"]))
         if brief:
             return status
         status["table_bytes"] = sizes_of(driver.machine)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from marble._core.checksum import xxh3_64
@@ -166,6 +166,16 @@ class PeerIncarnations:
         self._told: dict[int, int] = {}
         self._refused = metrics.counter("transport_incarnations_refused")
         self._met = read_incarnations(files) if files.exists(INCARNATIONS_FILE) else {}
+
+    @property
+    def text(self) -> str:
+        """This node's own, as it is written."""
+        return _format(self.incarnation)
+
+    def texts(self, own: int, nodes: Iterable[int]) -> dict[str, str]:
+        """Those of `nodes` that are known, by their ids, for a status. `own`: which of them this one is."""
+        known = {**self._met, own: self.incarnation}
+        return {str(node): _format(known[node]) for node in nodes if node in known}
 
     def knows(self, node: int) -> bool:
         """Whether `node` was ever met."""

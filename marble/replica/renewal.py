@@ -22,6 +22,9 @@ from marble.types import EntryKind, Members, SnapshotMeta
 GAP: Final = 1 << 40
 """More entries than any cluster writes between a backup and its end: 35 years of a thousand a second."""
 
+ID_GAP: Final = 4096
+"""The same for ids of tables, by which clients that live on name them. Ids of tables with partitions last for a thousand restores."""
+
 
 def has_commands(rows: Iterable[pa.RecordBatch], entries: Iterable[pa.RecordBatch]) -> bool:
     """Whether a program has operations of its own in a group: only its own machine can apply these, so they must stay as they are."""
@@ -52,7 +55,7 @@ def renew(
     for batch in entries:
         machine.apply(batch)
     index = machine.applied_index + GAP
-    machine.jump(index)
+    machine.jump(index, ID_GAP if group == 0 else 0)
     store = SnapshotStore(files, group)
     store.write(SnapshotMeta(index, term, members), places, machine.capture().batches())
     machine.collect(store.kept)

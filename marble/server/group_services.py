@@ -1,6 +1,7 @@
 """A client's call for the group that it names: group 0 has all tables but those with partitions, of which each has a group of its own.
 
 Rule 1: a node that does not hold a partition says who does. It never answers for it.
+Rule 2: a client that has outlived its cluster is refused by the next one at that address.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageEr
 from marble.model.partitioning import partition_of
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
+from marble.replica.renewal import GAP
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.service import TablesService
 from marble.transport.link.pool import ClientPool, GroupClients
@@ -49,7 +51,7 @@ class GroupServices:
         self._watch = watch
         self._credentials = credentials
         self._clients = ClientPool(credentials)
-        self.main = TablesService(backend, watch, credentials, self._clients, sql, partitions)
+        self.main = TablesService(backend, watch, credentials, GroupClients(self._clients, GROUP), sql, partitions)
         self._lock = threading.Lock()
         self._services: dict[int, tuple[object, TablesService]] = {}
         self._stopped = False
@@ -68,6 +70,7 @@ class GroupServices:
             services = [service for _, service in self._services.values()]
         for service in services:
             service.stop()
+        self._clients.close()
 
     def end_streams(self) -> None:
         """See `TablesService.end_streams`."""
@@ -118,13 +121,27 @@ class GroupServices:
     def _of(self, context: Any) -> TablesService:
         """Who answers this call. Raises the Flight error that its client is told."""
         headers: CallHeaders | None = context.get_middleware(CallHeaders.KEY)
-        if headers is None or not headers.groups:
+        if headers is None:
             return self.main
         try:
+            self._check_known(headers)
             group = headers.group()
             return self.main if group == GROUP else self._service(group)
         except MarbleError as error:
             raise to_flight_error(error) from None
+
+    def _check_known(self, headers: CallHeaders) -> None:
+        """Raise unless this node is the one that the caller knows. His sessions and his ids of tables would mean those of others."""
+        node, applied = self._backend.node, self._backend.machine.applied_index
+        own = node.options.node_id
+        # A restored cluster gives out no number again.
+        if headers.incarnation(own) in (None, node.incarnations.text) or applied >= GAP:
+            return
+        if not applied:
+            raise UnavailableError(f"the data directory of node {own} was replaced by an empty one: ask another node")
+        raise UsageError(
+            f"node {own} has begun anew with an empty directory, in another cluster than this connection was made to: connect again"
+        )
 
     def _service(self, group: int) -> TablesService:
         machine = self._backend.node.machines.get(group)

@@ -13,6 +13,7 @@ from marble.client.client import ClientOptions, RemotePartition
 from marble.client.endpoints import Presence
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
+from marble.node.node import GROUP
 from marble.server.node_client import NodeClient, Replicas
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
@@ -99,7 +100,7 @@ class PartitionClients:
         self._partitions: dict[int, NodePartition] | None = {}
         self._presence = Presence(endpoints)
         self._clients = ClientPool(credentials)
-        self._streams = CallStreams(self._clients.get)
+        self._streams = CallStreams(GroupClients(self._clients, GROUP).get)
 
     def get(self, group: int) -> NodePartition:
         """A partition's group. Raises UnavailableError after `stop`."""

@@ -59,7 +59,7 @@ from marble.server.flight_sql import ACTIONS as SQL_ACTIONS
 from marble.server.flight_sql import FlightSql
 from marble.server.plain_writes import PlainWrites
 from marble.server.write_streams import WriteStreams, abroad, chunks_of
-from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.link.pool import GroupClients
 from marble.transport.port.acks import Acks
 from marble.transport.port.authentication import demand, demand_lasting, may
 from marble.transport.port.relay import Authority, Relays
@@ -172,7 +172,7 @@ class TablesService:
         backend: LocalBackend,
         watch: Monitoring,
         credentials: Callable[[], Credentials],
-        clients: ClientPool | GroupClients,
+        clients: GroupClients,
         sql: SqlConfig | None = None,
         partitions: CallerPartitions | None = None,
     ) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 import pyarrow.flight as fl
@@ -17,13 +17,16 @@ import pyarrow.flight as fl
 from marble.config import parse_endpoint
 from marble.errors import UnavailableError
 from marble.transport.security.files import PLAIN, Credentials
-from marble.transport.wire.calls import CallOptions, connect
+from marble.transport.wire.calls import GROUP_HEADER, INCARNATIONS_HEADER, CallOptions, connect
 
 LOOK_S: Final = 1.0
 """How old the knowledge may be that one of several addresses takes connections."""
 
 ANSWER_S: Final = 0.5
 """How long an address may take to accept a connection before the next one is tried."""
+
+NODES_KNOWN_MAX: Final = 128
+"""Of so many nodes, those heard of last, a call says which they were. Headers are limited to 8 KiB."""
 
 
 class ClientPool:
@@ -43,6 +46,16 @@ class ClientPool:
         self._chosen: dict[str, tuple[str, float]] = {}
         self._called: dict[str, str] = {}
         self._closed = False
+        self._met: dict[str, str] = {}
+        self.headers: tuple[tuple[bytes, bytes], ...] = ()
+        """What `GroupClients` sends with each call."""
+
+    def meet(self, incarnations: Mapping[str, str]) -> None:
+        """A node has said, by their ids, which directories the nodes have. One that turns up with another will refuse all calls."""
+        if not incarnations.keys() <= self._met.keys():
+            with self._lock:
+                self._met = met = dict([*{**incarnations, **self._met}.items()][:NODES_KNOWN_MAX])
+                self.headers = ((INCARNATIONS_HEADER.encode(), ",".join(map("=".join, met.items())).encode()),)
 
     def get(self, endpoint: str) -> fl.FlightClient:
         """The client of the node at `endpoint`, which may be several addresses. Raises UnavailableError after `close`.
@@ -106,37 +119,34 @@ class GroupClients:
     """As `ClientPool`, for the calls about one group: a connection for each of a thousand partitions would cost a thread, too."""
 
     def __init__(self, pool: ClientPool, group: int) -> None:
-        self._pool = pool
-        self._group = group
+        self.pool = pool
+        self._headers = ((GROUP_HEADER.encode(), b"%d" % group),) if group else ()
         self.renew = pool.renew
 
     def get(self, endpoint: str) -> fl.FlightClient:
-        return _GroupClient(self._pool.get(endpoint), self._group)
+        return _GroupClient(self.pool.get(endpoint), (*self._headers, *self.pool.headers))
 
     def forget(self, client: fl.FlightClient) -> str | None:
-        return self._pool.forget(client.shared)
-
-    def close(self) -> None:
-        """The pool is its owner's to close."""
+        return self.pool.forget(client.shared)
 
 
 class _GroupClient(NamedTuple):
     """What marble's client needs of a `pyarrow.flight.FlightClient`."""
 
     shared: fl.FlightClient
-    group: int
+    headers: tuple[tuple[bytes, bytes], ...]
 
     def do_action(self, action: fl.Action, options: CallOptions) -> Any:
-        return self.shared.do_action(action, options.for_group(self.group))
+        return self.shared.do_action(action, options.with_headers(self.headers))
 
     def do_get(self, ticket: fl.Ticket, options: CallOptions) -> Any:
-        return self.shared.do_get(ticket, options.for_group(self.group))
+        return self.shared.do_get(ticket, options.with_headers(self.headers))
 
     def do_exchange(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
-        return self.shared.do_exchange(descriptor, options.for_group(self.group))
+        return self.shared.do_exchange(descriptor, options.with_headers(self.headers))
 
     def get_flight_info(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
-        return self.shared.get_flight_info(descriptor, options.for_group(self.group))
+        return self.shared.get_flight_info(descriptor, options.with_headers(self.headers))
 
 
 def _takes_connections(address: str) -> bool:

@@ -25,7 +25,7 @@ from marble.errors import NotLeaderError, OutcomeUnknownError, ProtocolError, Un
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.main_thread import beside
 from marble.runtime.threads import Thread
-from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.link.pool import GroupClients
 from marble.transport.port.relayed_writes import RelayedWrites
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import CallOptions, call_options
@@ -83,7 +83,7 @@ class Relays:
     timeout_s
         Deadline of a call, and of each batch of a stream.
     clients
-        The connections to other nodes, which end with `stop` unless groups share them.
+        The connections to other nodes.
     failures
         Where it shows that the watch over the streams fails.
     """
@@ -92,7 +92,7 @@ class Relays:
         self,
         find_leader: Callable[[float], str | None],
         timeout_s: float,
-        clients: ClientPool | GroupClients,
+        clients: GroupClients,
         failures: CurrentFailures | None = None,
     ) -> None:
         self.timeout_s = timeout_s
@@ -212,7 +212,6 @@ class Relays:
             stream.abort()
         if watch is not None:
             watch.join()
-        self._clients.close()
 
     def _act(self, endpoint: str, action: flight.Action, options: CallOptions) -> list[flight.Result]:
         """Flight cannot cancel an action, so a thread of its own waits for it: a stop leaves that to its deadline."""

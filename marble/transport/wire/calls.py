@@ -22,6 +22,8 @@ STAMP_HEADER: Final = "marble-stamp"
 DEFINITION_HEADER: Final = "marble-definition"
 """gRPC header of a stream of rows: the id that the table had when their columns were learnt. It tells a column from a later one of the same
 name. Without it, names and types decide."""
+INCARNATIONS_HEADER: Final = "marble-incarnations"
+"""gRPC header of a call: ``ID=INCARNATION``, with commas between, of the nodes as its client first heard of them in a status."""
 
 
 def connect(endpoint: str, credentials: Credentials = PLAIN) -> flight.FlightClient:
@@ -30,15 +32,15 @@ def connect(endpoint: str, credentials: Credentials = PLAIN) -> flight.FlightCli
 
 
 class CallOptions(flight.FlightCallOptions):  # type: ignore[misc]
-    """Those of a call, which can be had for one group of the node."""
+    """Those of a call, which can be had with more headers."""
 
     def __init__(self, timeout_s: float | None, headers: Sequence[tuple[bytes, bytes]]) -> None:
         super().__init__(timeout=timeout_s, headers=headers)
         self._given = timeout_s, headers
 
-    def for_group(self, group: int) -> CallOptions:
+    def with_headers(self, more: Sequence[tuple[bytes, bytes]]) -> CallOptions:
         timeout_s, headers = self._given
-        return CallOptions(timeout_s, [*headers, (GROUP_HEADER.encode(), b"%d" % group)])
+        return CallOptions(timeout_s, [*headers, *more])
 
 
 def call_options(
@@ -81,20 +83,31 @@ class CallHeaders(flight.ServerMiddleware):  # type: ignore[misc]
         Whether this node may forward the call to the leader.
     stamps, groups
         What came in the headers `STAMP_HEADER` and `GROUP_HEADER`, unread.
-    definitions
-        The same of `DEFINITION_HEADER`.
+    definitions, incarnations
+        The same of `DEFINITION_HEADER` and `INCARNATIONS_HEADER`.
     """
 
     KEY: Final = "marble-call"
     """Under which the server registers `CallHeadersFactory`, and a handler finds this in its context."""
 
     def __init__(
-        self, forward: bool, stamps: Sequence[str] = (), definitions: Sequence[str] = (), groups: Sequence[str] = ()
+        self,
+        forward: bool,
+        stamps: Sequence[str] = (),
+        definitions: Sequence[str] = (),
+        groups: Sequence[str] = (),
+        incarnations: Sequence[str] = (),
     ) -> None:
         self.forward = forward
         self.stamps = tuple(stamps)
         self.definitions = tuple(definitions)
         self.groups = tuple(groups)
+        self.incarnations = tuple(incarnations)
+
+    def incarnation(self, node: int) -> str | None:
+        """That under which the caller knows `node`, if he does."""
+        known = (each.partition("=") for text in self.incarnations for each in text.split(","))
+        return next((incarnation for its, _, incarnation in known if its == str(node)), None)
 
     def group(self) -> int:
         """The group that the call is for. Raises UsageError if that is none."""
@@ -137,4 +150,5 @@ class CallHeadersFactory(flight.ServerMiddlewareFactory):  # type: ignore[misc]
             named(STAMP_HEADER),
             named(DEFINITION_HEADER),
             named(GROUP_HEADER),
+            named(INCARNATIONS_HEADER),
         )

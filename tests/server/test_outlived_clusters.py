@@ -1,0 +1,88 @@
+"""A client that outlives its cluster neither reads nor changes what the next one has under the same numbers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from server.cluster import free_endpoints
+
+import marble
+from marble.commands.backup import backup, restore
+from marble.errors import OutcomeUnknownError, UsageError
+
+PRICES = pa.schema([("k", pa.int64()), ("price", pa.int64())])
+SALARIES = pa.schema([("user", pa.int64()), ("salary", pa.float64())])
+PAID = [{"user": user, "salary": user + 0.5} for user in range(8)]
+
+
+@contextlib.contextmanager
+def running(place: Path, endpoint: str, name: str = "first") -> Iterator[None]:
+    server = marble.create_raft_server(data_dir=place, node_id=1)
+    server.initialize(marble.RaftClusterConfig(name, [endpoint]))
+    server.start()
+    with server:
+        yield
+
+
+def uses(db: marble.Database, prices: marble.Table) -> list[Callable[[], object]]:
+    def transact() -> None:
+        with db.transaction() as t:
+            t.write(prices, {"k": 2, "price": 7})
+            t.delete(prices, 0)
+
+    return [
+        lambda: prices.get(1),
+        lambda: prices.get_many([1, 2]),
+        lambda: prices.scan(limit=2).to_table(),
+        lambda: prices.write({"k": 3, "price": 7}),
+        lambda: prices.delete(1),
+        transact,
+    ]
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_an_empty_cluster_at_the_same_address_refuses_it(tmp_path: Path, partitions: int | None) -> None:
+    [endpoint] = free_endpoints(1)
+    with marble.connect(f"grpc://{endpoint}") as old:
+        with running(tmp_path / "old", endpoint):
+            prices = old.create_table("t", PRICES, ["k"], partitions=partitions)
+            for use in uses(old, prices):
+                use()
+        with running(tmp_path / "new", endpoint), marble.connect(f"grpc://{endpoint}") as new:
+            salaries = new.create_table("t", SALARIES, ["user"], partitions=partitions)
+            for row in PAID:
+                salaries.write(row)
+            for use in (*uses(old, prices), old.tables):
+                with pytest.raises((UsageError, OutcomeUnknownError), match=r"another cluster.*connect again"):
+                    use()
+            assert salaries.scan().to_table().to_pylist() == PAID
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_after_a_restore_it_goes_on_but_for_tables_that_the_backup_lacks(
+    tmp_path: Path, partitions: int | None
+) -> None:
+    [endpoint] = free_endpoints(1)
+    url = f"grpc://{endpoint}"
+    with marble.connect(url) as old:
+        with running(tmp_path / "old", endpoint):
+            kept = old.create_table("kept", PRICES, ["k"], partitions=partitions)
+            kept.write({"k": 1, "price": 1})
+            backup(url, tmp_path / "backup")
+            prices = old.create_table("prices", PRICES, ["k"], partitions=partitions)
+            for use in uses(old, prices):
+                use()
+        restore(tmp_path / "backup", tmp_path / "new", cluster_id="second", nodes={1: endpoint})
+        with running(tmp_path / "new", endpoint, "second"), marble.connect(url) as new:
+            salaries = new.create_table("salaries", SALARIES, ["user"], partitions=partitions)
+            salaries.write(PAID)
+            for use in uses(old, prices):
+                with pytest.raises(UsageError, match=r"dropped|no table"):
+                    use()
+            assert old.table("salaries").scan().to_table().to_pylist() == PAID
+            kept.write({"k": 2, "price": 2})
+            assert kept.count_rows() == 2
