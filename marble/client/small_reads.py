@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 import pyarrow as pa
 
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
-from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
+from marble.client.endpoints import EndpointTracker
 from marble.errors import MarbleError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
@@ -86,6 +86,8 @@ class SmallReads:
         self._locate = locate
         self._check_open = check_open
         self._timeout_s = timeout_s
+        self._brief_s = min(SILENT_S, timeout_s / 4)
+        """For what comes before a call's time begins to count."""
         self._places: dict[tuple[int, str], _Place] = {}
         """By the id that a caller knows, which may be a former one, and the consistency."""
         self._leaderless_until = 0.0
@@ -94,10 +96,10 @@ class SmallReads:
         self, table: TableInfo, key: tuple[object, ...], consistency: str
     ) -> dict[str, object] | Literal[False] | None:
         """See `marble.database.backend.InProcessBackend`."""
-        place, calls = self._way(table, consistency, self._timeout_s)
+        place, calls = self._way(table, consistency, self._brief_s)
         if calls is None:
             return False
-        row = calls.get_row(place.table, key, SILENT_S)
+        row = calls.get_row(place.table, key, self._brief_s)
         if row is False:
             self._refused(place)
         return False if row is NotImplemented else row
@@ -109,7 +111,7 @@ class SmallReads:
         place, calls = self._way(table, consistency, self._timeout_s)
         if calls is None:
             return None
-        found = calls.get_many(place.table, keys, SILENT_S)
+        found = calls.get_many(place.table, keys, self._patience_s())
         if found is None:
             self._refused(place)
         return found
@@ -136,9 +138,7 @@ class SmallReads:
         whole, now = not (lower or entries) and request.upper is None and limit == _NO_LIMIT, time.monotonic()
         # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
         seeks = not whole and now >= self._leaderless_until
-        place, calls = self._way(
-            table, request.consistency, min(PROBE_TIMEOUT_S, self._timeout_s / 4) if seeks else 0.0
-        )
+        place, calls = self._way(table, request.consistency, self._brief_s if seeks else 0.0)
         if calls is None or (whole and now < place.large_until):
             return None
         schema, columns = place.schema, [*range(len(place.schema))]

@@ -23,6 +23,7 @@
 #include "calls.hpp"
 #include "group_turns.hpp"
 #include "key_decode.hpp"
+#include "plain_table.hpp"
 #include "small_scan.hpp"
 
 namespace marble {
@@ -39,9 +40,13 @@ struct ReadAnswer {
   uint64_t index = 0;
   std::shared_ptr<Buffer> payload;
 };
+// Larger answers would hold up all other calls of their client.
+constexpr int64_t kAnswerBytesMax = 16 << 20;
+
 // `rows`: null if they are too many.
 inline ReadAnswer AnswerWith(uint64_t index, const std::shared_ptr<RecordBatch>& rows) {
   if (rows == nullptr) return {kTooMany, index, nullptr};
+  if (rows->num_rows() > 1 && BytesOfBuffers(*rows) > kAnswerBytesMax) return {};
   auto payload = EncodePayload(*rows);
   return payload.ok() ? ReadAnswer{kDone, index, *std::move(payload)} : ReadAnswer{};
 }

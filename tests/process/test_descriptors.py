@@ -140,6 +140,18 @@ def test_connections_that_come_all_at_once_leave_room_for_files(tmp_path: Path) 
         wait_for(doctor_warns)
 
 
+def test_plain_sockets_leave_room_beside_what_else_is_open(tmp_path: Path) -> None:
+    """They are never dropped, and half of the limit would be all that the node's own files and gRPC leave."""
+    with limited(tmp_path, 1, "100") as (nodes, url), ExitStack() as stack:
+        first = stack.enter_context(marble.connect(url, timeout_s=DEADLINE_S)).create_table("t", SCHEMA, ["id"])
+        for number in range(60):
+            table = stack.enter_context(marble.connect(url, timeout_s=DEADLINE_S)).table("t")
+            table.write({"id": number, "value": b""})
+        write_much(first)
+        assert nodes.processes[1].pid is not None
+    assert not any("must stop" in log.read_text() for log in tmp_path.glob("*.log"))
+
+
 def test_a_database_outlasts_a_program_that_takes_all_descriptors(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, timeout=3 * DEADLINE_S

@@ -40,7 +40,7 @@ class SocketPlaces {
   // Null: gRPC is to carry the call. An error: nobody is there. `timeout`: of the whole call, if it is not negative.
   arrow::Result<std::unique_ptr<Exchange>> Open(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
                                                 std::chrono::milliseconds timeout) {
-    ARROW_ASSIGN_OR_RAISE(auto socket, Connect(place, ask, request));
+    ARROW_ASSIGN_OR_RAISE(auto socket, Connect(place, ask, request, timeout));
     if (socket == nullptr) return nullptr;
     if (timeout.count() > 0) socket->ReadUntil(Clock::now() + timeout);
     return std::make_unique<SocketCall>(std::move(socket));
@@ -75,8 +75,10 @@ class SocketPlaces {
     Clock::time_point kept{};
   };
 
-  arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request) {
-    const auto begun = Clock::now(), end = begun + std::chrono::milliseconds(place.connect_ms);
+  arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
+                                                      std::chrono::milliseconds timeout) {
+    const std::chrono::milliseconds most(place.connect_ms);
+    const auto begun = Clock::now(), end = begun + (timeout.count() > 0 ? std::min(timeout, most) : most);
     Known known = Find(place);
     // An exchange may stay for days where it begins, and who had none may be back with some, as in an upgrade.
     const bool worth_asking = known.has_none && request.method == SocketCall::kExchange;

@@ -276,17 +276,18 @@ class SocketServer {
     }
     for (const pollfd& end : ends) close(end.fd);
   }
-  // Half of the descriptors that the process may have: the rest is for files, and for Flight, over which further clients go on.
-  static size_t SocketsMax() {
+  // Whether half of the descriptors that the process may have are in use, by whomever: a new one gets the lowest number that is free. The
+  // rest is for files, and for Flight, over which further clients go on, and whose connections can be dropped.
+  static bool IsCrowded(int newest) {
     rlimit limit{};
-    return getrlimit(RLIMIT_NOFILE, &limit) == 0 ? limit.rlim_cur / 2 : SIZE_MAX;
+    return getrlimit(RLIMIT_NOFILE, &limit) == 0 && static_cast<rlim_t>(newest) >= limit.rlim_cur / 2;
   }
   static void Take(const std::shared_ptr<State>& state, int made) {
     auto socket = std::make_shared<MessageSocket>(made, state->limits.message_bytes_max);
     const std::string peer = NameOfPeer(made);
     {
       const std::lock_guard lock(state->mutex);
-      if (state->stopping || state->strangers >= kStrangersMax || state->sockets.size() >= SocketsMax()) return;
+      if (state->stopping || state->strangers >= kStrangersMax || IsCrowded(made)) return;
       ++state->strangers;
       state->sockets.insert(socket.get());
     }
