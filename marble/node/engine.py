@@ -162,7 +162,7 @@ class Engine:
         self._caught_up: set[int] = set()
         """Groups that have applied what there was since the last tick, and since somebody asked."""
         self._ticks = 0
-        self._started = False
+        self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)
         name = options.node_id
@@ -229,7 +229,7 @@ class Engine:
         """
         first = not self.closing.is_set()
         self.closing.set()
-        self._log.wait_for_space(False)
+        self.give_up_space()
         if self._started:
             self._inbox.put(lambda: None)
             deadline = time.monotonic() + timeout_s
@@ -243,6 +243,11 @@ class Engine:
             if first:
                 logger.info("node %d has stopped", self._options.node_id, extra=fields(node=self._options.node_id))
         self.stopped.set()
+
+    def give_up_space(self) -> None:
+        """The node stops: nobody is to wait for space any more. A write that does fails, which is no fault of the disk."""
+        self._gave_up_space |= self._log.lacks_space
+        self._log.wait_for_space(False)
 
     def hand_over(self, handover: Handover, timeout_s: float) -> bool:
         """Let others lead what this node leads. Whether that has ended within `timeout_s` seconds."""
@@ -404,10 +409,10 @@ class Engine:
         try:
             self._loop()
         except BaseException as error:
-            self.failure = error
-            logger.exception(
-                "the engine of node %d stops", self._options.node_id, extra=fields(node=self._options.node_id)
-            )
+            if not self._gave_up_space:
+                self.failure = error
+                own = self._options.node_id
+                logger.exception("the engine of node %d stops", own, extra=fields(node=own))
         finally:
             for driver in self._groups:
                 if driver.lending is not None:
@@ -446,7 +451,7 @@ class Engine:
                 # ones: its peers' answers still wait in the inbox.
                 next_tick = now + tick_s
                 self._caught_up.clear()
-                self._groups.tick(int(now * 1_000_000))
+                self._groups.tick(int(now * 1_000_000), self._look_at_space())
                 self._purge |= self._log.rests(now)
                 self._tell_log |= self._lent
                 self._ticks += 1
@@ -467,6 +472,15 @@ class Engine:
             if any(self._requests[group].may_propose for group in self._offering):
                 # They waited for the turn that has just ended, and nothing else will wake this thread for them.
                 self._inbox.put(lambda: None)
+
+    def _look_at_space(self) -> bool:
+        """Whether the disk is full. The log says when that changes."""
+        before, self._lacks_space = self._lacks_space, self._log.lacks_space
+        if self._lacks_space and not before:
+            logger.error("the disk is full: nothing can be written until there is space again")
+        elif before and not self._lacks_space:
+            logger.warning("the disk has space again")
+        return self._lacks_space
 
     def _turn(self) -> None:
         """Carry out everything that can be carried out now, and tell those who wait."""

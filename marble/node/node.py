@@ -48,6 +48,7 @@ from marble.replica.identity import LOCK_FILE, PeerIncarnations, bind
 from marble.replica.lending import Lending
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
+from marble.runtime.disk_space import starting
 from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.metrics import Metrics
@@ -282,14 +283,15 @@ class Node:
         """Replay what is known to be committed, then start the engine. A cluster of one leads when this returns."""
         if self._engine.started:
             raise UsageError("a node starts once: make a new one")
-        run_turn(self._groups, self._log, files=False)
-        if self._engine.partitions is not None:
-            self._engine.partitions.look()
+        with starting(self.options.node_id):
             run_turn(self._groups, self._log, files=False)
-        alone = [driver for driver in self._groups if driver.raft.members.all == (self.options.node_id,)]
-        for driver in alone:
-            self._groups.use(driver.group).raft.campaign()
-        run_turn(self._groups, self._log, files=False)
+            if self._engine.partitions is not None:
+                self._engine.partitions.look()
+                run_turn(self._groups, self._log, files=False)
+            alone = [driver for driver in self._groups if driver.raft.members.all == (self.options.node_id,)]
+            for driver in alone:
+                self._groups.use(driver.group).raft.campaign()
+            run_turn(self._groups, self._log, files=False)
         for requests in self._requests.values():
             requests.publish()
             if requests.driver.group not in self._alone and requests.driver.group < FIRST_GROUP:
@@ -305,6 +307,10 @@ class Node:
 
         handover = Handover(self._hosted, groups, self.is_there)
         return self._engine.hand_over(handover, timeout_s)
+
+    def give_up_space(self) -> None:
+        """It is about to stop: calls that wait for space on its disk are to end, and the engine with them."""
+        self._engine.give_up_space()
 
     def stop(self, timeout_s: float = 10.0) -> None:
         """End the engine and close the log. Undecided proposals end in OutcomeUnknownError. Idempotent.
@@ -683,7 +689,7 @@ class Node:
             self._log,
             replicator,
             self.options.append_bytes_max,
-            lambda: requests[group].accepts_writes(),
+            lambda: requests[group].accepts_writes() and not self._log.lacks_space,
             lambda indexes, term: requests[group].take_over(indexes, term),
         )
 

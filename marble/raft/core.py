@@ -115,20 +115,22 @@ class Raft(RaftStatus):
                     candidate.step(state, message)
         self._note()
 
-    def tick(self, now_us: int = 0) -> None:
+    def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
         """A tick of the driver's clock has passed, at least ``tick_us`` after the one before.
 
         Parameters
         ----------
         now_us
             The driver's monotonic clock, in microseconds: leases are measured by it. 0 where there are none.
+        lacks_space
+            The disk is full. Then a leader whose write does not end steps down only for others that have written all its entries.
         """
         state = self._state
         state.clock_us = max(state.clock_us, now_us)
         if state.quiesced:
             return
         if state.role is Role.LEADER:
-            leader.tick(state)
+            leader.tick(state, lacks_space)
         else:
             state.reads.tick()
             state.election_elapsed += 1

@@ -53,13 +53,14 @@ def is_late_answer(state: State, message: Message) -> bool:
     )
 
 
-def tick(state: State) -> None:
-    """One tick of a leader: the quorum's turn, then heartbeats."""
+def tick(state: State, lacks_space: bool = False) -> None:
+    """One tick of a leader: the quorum's turn, then heartbeats. See `Raft.tick`."""
     state.heartbeat_elapsed += 1
     state.election_elapsed += 1
     state.idle_ticks += 1
     state.hanging_ticks = state.hanging_ticks + 1 if state.unfinished_write else 0
-    hangs = state.hanging_ticks >= state.config.election_ticks
+    # Where the others' disks are full, too, nobody could be elected, and nothing be read any more.
+    hangs = state.hanging_ticks >= state.config.election_ticks and (not lacks_space or _others_write(state))
     if hangs and state.config.check_quorum and state.membership.voters != (state.id,):
         # The others could commit without its disk, but nobody could apply or read here (hashicorp/raft#503). A single
         # voter goes on: nobody else could lead.
@@ -77,6 +78,12 @@ def tick(state: State) -> None:
     elif state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         state.heartbeat_elapsed = 0
         _broadcast_heartbeat(state, spares_fed=state.config.quiesce_ticks > 0)
+
+
+def _others_write(state: State) -> bool:
+    """Whether a quorum without this leader has written all its entries, which it has not."""
+    matches = {peer: progress.match_index for peer, progress in state.progress.items()} | {state.id: 0}
+    return state.membership.majority_index(matches) == state.log.last_index > state.log.persisted_index
 
 
 def pass_tick(state: State) -> bool:

@@ -26,7 +26,7 @@ import pyarrow as pa
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble.config.members import check_endpoints, encode_members
-from marble.errors import InvariantError, ProtocolError, UsageError, check
+from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError, check
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import HealingMachine, Pace, StateMachine
 from marble.raft.core import Raft
@@ -66,6 +66,9 @@ LITTLE_BYTES: Final = 1 << 20
 
 PASSED_TICKS_MAX: Final = 4
 """So many in a row: what a borrower has committed is to be applied soon."""
+
+FULL_TICKS: Final = 3
+"""So long after a leader's disk has become full it is tried whether the others' are, too: they get the same entries a moment later."""
 
 _OF_SNAPSHOTS: Final = frozenset({MessageKind.INSTALL_SNAPSHOT, MessageKind.SNAPSHOT_FETCH, MessageKind.SNAPSHOT_PIECE})
 
@@ -161,7 +164,7 @@ class Driver:
         self._committed_end = raft.applied_index + 1
         """Index after the last entry that the core has handed out as committed."""
         self._applying: MachineJob | None = None
-        self._passed_ticks = 0
+        self._passed_ticks = self._full_ticks = 0
         """Since the last `tick`."""
         self._incomplete = False
         """Whether files are missing since before this node had a vote, as when it had left the group and comes back."""
@@ -291,17 +294,28 @@ class Driver:
         self._passed_ticks += 1
         return True
 
-    def tick(self, now_us: int = 0) -> None:
-        """One tick of the clock; `now_us` as in `Raft.tick`."""
+    def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
+        """One tick of the clock; see `Raft.tick`."""
         ticks, self._passed_ticks = self._passed_ticks + 1, 0
         self._sender.post_late()
         self._clock.tick(now_us)
-        self.raft.tick(now_us)
+        self._full_ticks = self._full_ticks + 1 if lacks_space and self.raft.role is Role.LEADER else 0
+        if self._full_ticks == FULL_TICKS:
+            self._try_others()
+        self.raft.tick(now_us, lacks_space)
         self._note_missing()
         self.compactor.tick(ticks)
         if self.snapshots is not None:
             for peer in self.snapshots.tick(ticks):
                 self.raft.report_snapshot(peer, False)
+
+    def _try_others(self) -> None:
+        """Give the others an entry to write. A leader whose disk is full refuses all, and would never learn that theirs are not."""
+        try:
+            if len(self.raft.voters) > 1:
+                self.propose([Proposal(EntryKind.NOOP, 0, None)])
+        except UnavailableError:
+            self._full_ticks = 0
 
     @property
     def at_rest(self) -> bool:

@@ -213,15 +213,17 @@ class Groups:
         self.use_alone(envelope.group).receive(envelope)
         return True
 
-    def tick(self, now_us: int = 0) -> None:
-        """One tick of the clock, for every group that is awake; `now_us` as in `Raft.tick`."""
+    def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
+        """One tick of the clock, for every group that is awake; see `Raft.tick`."""
+        if lacks_space:
+            self._wake(self._node_id)  # Others may have to lead them.
         if self._ticks % self._election_ticks == 0:
             self._find_ailing()
             if self.memory is not None:  # Files may be written by now that could not be before.
                 self._touched |= self.memory.spill(self._drivers)
         for group in sorted(self._awake | self._ailing):
-            if not self._drivers[group].pass_tick(now_us):
-                self.use_alone(group).tick(now_us)
+            if lacks_space or not self._drivers[group].pass_tick(now_us):
+                self.use_alone(group).tick(now_us, lacks_space)
         self._ticks += 1
         if self._ticks % self._heartbeat_ticks == 0:
             self._send_beats()

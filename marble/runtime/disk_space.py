@@ -5,10 +5,13 @@ Rule 1: only what has changed nothing is tried again: a write that found no room
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import logging
 import threading
+from collections.abc import Iterator
 from typing import Final
+
+from marble.errors import InvariantError, UnavailableError
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """Ends when somebody frees space, or raises a quota."""
@@ -16,7 +19,23 @@ NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 LOOK_AGAIN_S: Final = 0.2
 """The kernel tells nobody when space is freed."""
 
-_log = logging.getLogger("marble.log")
+
+class NoSpaceToStartError(UnavailableError):
+    """A node cannot start while its disk is full."""
+
+
+@contextlib.contextmanager
+def starting(node: int) -> Iterator[None]:
+    """In here a full disk comes out as `NoSpaceToStartError`: nobody waits for space yet, and the disk has not failed."""
+    try:
+        yield
+    except (OSError, InvariantError) as error:
+        cause = error if isinstance(error, OSError) else error.__cause__
+        if isinstance(cause, OSError) and cause.errno in NO_SPACE:
+            raise NoSpaceToStartError(
+                f"the disk of node {node} is full: free some space there, and start it again"
+            ) from error
+        raise
 
 
 class DiskSpace:
@@ -42,14 +61,10 @@ class DiskSpace:
         """Return when the operation that ended in `error` is worth another try, or raise `error`."""
         if error.errno not in NO_SPACE or self._given_up.is_set():
             raise error
-        if not self.is_short:
-            self.is_short = True
-            _log.error("the disk is full: nothing can be written until there is space again")
+        self.is_short = True
         if self._given_up.wait(LOOK_AGAIN_S):
             raise error
 
     def found(self) -> None:
         """A write has found room."""
-        if self.is_short:
-            self.is_short = False
-            _log.warning("the disk has space again")
+        self.is_short = False

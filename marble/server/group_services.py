@@ -151,7 +151,7 @@ class GroupServices:
         with self._lock:
             machines = self._backend.node.machines
             for ended in [each for each, (its, _) in self._services.items() if machines.get(each) is not its]:
-                self._services.pop(ended)[1].stop()
+                self._services.pop(ended)[1].stop(group_ended=True)
             known, machine = self._services.get(group), machines.get(group)
             if machine is None:
                 raise self._elsewhere(group)

@@ -228,6 +228,7 @@ class RunningServer:
         deadline = time.monotonic() + timeout_s
         self.node.hand_over(timeout_s * HANDOVER_SHARE)
         self.groups.finish(min(FINISH_S, timeout_s / 10))
+        self.node.give_up_space()
         self.groups.stop()
         self.partitions.stop()
         for callers in self.callers:

@@ -185,6 +185,7 @@ class TablesService:
         self._calls = CallMetrics(backend.node.metrics)
         self._relays = Relays(self._find_leader, self._timeout_s, clients, backend.node.metrics.failures)
         self._stopped: Future[None] = Future()
+        self._group_ended = False
         self._lock = threading.Lock()
         self._streams = OpenStreams(STREAMS_MAX, "streams")
         followers = OpenStreams(FOLLOWERS_MAX, "streams of changes")
@@ -198,11 +199,15 @@ class TablesService:
         """See `marble.server.write_streams.WriteStreams.finish`."""
         self._writes.finish(deadline)
 
-    def stop(self) -> None:
-        """End all waits and streams: what is under way is answered with OutcomeUnknownError. Idempotent."""
+    def stop(self, *, group_ended: bool = False) -> None:
+        """End all waits and streams: what is under way is answered with OutcomeUnknownError. Idempotent.
+
+        `group_ended`: the node goes on, and so do scans, which have their rows.
+        """
         with self._lock:
             if self._stopped.done():
                 return
+            self._group_ended = group_ended
             self._stopped.set_result(None)
         self.end_streams()
         self._writes.stop()
@@ -238,7 +243,8 @@ class TablesService:
     def check_running(self) -> None:
         """Raise UnavailableError after `stop`."""
         if self._stopped.done():
-            raise UnavailableError(f"node {self._node.options.node_id} stops: ask another one")
+            why = "does not hold this partition any more" if self._group_ended else "stops"
+            raise UnavailableError(f"node {self._node.options.node_id} {why}: ask another one")
 
     # -- streams -----------------------------------------------------------------------------------------------------
 
@@ -343,7 +349,8 @@ class TablesService:
                 for batch in reader:
                     rows = max(1, batch.num_rows * READ_BATCH_BYTES_MAX // max(1, batch.nbytes))
                     for first in range(0, batch.num_rows, rows):
-                        self.check_running()
+                        if not self._group_ended:
+                            self.check_running()
                         yield batch.slice(first, rows)
         except MarbleError as error:
             raise to_flight_error(abroad(error)) from None

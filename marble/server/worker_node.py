@@ -26,6 +26,7 @@ from marble.config.endpoints import addresses_of, parse_endpoint
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime import forks
+from marble.runtime.disk_space import NoSpaceToStartError
 from marble.runtime.logs import fields
 from marble.server.server import RaftServer
 from marble.transport.wire.json_values import encode_json
@@ -100,7 +101,10 @@ class WorkerNode:
 
     def start(self) -> None:
         """Run a node, if one is free. Raises as `RaftServer.start`."""
-        self._take()
+        try:
+            self._take()
+        except NoSpaceToStartError as error:
+            _log.warning("this worker is a client until its node can start: %s", error)
         self._thread.start()
 
     def stop(self, timeout_s: float) -> None:

@@ -1,4 +1,4 @@
-"""An embedded database on a disk that fills up: it says so, loses nothing, and goes on as soon as there is space."""
+"""Nodes on a disk that fills up: they say so, lose nothing, hold nobody else up, and go on as soon as there is space."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from machine import machine_lacks
 from process.netns import NamespacesForbidden, SmallDisk, network
 
@@ -69,14 +70,91 @@ with marble.open(sys.argv[1]) as db:
 print("whole")
 """
 
+CLUSTER = """
+import contextlib, pathlib, sys, time
+import marble
+import pyarrow as pa
+from marble.errors import OutcomeUnknownError, UnavailableError
 
-def test_an_embedded_database_goes_on_when_there_is_space_again(tmp_path: Path) -> None:
+def ask(word):
+    print(word, flush=True)
+    assert sys.stdin.readline() == "done\\n"
+
+def eventually(holds):
+    deadline = time.monotonic() + 60
+    while True:
+        with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+            if holds():
+                return
+        assert time.monotonic() < deadline
+
+def is_full(worker):
+    return worker._backend._near.backend.node.lacks_space
+
+config = marble.RaftClusterConfig("c", [f"127.0.0.1:{7000 + node}" for node in (1, 2, 3)])
+url = "grpc://" + ",".join(config.endpoints.values())
+small, large = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[1]).parent.parent / "large"
+schema = pa.schema([("id", pa.int64()), ("text", pa.string())])
+rows = [{"id": number, "text": ""} for number in range(50)]
+workers = {node: marble.serve(config, small if node in FULL else large, node=node, timeout_s=10) for node in (1, 2, 3)}
+db = marble.connect(url, timeout_s=60)
+ballast, parts = db.create_table("ballast", schema, ["id"]), db.create_table("parts", schema, ["id"], partitions=6)
+parts.write(rows)
+eventually(lambda: {each.leader for each in db.partitions("parts")} == {1, 2, 3})
+ask("fill")
+filling = ballast.write_async([{"id": number, "text": "x" * 100_000} for number in range(100)])
+eventually(lambda: all(is_full(workers[node]) for node in FULL))
+"""
+
+ONE_FULL = f"""
+FULL = (3,)
+{CLUSTER}
+filling.result(60)
+with marble.connect(url, timeout_s=60) as new:  # Nothing has been written into the partitions since.
+    new.table("parts").write(rows)
+assert workers[3]._backend.replica_for(None, "linearizable") is None
+assert workers[3].table("ballast").count_rows() == 100
+workers[3].close()
+workers[3] = marble.serve(config, small, node=3)  # As a client, if its node cannot start.
+assert workers[3].table("parts").count_rows() == len(rows)
+ask("empty")
+eventually(lambda: workers[3]._backend._near.backend is not None and not is_full(workers[3]))
+for each in (db, *workers.values()):
+    each.close()
+print("whole")
+"""
+
+ALL_FULL = f"""
+FULL = (1, 2, 3)
+{CLUSTER}
+end = time.monotonic() + 4 * config.election_timeout_ms / 1000
+while time.monotonic() < end:
+    assert (ballast.count_rows(), parts.count_rows()) == (0, len(rows))
+try:
+    workers[1].create_table("more", schema, ["id"])
+except UnavailableError as error:
+    assert "is full" in str(error), error
+else:
+    sys.exit("a table was made")
+ask("empty")
+eventually(lambda: ballast.count_rows() == 100)
+eventually(lambda: parts.write(rows))
+for each in (db, *workers.values()):
+    each.close()
+print("whole")
+"""
+
+
+@pytest.mark.parametrize(
+    "program", [PROGRAM, ONE_FULL, ALL_FULL], ids=["a database", "one of three nodes", "all nodes"]
+)
+def test_they_go_on_when_there_is_space_again(tmp_path: Path, program: str) -> None:
     try:
         with network(["one"]) as net:
             host = net.hosts["one"]
             disk = SmallDisk(host, tmp_path / "image", tmp_path / "disk", 64)
             process = subprocess.Popen(
-                host.command(sys.executable, "-P", "-c", PROGRAM, str(disk.directory / "data")),
+                host.command(sys.executable, "-P", "-c", program, str(disk.directory / "data")),
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             )  # fmt: skip
             assert process.stdin is not None
