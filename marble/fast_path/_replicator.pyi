@@ -51,6 +51,9 @@ class PeerStreams:
     def serve(self, sender: int, reader: fl.MetadataRecordBatchReader, writer: fl.MetadataRecordBatchWriter) -> None:
         """Take in what `sender` sends on this stream, until it ends."""
 
+    def break_stuck(self) -> None:
+        """End the streams on which one write has lasted since this was last called. For one thread."""
+
 @final
 class Replicator:
     """A `marble.replica.lending.Borrower` with threads, files and streams.

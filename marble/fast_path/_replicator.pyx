@@ -126,6 +126,10 @@ cdef class PeerStreams:
         with nogil:
             self.core.get().Serve(sender, reader.reader.get(), MetadataWriterOf(writer.writer).get())
 
+    def break_stuck(self):
+        with nogil:
+            self.core.get().BreakStuck()
+
 
 @cython.final
 cdef class Replicator:

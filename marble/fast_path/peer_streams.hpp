@@ -91,6 +91,11 @@ class PeerStream {
     broken_ = true;
     static_cast<arrow::flight::FlightStreamReader*>(reader_.get())->Cancel();
   }
+  // The same if one write has lasted since this was last called. For one thread.
+  void BreakIfStuck() {
+    const uint64_t steps = steps_.load(std::memory_order_relaxed);
+    if (std::exchange(steps_seen_, steps) == steps && steps % 2 == 1) Break();
+  }
   // Returns when nobody writes any more.
   void End() {
     broken_ = true;
@@ -115,9 +120,11 @@ class PeerStream {
   bool WriteLocked(const Packet& packet) {
     if (broken_) return false;
     const auto& [metadata, rows] = packet;
-    if ((rows == nullptr ? writer_->WriteMetadata(metadata) : writer_->WriteWithMetadata(*rows, metadata)).ok()) return true;
-    Break();
-    return false;
+    steps_.fetch_add(1, std::memory_order_relaxed);
+    const bool written = (rows == nullptr ? writer_->WriteMetadata(metadata) : writer_->WriteWithMetadata(*rows, metadata)).ok();
+    steps_.fetch_add(1, std::memory_order_relaxed);
+    if (!written) Break();
+    return written;
   }
 
   const std::shared_ptr<StreamWriter> writer_;
@@ -125,6 +132,8 @@ class PeerStream {
   const PeerSkills peer_;
   std::mutex writing_;
   std::atomic<bool> broken_ = false;
+  std::atomic<uint64_t> steps_ = 0;  // each write's beginning, and its end
+  uint64_t steps_seen_ = 0;
 };
 
 // Packets of several groups, of which each stream gets its own in one message.
@@ -218,6 +227,12 @@ class PeerStreams {
     const std::lock_guard lock(mutex_);
     const auto found = streams_.find({node, lane});
     return found == streams_.end() || found->second->broken() ? nullptr : found->second;
+  }
+
+  // See `PeerStream::BreakIfStuck`.
+  void BreakStuck() {
+    const std::lock_guard lock(mutex_);
+    for (const auto& [place, stream] : streams_) stream->BreakIfStuck();
   }
 
   // The stream to `node` on `lane`, on which it gives its answers; returns when that has ended.

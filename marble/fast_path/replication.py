@@ -186,6 +186,14 @@ class FastPathReplication:
         assert self._peer_streams is not None
         self._peer_streams.serve(sender, reader, writer)
 
+    def break_stuck(self) -> None:
+        """To be called now and then: leaves the peers to the core that have read nothing since the last time.
+
+        Who writes to a peer waits for it, and it may be the engine. A peer whose disk hangs or is full still answers all other streams.
+        """
+        assert self._peer_streams is not None
+        self._peer_streams.break_stuck()
+
     def count(self, metrics: Metrics) -> None:
         """Add what was done without Python since the last call to what is counted elsewhere."""
         if not self._wanted <= self._threads.keys():

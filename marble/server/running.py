@@ -197,7 +197,7 @@ class RunningServer:
 
             node.start()
             if node.fast_path is not None:
-                flight.take_fast_path(node.fast_path.serve)
+                flight.take_fast_path(node.fast_path.serve, node.fast_path.break_stuck)
             flight.start(
                 node.receive,
                 groups,

@@ -32,3 +32,18 @@ def test_tables_that_come_and_go_cost_a_node_nothing(make_cluster: Callable[...,
         running = server._running
         assert len(running.groups._services) <= 4
         assert len(running.partitions._replicas._known) <= 5
+
+
+def test_a_scan_outlasts_its_table(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1)
+    server = cluster.servers[1]
+    with marble.connect(f"grpc://{server.endpoint}") as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2)
+        table.write(rows(0, 60_000, "x" * 1000))
+        groups = {table.info.group(number) for number in range(2)}
+        reader = table.scan().to_reader()
+        count = reader.read_next_batch().num_rows
+        db.drop_table("t")
+        eventually(lambda: groups.isdisjoint(server.backend.node.machines), "the end of its partitions")
+        db.create_table("next", SCHEMA, ["id"], partitions=2).count_rows()
+        assert count + reader.read_all().num_rows == 60_000

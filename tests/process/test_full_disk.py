@@ -131,7 +131,8 @@ end = time.monotonic() + 4 * config.election_timeout_ms / 1000
 while time.monotonic() < end:
     assert (ballast.count_rows(), parts.count_rows()) == (0, len(rows))
 try:
-    workers[1].create_table("more", schema, ["id"])
+    with marble.connect(url, timeout_s=3) as hasty:
+        hasty.create_table("more", schema, ["id"])
 except UnavailableError as error:
     assert "is full" in str(error), error
 else:

@@ -20,6 +20,21 @@ class WatchedLink(Protocol):
         ...
 
 
+class Regularly:
+    """A `WatchedLink` that calls `look` every `interval_s` seconds, and never sooner."""
+
+    def __init__(self, look: Callable[[], None], interval_s: float) -> None:
+        self._look = look
+        self._interval_s = interval_s
+        self._due = 0.0
+
+    def watch(self, now: float) -> float:
+        if now >= self._due:
+            self._due = now + self._interval_s
+            self._look()
+        return self._due - now
+
+
 class LinkWatchdog:
     """Looks from `start` until `stop`.
 
