@@ -58,9 +58,10 @@ def tick(state: State, lacks_space: bool = False) -> None:
     state.heartbeat_elapsed += 1
     state.election_elapsed += 1
     state.idle_ticks += 1
-    state.hanging_ticks = state.hanging_ticks + 1 if state.unfinished_write else 0
     # Where the others' disks are full, too, nobody could be elected, and nothing be read any more.
-    hangs = state.hanging_ticks >= state.config.election_ticks and (not lacks_space or _others_write(state))
+    holds_up = state.unfinished_write and (not lacks_space or _others_write(state))
+    state.hanging_ticks = state.hanging_ticks + 1 if holds_up else 0
+    hangs = state.hanging_ticks >= state.config.election_ticks
     if hangs and state.config.check_quorum and state.membership.voters != (state.id,):
         # The others could commit without its disk, but nobody could apply or read here (hashicorp/raft#503). A single
         # voter goes on: nobody else could lead.

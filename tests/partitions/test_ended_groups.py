@@ -43,7 +43,7 @@ def test_a_scan_outlasts_its_table(make_cluster: Callable[..., Cluster]) -> None
         groups = {table.info.group(number) for number in range(2)}
         reader = table.scan().to_reader()
         count = reader.read_next_batch().num_rows
-        db.drop_table("t")
+        server.database.drop_table("t")
         eventually(lambda: groups.isdisjoint(server.backend.node.machines), "the end of its partitions")
         db.create_table("next", SCHEMA, ["id"], partitions=2).count_rows()
         assert count + reader.read_all().num_rows == 60_000

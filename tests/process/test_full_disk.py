@@ -153,7 +153,7 @@ def test_they_go_on_when_there_is_space_again(tmp_path: Path, program: str) -> N
     try:
         with network(["one"]) as net:
             host = net.hosts["one"]
-            disk = SmallDisk(host, tmp_path / "image", tmp_path / "disk", 64)
+            disk = SmallDisk(host, tmp_path / "image", tmp_path / "disk", 160)
             process = subprocess.Popen(
                 host.command(sys.executable, "-P", "-c", program, str(disk.directory / "data")),
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,

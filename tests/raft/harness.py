@@ -22,7 +22,7 @@ outgoing=1,2,3 learners=4 learners_next=3 auto_leave``, what is empty left out):
                 [snapID=INDEX/TERM]   its newest snapshot, of MEMBERS; its log starts after it
     add-node ID                       with an empty disk, and without members: it waits to be added
     define INDEX/TERM MEMBERS         what an entry of the given logs, or of a message made by hand, changes
-    campaign ID [force]          propose ID SIZE,...      read ID REQUEST [lease]    tick ID [n=1]
+    campaign ID [force]          propose ID SIZE,...      read ID REQUEST [lease]    tick ID [full] [n=1]
     propose-membership ID +4 +l5 -1 ... [joint | explicit]    leave ID               transfer ID TARGET
     forget-leader ID             wake ID                  clock ID US
     rounds ID [ID ...] [n=1]     n times: tick the first, stabilize these nodes, or all
@@ -135,7 +135,7 @@ class Harness:
             "forget-leader": lambda args, _: self._raft(args).forget_leader(),
             "wake": lambda args, _: self._raft(args).wake(),
             "read": self.read,
-            "tick": lambda args, options: self.tick(int(args[0]), int(options.get("n", "1"))),
+            "tick": lambda args, options: self.tick(int(args[0]), int(options.get("n", "1")), "full" in args),
             "rounds": self.rounds,
             "clock": lambda args, _: self.clocks.update({int(args[0]): int(args[1])}),
             "ready": lambda args, _: self.ready(int(args[0])),
@@ -412,10 +412,10 @@ class Harness:
         now_us = self.clocks[int(args[0])]
         self._raft(args).read_index(int(args[1]), now_us, lease="lease" in args)
 
-    def tick(self, node: int, count: int) -> None:
+    def tick(self, node: int, count: int, lacks_space: bool = False) -> None:
         for _ in range(count):
             self.clocks[node] += int(self.options.get("tick_us", "100000"))
-            self.nodes[node].tick(self.clocks[node])
+            self.nodes[node].tick(self.clocks[node], lacks_space)
 
     def rounds(self, args: list[str], options: dict[str, str]) -> None:
         leader = int(args[0])
