@@ -997,7 +997,7 @@ class RemoteBackend:
                     refused[str(error)] = None
             if damage is not None:
                 raise damage
-            if refused and isinstance(error, UnavailableError):
+            if refused and isinstance(error, UnavailableError | NotLeaderError):
                 error = UnavailableError(f"{'; '.join(refused)}; see `marble doctor {','.join(candidates)}`")
             if only is None:
                 self._look_around()

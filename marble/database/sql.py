@@ -24,13 +24,7 @@ from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
-from marble.errors import (
-    REFUSALS,
-    InvariantError,
-    MarbleError,
-    OutcomeUnknownError,
-    UsageError,
-)
+from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownError, UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest

@@ -259,6 +259,11 @@ class Engine:
         self._inbox.put(begin)
         return not self.is_running or ended.wait(timeout_s)
 
+    @property
+    def syncing_s(self) -> float:
+        """For how many seconds the present sync of the log has lasted."""
+        return self._syncer.busy_s
+
     def working(self) -> dict[str, float]:
         """See `marble.node.node.Node.working`."""
         return {

@@ -62,6 +62,9 @@ logger = logging.getLogger("marble.raft")
 FAST_PATH_END_S: Final = 2.0
 """How long the end of a node waits for each of its streams of entries."""
 
+STALLED_S: Final = 1.0
+"""A sync of the log that has lasted so long is taken to hang."""
+
 REFUSAL_CHARS_MAX: Final = 400
 """Of the reason that another node gives."""
 
@@ -360,6 +363,11 @@ class Node:
     def lacks_space(self) -> bool:
         """Whether writes wait because the disk is full."""
         return self._log.lacks_space
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether its log gets no further just now: the disk is full, or hangs."""
+        return self._log.lacks_space or self._engine.syncing_s > STALLED_S
 
     def gather(
         self, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None

@@ -709,6 +709,8 @@ def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
 def _hand_over(host: GroupHost, group: int, *to: int) -> None:
     """Let one of these nodes lead, if it could at once: whoever was away has lost what it led."""
     raft = host.core(group)
+    if host.lacks_space and raft.commit_index < raft.last_index:
+        return  # A majority may be unable to write its votes.
     for node in to:
         progress = raft.progress.get(node)
         if progress is None or node not in raft.voters:

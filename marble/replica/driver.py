@@ -164,8 +164,10 @@ class Driver:
         self._committed_end = raft.applied_index + 1
         """Index after the last entry that the core has handed out as committed."""
         self._applying: MachineJob | None = None
-        self._passed_ticks = self._full_ticks = 0
+        self._passed_ticks = 0
         """Since the last `tick`."""
+        self._full_ticks = 0
+        """For how many this node has led with a full disk."""
         self._incomplete = False
         """Whether files are missing since before this node had a vote, as when it had left the group and comes back."""
         self._incomplete_since = self._withheld = 0

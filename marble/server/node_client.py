@@ -131,7 +131,7 @@ class NodeClient(RemoteBackend):
             standing, own = replica.replica, replica.node.options.node_id
             if standing.leader == NO_NODE or own not in standing.members.voters:
                 return None  # It may lack much, or hear nothing.
-            if standing.leader != own and replica.node.lacks_space:
+            if standing.leader != own and replica.node.is_stalled:
                 return None  # It applies nothing that it has not written.
         return replica
 

@@ -153,7 +153,6 @@ class RaftServer:
         self._options: NodeOptions | None = None
         self._running: RunningServer | None = None
         self._databases: dict[type[LeaderTables], ServerDatabase] = {}
-        """Of the databases that it has given out."""
 
     # -- life --------------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ class WatchedLink(Protocol):
         ...
 
 
-class Regularly:
+class _Regularly:
     """A `WatchedLink` that calls `look` every `interval_s` seconds, and never sooner."""
 
     def __init__(self, look: Callable[[], None], interval_s: float) -> None:
@@ -58,10 +58,15 @@ class LinkWatchdog:
         failed: Callable[[BaseException], None],
     ) -> None:
         self._links = links
+        self._others: list[WatchedLink] = []
         self._clock = clock
         self._failed = failed
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"marble-watch-{node}", daemon=True)
+
+    def add(self, look: Callable[[], None], interval_s: float) -> None:
+        """Also call `look`, which must not block, every `interval_s` seconds. Only before `start`."""
+        self._others.append(_Regularly(look, interval_s))
 
     def start(self) -> None:
         self._thread.start()
@@ -78,7 +83,8 @@ class LinkWatchdog:
             pause_s = PAUSE_MIN_S
             while not self._stopping.wait(pause_s):
                 now = self._clock.monotonic()
-                pause_s = max(PAUSE_MIN_S, min((link.watch(now) for link in self._links()), default=PAUSE_MAX_S))
+                pauses = [link.watch(now) for link in (*self._links(), *self._others)]
+                pause_s = max(PAUSE_MIN_S, min(pauses, default=PAUSE_MAX_S))
         except BaseException as error:
             # A broken invariant here must stop the node, not only this thread.
             self._failed(error)

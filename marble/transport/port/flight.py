@@ -38,7 +38,7 @@ from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import Peering, make_link
 from marble.transport.link.peers import Peers, host_of
 from marble.transport.link.stream_writer import LinkContext
-from marble.transport.link.watchdog import LinkWatchdog, Regularly
+from marble.transport.link.watchdog import LinkWatchdog
 from marble.transport.port import _shutdown
 from marble.transport.port.incoming_streams import FastPath, IncomingStreams, Receiver
 from marble.transport.port.listener import PortListener
@@ -163,12 +163,8 @@ class FlightTransport(Messaging):
         self._incoming = IncomingStreams(
             self._codec, self._handshake, self._peers, messages, self.options, self.metrics
         )
-        self._also_watched: list[Regularly] = []
         self._watch = LinkWatchdog(
-            node_id,
-            lambda: [*self._peers.links.values(), *self._also_watched],
-            self._clock,
-            lambda error: self._failed(error),
+            node_id, lambda: list(self._peers.links.values()), self._clock, lambda error: self._failed(error)
         )
         _live.add(self)
         atexit.register(self.stop, 1.0)  # At exit pyarrow would wait for every open call; this runs before that.
@@ -260,7 +256,7 @@ class FlightTransport(Messaging):
     def take_fast_path(self, fast_path: FastPath, break_stuck: Callable[[], None]) -> None:
         """Let `fast_path` have the streams of `Lane.FAST_PATH`, and `break_stuck` look at its own. Only before `start`."""
         # Twice in less than an election timeout.
-        self._also_watched.append(Regularly(break_stuck, self.options.silent_quick_s / 3))
+        self._watch.add(break_stuck, self.options.silent_quick_s / 3)
         self._incoming.fast_path = fast_path
         self._handshake.features |= FAST_PATH | PACKED | BUNDLED | CONFIRMS
 
