@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, free_endpoints, refused, rows
@@ -22,6 +23,7 @@ from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.node.local import open as marble_open
 from marble.server import actions as actions_module
 from marble.server.server import create_raft_server
+from marble.transport.wire.errors import from_flight_error
 from marble.types import Change, ChangeKind, Members, Role, Transition
 
 MakeCluster = Callable[..., Cluster]
@@ -232,16 +234,27 @@ def test_a_cluster_that_moved_as_a_whole_finds_a_leader_and_says_what_is_to_be_t
 
 
 def test_a_removed_leader_sends_writers_elsewhere_at_once(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster()
-    cluster.create_table("t")
-    before = cluster.leader()
-    server = cluster.servers[before]
-    server.remove_node(before)
-    eventually(lambda: server.get_leader_endpoint() is None, "it to know no leader")
-    (ack,) = cluster.put(before, ["t"], [rows(0, 1)])
-    assert ack.error_code == "not_leader", "it waited for a leader that nobody will tell it of"
-    with refused(NotLeaderError):
-        cluster.act(before, "drop_table", {"name": "t"})
+    def is_left_alone() -> bool:
+        """Seldom its heir is elected before it has applied the removal, and tells it who leads. Then it relays, which is right, too."""
+        cluster = make_cluster()
+        cluster.create_table("t")
+        before = cluster.leader()
+        server = cluster.servers[before]
+        server.remove_node(before)
+        eventually(lambda: server.get_leader_endpoint() != server.endpoint, "it to lead no more")
+        (ack,) = cluster.put(before, ["t"], [rows(0, 1)])
+        error = None
+        try:
+            cluster.act(before, "drop_table", {"name": "t"})
+        except (pa.ArrowException, flight.FlightError) as refusal:
+            error = from_flight_error(refusal)
+        if server.get_leader_endpoint() is not None:
+            return False
+        assert ack.error_code == "not_leader", "it waited for a leader that nobody will tell it of"
+        assert isinstance(error, NotLeaderError)
+        return True
+
+    assert any(is_left_alone() for _ in range(4))
 
 
 def test_an_explicit_transition_waits_to_be_left(make_cluster: MakeCluster) -> None:
