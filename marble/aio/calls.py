@@ -1,7 +1,8 @@
 """The way of a call from a loop to where it is carried out.
 
 Rule 1: what was cancelled does not take effect after a later change: that waits until the outcome of the cancelled one is known.
-Rule 2: what may read for long has threads of its own, and ends soon when it is cancelled: it holds up no other call.
+Rule 2: what may read for long has threads of its own, and ends soon when it is cancelled: it holds up no other call. So have
+look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
 """
 
@@ -11,6 +12,7 @@ import asyncio
 import contextlib
 import functools
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -21,8 +23,9 @@ from marble.aio.finishing import Finishing
 from marble.database.backend import Backend, Begun
 from marble.database.window import told
 from marble.database.write_gathering import size_of
-from marble.errors import ConditionError, MarbleError, UsageError
+from marble.errors import ConditionError, MarbleError, UnavailableError, UsageError
 from marble.model.requests import TableChange, TableCondition
+from marble.runtime.deadlines import within
 from marble.runtime.pool import Pool
 
 P = ParamSpec("P")
@@ -52,6 +55,8 @@ class Calls:
             raise UsageError("marble.aio needs a running asyncio loop: call it within a coroutine") from None
         self._pool = ThreadPoolExecutor(THREADS, "marble-aio")
         self._long = ThreadPoolExecutor(LONG_THREADS, "marble-aio-long")
+        self._looking = ThreadPoolExecutor(THREADS, "marble-aio-look-up")
+        self._pools = self._pool, self._long, self._looking
         self._lock = threading.Lock()
         self._latest = Answers(loop)
         self._loops = [self._latest]
@@ -97,7 +102,21 @@ class Calls:
 
     async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` on a shared thread. Cancelled before its turn, it is not called; after that it goes on to its end."""
-        source = self.submit(function, *args, **kwargs)
+        return await self._result(self.submit(function, *args, **kwargs))
+
+    async def look_up(self, read: Callable[[], T], deadline: float) -> T:
+        """As `run`, of a look-up that ends at `deadline` (``time.monotonic()``), however long it has waited for a thread."""
+
+        def in_time() -> T:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                raise UnavailableError("the look-up has no answer in time, nor have those before it: is a node away?")
+            with within(left_s):
+                return read()
+
+        return await self._result(self._submit(self._looking, in_time))
+
+    async def _result(self, source: Future[T]) -> T:
         try:
             return await self.wait(source)
         except asyncio.CancelledError:
@@ -308,13 +327,13 @@ class Calls:
 
     def abandon(self) -> None:
         """Let the shared threads end when what they do is done, without waiting: there is no database yet."""
-        self._pool.shutdown(wait=False)
-        self._long.shutdown(wait=False)
+        for pool in self._pools:
+            pool.shutdown(wait=False)
 
     def _end(self, last: Callable[[], object]) -> None:
         # What has not begun must not begin, and whoever waits for it hears that.
-        self._pool.shutdown(wait=False, cancel_futures=True)
-        self._long.shutdown(wait=False, cancel_futures=True)
+        for pool in self._pools:
+            pool.shutdown(wait=False, cancel_futures=True)
         try:
             for function in list(self._endings.values()):
                 function()
@@ -322,8 +341,8 @@ class Calls:
             try:
                 last()
             finally:
-                self._pool.shutdown()
-                self._long.shutdown()
+                for pool in self._pools:
+                    pool.shutdown()
                 for lane in list(self._lanes):
                     lane.end()
                 for thread in list(self._lane_threads):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, TypeVar, cast, overload
@@ -172,7 +174,7 @@ class Table:
         read: Callable[..., Any] = self._plain.get
         if self._prompt is not None and self._prompt.is_prompt(self.info, consistency):
             return read(key, consistency=consistency, at_index=at_index, with_index=with_index)
-        asking = self._asks(consistency, at_index)
+        asking, begun = self._asks(consistency, at_index), time.monotonic()
         if asking is not None and with_index:
             if found := await self._answer(asking.ask_rows(self.info, self._plain._keys([key]), consistency)):
                 return self._plain._row_in(found[0]), found[1]
@@ -184,18 +186,25 @@ class Table:
             row = False if asked is None else await self._calls.here.row(asked)
             if row is not False:
                 return row
-        return await self._calls.run(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
+        again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
+        return await self._calls.look_up(again, begun + self._timeout_s)
 
     async def get_many(
         self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
     ) -> pa.RecordBatch:
         """The rows with these keys, all of one state of the table; see `marble.database.Table.get_many`."""
-        asking = self._asks(consistency, at_index)
+        asking, begun = self._asks(consistency, at_index), time.monotonic()
         if asking is not None and _are_few(keys):
             keys = wanted = self._plain._many_keys(keys)
             if found := await self._answer(asking.ask_rows(self.info, wanted, consistency)):
                 return found[0]
-        return await self._calls.run(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
+        again = functools.partial(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
+        return await self._calls.look_up(again, begun + self._timeout_s)
+
+    @property
+    def _timeout_s(self) -> float:
+        timeout_s: float | None = getattr(self._plain._backend, "timeout_s", None)
+        return math.inf if timeout_s is None else timeout_s
 
     def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
         """Who takes such a look-up without a thread."""

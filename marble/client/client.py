@@ -44,7 +44,7 @@ from marble.client.leader_client import (
     no_leader,
     open_session,
 )
-from marble.client.small_reads import SmallReads
+from marble.client.small_reads import PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
 from marble.client.watchdog import REFRESH_S, StreamWatchdog
 from marble.config import parse_url
@@ -141,8 +141,8 @@ ACTIONS_OF: Final = {
 }
 """The actions that do the same as calls of these kinds."""
 
-LEASE_WAIT_S: Final = 20.0
-"""How long a node is asked to wait for a lease at a time; it answers as soon as that may be free."""
+LEASE_WAIT_S: Final = 4.0
+"""How long a node is asked to wait for a lease at a time, and so may be gone unnoticed; it answers as soon as that may be free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +200,8 @@ class RemoteBackend:
         self._lock = threading.Lock()
         self._owns_clients = clients is None
         self._clients = clients or GroupClients(ClientPool(credentials or options.credentials.current), 0)
-        self._puts: dict[tuple[int, str], WriteStream] = {}
+        self._puts: weakref.WeakValueDictionary[tuple[int, str], WriteStream] = weakref.WeakValueDictionary()
+        """Each is kept by its thread, its line, or a `Table`: so those of dropped tables go."""
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
         self._closed = Event()
         self._leader_client = LeaderClient(self._locate, options.timeout_s, self._closed)
@@ -323,20 +324,20 @@ class RemoteBackend:
         backoff = Backoff(deadline, self._closed)
         while True:
             with tracker.presence.searching(deadline):
-                leader, silent = self._seek_leader(deadline)
+                leader, why = self._seek_leader(deadline)
             if leader is not None:
                 return self._client(leader)
             self._look_around()
-            backoff.wait(UnavailableError(f"no node took the write: {no_leader(tracker.candidates(), silent)}"))
+            backoff.wait(UnavailableError(f"no node took the write: {why}"))
 
-    def _seek_leader(self, deadline: float) -> tuple[str | None, list[str]]:
-        """Ask around once who leads: its endpoint, if it says so itself, and why others gave no answer.
+    def _seek_leader(self, deadline: float) -> tuple[str | None, str]:
+        """Ask around once who leads: its endpoint, if it says so itself, or else why there is none.
 
         Raises what all who answer have against this client.
         """
         tracker = self._tracker
         silent: list[str] = []
-        followed, hope = 0, False
+        followed, hope, unreached = 0, False, None
         lasting: MarbleError | None = None
         candidates = tracker.candidates()
         while candidates:
@@ -368,17 +369,19 @@ class RemoteBackend:
             if status["role"] == "leader":
                 tracker.helped(endpoint)  # Whatever it refused before: only who is asked first is found to be gone.
                 tracker.leader = endpoint
-                return endpoint, silent
+                return endpoint, ""
             named = status["leader_endpoint"]
             # Its followers may not have noticed yet that it is gone.
-            if named and followed < FOLLOW_MAX and not tracker.is_silent(named):
+            if named and tracker.is_silent(named):
+                unreached = named
+            elif named and followed < FOLLOW_MAX:
                 # Ask it next; nodes whose news is old may name one another for a while.
                 followed += 1
                 candidates = [named, *(each for each in candidates if each != named)]
         tracker.leader = None
         if lasting is not None and not hope:
             raise lasting
-        return None, silent
+        return None, no_leader(tracker.candidates(), silent, unreached)
 
     def _ask_who_leads(self, endpoint: str, deadline: float) -> dict[str, Any] | None:
         """The node's status; None if somebody else waits for it already, in vain so far."""
@@ -569,12 +572,12 @@ class RemoteBackend:
         endpoint = self._tracker.candidates()[0]
         try:
             answer = interruptible(
-                lambda: self._action(endpoint, "await_lease", body, wait_s + ATTEMPT_TIMEOUT_S), "marble-await-lease"
+                lambda: self._action(endpoint, "await_lease", body, wait_s + PROBE_TIMEOUT_S), "marble-await-lease"
             )
             return bool(as_object(answer)["free"])
         except (UnavailableError, OutcomeUnknownError):
             # That node has gone: the time of the lease counts here, too, and another one is asked next.
-            self._tracker.leader = None
+            self._tracker.refused(endpoint)
             left_s = max(0.0, min(free_s, timeout_s) - (time.monotonic() - begun))
             self._closed.wait(min(left_s, RETRY_WAIT_MAX_S))
             return left_s == 0 and free_s <= timeout_s
@@ -663,7 +666,8 @@ class RemoteBackend:
         """See `marble.database.backend.AnnouncedBackend`."""
         body = encode_json({"name": table, "moment": time_us})
         try:
-            self._call(lambda endpoint, left: self._action(endpoint, "announce_moment", body, left))
+            # A moment is never further ahead than one attempt lasts.
+            self._call(lambda node, left: self._action(node, "announce_moment", body, min(left, FIRST_ATTEMPT_S)))
         except UsageError as error:
             if _is_unknown_action(error):
                 return False
@@ -693,6 +697,7 @@ class RemoteBackend:
             )
         return rows, index
 
+    @in_time
     def _look_up(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int | None]:
@@ -743,6 +748,8 @@ class RemoteBackend:
             return ()
         known = self._shapes.get(table.id)
         if known is None or known[0] is not table:  # Tables that are equal may have other indexes.
+            if len(self._shapes) >= PLACES_MAX:
+                self._shapes.clear()
             known = self._shapes[table.id] = table, shapes_of(table)
         return known[1]
 
@@ -902,7 +909,7 @@ class RemoteBackend:
     def leave(self) -> None:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""
         self._forked, self._lock = True, threading.Lock()
-        forks.keep_for_ever(self)
+        forks.keep_for_ever((self, *self._puts.values()))
 
     def _close_sessions(self, sessions: Sequence[int]) -> None:
         leader = self._tracker.leader

@@ -299,11 +299,16 @@ def as_object(answer: bytes) -> dict[str, Any]:
     return value
 
 
-def no_leader(nodes: Sequence[str], silent: Sequence[str]) -> str:
-    """Why there is nobody to write to: `silent` has what came of asking those of `nodes` that did not answer."""
+def no_leader(nodes: Sequence[str], silent: Sequence[str], unreached: str | None = None) -> str:
+    """Why there is nobody to write to: `silent` has what came of asking those of `nodes` that did not answer.
+
+    `unreached`: one of these, of which others say that it leads.
+    """
     if len(silent) >= len(nodes):
         return f"none answers ({'; '.join(silent)}): `marble doctor {','.join(nodes)}` says more"
     but = f" ({'; '.join(silent)})" if silent else ""
+    if unreached is not None:
+        return f"the others follow {unreached}, which this client does not reach{but}: see `marble doctor {unreached}`"
     return (
         f"no leader is known to {', '.join(nodes)}{but}: a majority of the voters must run and reach each other, see "
         f"`marble doctor {nodes[0]}`"

@@ -7,6 +7,7 @@ Rule 2: a local read goes to the node that such a call would ask first.
 from __future__ import annotations
 
 import functools
+import math
 import struct
 import time
 from collections.abc import Callable
@@ -36,8 +37,14 @@ BOUNDS_BYTES_MAX: Final = 16 * 1024
 ELSEWHERE_S: Final = 0.2
 """For how long a table is read in another way when a node has refused that."""
 
+SEEK_AGAIN_S: Final = 3.0
+"""For how long look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
+
 LARGE_S: Final = 10.0
 """For how long it is believed that all rows of a table are too many for a call."""
+
+PLACES_MAX: Final = 16_384
+"""For so many tables it is kept how they are read. Nobody tells a client which are dropped."""
 
 _SCAN: Final = struct.Struct("<QIIII")
 _NO_LIMIT: Final = 2**64 - 1
@@ -90,7 +97,7 @@ class SmallReads:
         """For what comes before a call's time begins to count."""
         self._places: dict[tuple[int, str], _Place] = {}
         """By the id that a caller knows, which may be a former one, and the consistency."""
-        self._leaderless_until = 0.0
+        self._sought_in_vain = -math.inf
 
     def get_row(
         self, table: TableInfo, key: tuple[object, ...], consistency: str
@@ -108,7 +115,7 @@ class SmallReads:
         """A row for each key, and the index of their state."""
         if keys.num_rows > KEYS_MAX:
             return None
-        place, calls = self._way(table, consistency, self._timeout_s)
+        place, calls = self._way(table, consistency, self._brief_s)
         if calls is None:
             return None
         found = calls.get_many(place.table, keys, self._patience_s())
@@ -137,7 +144,7 @@ class SmallReads:
         limit = _NO_LIMIT if request.limit is None else min(request.limit, _NO_LIMIT)
         whole, now = not (lower or entries) and request.upper is None and limit == _NO_LIMIT, time.monotonic()
         # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
-        seeks = not whole and now >= self._leaderless_until
+        seeks = not whole and now >= self._sought_in_vain + WITHOUT_S
         place, calls = self._way(table, request.consistency, self._brief_s if seeks else 0.0)
         if calls is None or (whole and now < place.large_until):
             return None
@@ -185,6 +192,8 @@ class SmallReads:
         known = table.id, consistency
         place = self._places.get(known)
         if place is None:
+            if len(self._places) >= PLACES_MAX:
+                self._places.clear()
             place = self._places[known] = _Place(self._group, table, consistency == "local")
         if is_telling() or (place.elsewhere_until and (seek_s is None or time.monotonic() < place.elsewhere_until)):
             return place, None
@@ -200,11 +209,11 @@ class SmallReads:
         return place, calls
 
     def _to_leader(self, seek_s: float | None) -> CallStream | None:
-        if seek_s and self._tracker.leader is None:
+        if seek_s and self._tracker.leader is None and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
             try:
                 self._locate(until(seek_s))
             except MarbleError:
-                self._leaderless_until = time.monotonic() + WITHOUT_S
+                self._sought_in_vain = time.monotonic()
         leader = self._tracker.leader
         return None if leader is None else self._streams.at(leader, connected=seek_s is None)
 

@@ -885,6 +885,9 @@ class Partitions:
     def drop_table(self, table: TableInfo) -> int:
         index = self._catalog.drop_table(table)
         if table.partitioning is not None:
+            for definition in table.definitions:
+                for kept in (self._gatherings, self._single_rows, self._codecs):
+                    kept.pop(definition.id, None)
             places = [(table.home, number) for number in range(table.partitioning.count)]
             if any(each.lies_with(table) for each in self._catalog.tables()):
                 ids = {each.id for each in table.definitions}

@@ -9,7 +9,7 @@ Invariants:
 Nobody waits while nothing is under way. Otherwise small writes gather until as many wait as are under way, or there is an answer; and
 never for long, so that a partition without a leader does not hold up the others.
 
-Thread-safe. One thread ("marble-gathered-<table>"), from when a write first waits until `close`, sends what has gathered.
+Thread-safe. One thread ("marble-gathered-<table>"), while writes wait and for a moment after that, sends what has gathered.
 """
 
 from __future__ import annotations
@@ -57,6 +57,9 @@ RENEW_S: Final = 0.02
 
 PATIENCE_S: Final = 0.1
 """For how long that holds others back."""
+
+LINGER_S: Final = 1.0
+"""For how long the thread waits for further writes."""
 
 
 class Divided(NamedTuple):
@@ -212,7 +215,10 @@ class WriteGathering:
         while True:
             with self._changed:
                 while self._sending or not (self._may_send() or (self._closed and not self._may_be_refused())):
-                    self._changed.wait(PATIENCE_S if self._waiting else None)
+                    told = self._changed.wait(PATIENCE_S if self._waiting else LINGER_S)
+                    if not (told or self._waiting or self._may_be_refused()):
+                        self._thread = None
+                        return
                 refused = self._take_refused()
                 if not self._waiting:
                     return

@@ -156,6 +156,8 @@ class WriteLines {
   };
   struct Line {
     uint64_t number;
+    PartWrite first;
+    uint32_t kind;
     Replicator* group;  // null: it is not to be written to here
     ClientTable table;  // the reader's alone; plain, if there is a group
     // What follows is guarded as `client`, by the group.
@@ -221,9 +223,14 @@ class WriteLines {
       if (found != lines_.end()) return Busy(found->second);
       if (write.begins == 0) return nullptr;
     }
+    // Two for each new one, so that those that are of no use never outnumber the others for long.
+    EndNextIfUseless();
+    EndNextIfUseless();
     OpenedLine opened = callbacks_.open(callbacks_.self, write, kind);
     auto line = std::make_shared<Line>();
     line->number = write.line;
+    line->first = write;
+    line->kind = kind;
     line->group = opened.group;
     line->table = std::move(opened.table);
     line->client.bell = bell_;
@@ -238,6 +245,23 @@ class WriteLines {
     }
     lines_[line->number] = line;
     return Busy(line);
+  }
+  // Looks at the lines in turn. One whose table is dropped gets no further write, which would end it.
+  void EndNextIfUseless() {
+    std::unique_lock lock(mutex_);
+    auto next = lines_.upper_bound(looked_at_);
+    if (next == lines_.end()) next = lines_.begin();
+    if (next == lines_.end()) return;
+    const auto line = next->second;
+    looked_at_ = line->number;
+    if (busy_.contains(line)) return;
+    lock.unlock();
+    if (callbacks_.open(callbacks_.self, line->first, line->kind).group != nullptr) return;
+    lock.lock();
+    line->refuses = true;
+    busy_.insert(line);
+    lock.unlock();
+    bell_->Ring();
   }
   // Its holder has `mutex_`.
   const std::shared_ptr<Line>& Busy(const std::shared_ptr<Line>& line) {
@@ -271,6 +295,7 @@ class WriteLines {
   std::map<uint64_t, std::shared_ptr<Line>> lines_;
   std::set<std::shared_ptr<Line>> busy_;  // of these, which may have answers to come
   std::set<Replicator*> unsynced_;  // what `disk_` is to write
+  uint64_t looked_at_ = 0;
   bool ended_ = false;
   HelperThread disk_{"marble-disk", [this] { SyncBeside(); }};
 };

@@ -25,6 +25,9 @@ PARTITIONS_MAX: Final = 1 << PARTITION_BITS
 TABLE_ID_MAX: Final = (1 << 32 - PARTITION_BITS) - 1
 """The number of a group has 32 bits."""
 
+LOCAL_GROUP: Final = 1
+"""The group that each node has for itself, of the tables that are not replicated."""
+
 FIRST_GROUP: Final = PARTITIONS_MAX
 """Groups of partitions have numbers from here on; those below are a node's own."""
 

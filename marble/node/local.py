@@ -39,7 +39,7 @@ from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
-from marble.model.partitioning import Division, Partitioning
+from marble.model.partitioning import LOCAL_GROUP, Division, Partitioning
 from marble.model.placement import place
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
@@ -73,9 +73,6 @@ MOMENT_TIMEOUT_S: Final = 5.0
 """How far the log's time may be behind that of whoever wants the state of a moment."""
 
 MOMENT_WAIT_S: Final = 0.005
-
-LOCAL_GROUP: Final = 1
-"""The group that each node has for itself, of the tables that are not replicated."""
 
 A = TypeVar("A")
 B = TypeVar("B")

@@ -36,7 +36,7 @@ from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
 from marble.lsm.partition_steps import next_step
-from marble.model.partitioning import FIRST_GROUP, group_of, partition_of
+from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP, group_of, partition_of
 from marble.model.placement import moves
 from marble.model.schema import TableInfo
 from marble.node.float_promises import FloatPromises
@@ -114,7 +114,7 @@ class GroupHost(SplitHost, Protocol):
 
     @property
     def led(self) -> int:
-        """How many groups this node leads, group 0 among them."""
+        """How many groups this node leads, also those that are no partition's."""
         ...
 
     def taken_bytes(self, group: int) -> int:
@@ -290,7 +290,7 @@ class PartitionGroups:
 
     def status(self, live: Set[int], names: bool) -> dict[str, Any]:
         """What of partitions is at this node, and how all are while the nodes in `live` are there, for JSON."""
-        led = self._host.led - self._host.leads(0)
+        led = self._host.led - self._host.leads(0) - self._host.leads(LOCAL_GROUP)
         here = {"partitions": len(self._running), "partitions_led": led, "partitions_moving": self.moving}
         tables = [info for info in self._catalog.catalog.by_id.values() if info.partitioning is not None]
         plan = {info.home: info.partitioning for info in tables if info.partitioning is not None}

@@ -103,7 +103,7 @@ class ChangeStreams:
                 led = time.monotonic()
                 while (step := next(changes, None)) is not None:
                     still()
-                    if step.batches or self._backend.node.leader_endpoint is not None:
+                    if step.batches or self._knows_leaders():
                         led = time.monotonic()
                     elif time.monotonic() - led > LEADERLESS_S:
                         raise UnavailableError("this node knows no leader, and may be cut off: ask another one")
@@ -120,3 +120,7 @@ class ChangeStreams:
         finally:
             with self._lock:
                 self._open.discard(changes)
+
+    def _knows_leaders(self) -> bool:
+        """Its own group's, and that of group 0: a partition that sleeps does not notice that it is cut off."""
+        return None not in (self._backend.replica.leader_endpoint, self._backend.node.leader_endpoint)

@@ -118,6 +118,9 @@ class NodeClient(RemoteBackend):
     def _here(self) -> PartitionBackend | None:
         return self._near.find(self._group)
 
+    def _replicas(self, consistency: str) -> None:
+        """Any: all that the configuration names may be gone."""
+
     def _leader(self) -> PartitionBackend | None:
         here = self._here()
         return here if here is not None and here.replica.role is Role.LEADER else None
@@ -364,6 +367,13 @@ class NodeClient(RemoteBackend):
             if not is_too_old(error):
                 raise
             return client(request)  # Another node may keep more.
+
+    def forget(self, table: TableInfo) -> None:
+        """`table` has been dropped."""
+        with self._lock:
+            for definition in table.definitions:
+                for kind in (EntryKind.WRITE, EntryKind.DELETE):
+                    self._writes.pop((definition.id, kind), None)
 
     # -- its end -------------------------------------------------------------------------------------------------------
 

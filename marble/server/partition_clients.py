@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Final
 
 from marble.client.call_streams import CallStreams
@@ -39,6 +40,8 @@ class NodePartition(NodeClient, RemotePartition):
         The connections to them.
     options
         Deadlines.
+    ended
+        Called when the partition is dropped with its last table.
     """
 
     def __init__(
@@ -49,13 +52,21 @@ class NodePartition(NodeClient, RemotePartition):
         presence: Presence,
         clients: ClientPool,
         options: ClientOptions,
+        ended: Callable[[], object] = lambda: None,
     ) -> None:
         self._group = group
+        self._ended = ended
         super().__init__(replicas, [*endpoints], options, None, presence, GroupClients(clients, group))
 
     def drop_table(self, table: TableInfo) -> int:
         client = super().drop_table
-        return self._change(lambda leader: leader.drop_table(table), lambda: client(table))
+        try:
+            return self._change(lambda leader: leader.drop_table(table), lambda: client(table))
+        finally:
+            if self._group != GROUP:
+                # It stays open for whoever still has it, and is to hear what has become of the table.
+                self._ended()
+                self._watchdog.join()
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> None:
         """The rows may be here."""
@@ -94,6 +105,7 @@ class PartitionClients:
         options: ClientOptions,
     ) -> None:
         self._options = options
+        self.timeout_s = options.timeout_s
         self._replicas = replicas
         self._endpoints = endpoints
         self._lock = threading.Lock()
@@ -109,11 +121,17 @@ class PartitionClients:
                 raise UnavailableError("the server has stopped")
             found = self._partitions.get(group)
             if found is None:
+                ended = partial(self._forget, group)
                 found = self._partitions[group] = NodePartition(
-                    self._replicas, group, self._others(), self._presence, self._clients, self._options
+                    self._replicas, group, self._others(), self._presence, self._clients, self._options, ended
                 )
                 found.share(self._streams, group)
             return found
+
+    def _forget(self, group: int) -> None:
+        with self._lock:
+            if self._partitions is not None:
+                self._partitions.pop(group, None)
 
     def _others(self) -> Collection[str]:
         """The nodes elsewhere, if there are any."""

@@ -20,7 +20,8 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.memory import FreedMemory
-from marble.node.local import LOCAL_GROUP, LocalBackend
+from marble.model.partitioning import LOCAL_GROUP
+from marble.node.local import LocalBackend
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData

@@ -50,6 +50,8 @@ class LeaderTables(LocalBackend):
         super().__init__(running.node, machine, running.local_tables, lease_reads=running.node.options.lease_reads)
         self._partitions = running.partitions
         self._ask_leader = running.ask_leader
+        self.timeout_s = running.partitions.timeout_s
+        """Of a call about partitions, with all its steps; see `marble.runtime.deadlines.in_time`."""
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         """Leases are for all workers of the cluster, whoever leads."""
@@ -138,7 +140,13 @@ class ServerTables(LeaderTables):
     alter_table = _of_catalog(LocalBackend.alter_table)
     alter_jointly = _of_catalog(LocalBackend.alter_jointly)
     index_table = _of_catalog(LocalBackend.index_table)
-    drop_table = _of_catalog(LocalBackend.drop_table)
+    _drop_table = _of_catalog(LocalBackend.drop_table)
+
+    def drop_table(self, table: TableInfo) -> int:
+        index = self._drop_table(table)
+        if not table.local:
+            self._anywhere.forget(table)
+        return index
 
 
 class _Writer:

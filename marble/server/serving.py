@@ -67,9 +67,6 @@ class WorkerTables(NodeClient):
             self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *own.node.endpoints.values())))
         return self._tracker.candidates()
 
-    def _replicas(self, consistency: str) -> None:
-        """Any: all that the configuration names may be gone."""
-
     def _look_around(self) -> None:
         self._nodes_heard_of()
         super()._look_around()
@@ -80,7 +77,9 @@ class WorkerTables(NodeClient):
 
     def drop_table(self, table: TableInfo) -> int:
         self.settle()
-        return super().drop_table(table)
+        index = super().drop_table(table)
+        self.forget(table)
+        return index
 
     def find(self, name: str) -> TableInfo | None:
         return self._read("linearizable", lambda here: here.find(name), partial(super().find, name))

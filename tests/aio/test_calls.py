@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -16,7 +17,7 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import own_threads, run
+from aio.running import own_threads, run, wait_until
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble.aio
@@ -24,7 +25,32 @@ from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
 from marble.aio.table import AT_ONCE_KEYS_MAX
 from marble.database import Consistency
-from marble.errors import OutcomeUnknownError, UsageError
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.runtime.deadlines import left_s
+
+
+def test_look_ups_that_get_no_answer_hold_up_no_other_call_and_end_in_their_time() -> None:
+    async def main() -> None:
+        own, go_on, begun = Calls(), threading.Event(), []
+
+        def read() -> float:
+            begun.append(left_s(600))
+            go_on.wait(60)
+            return 0
+
+        stuck = [asyncio.ensure_future(own.look_up(read, time.monotonic() + 300)) for _ in range(calls.THREADS)]
+        late = asyncio.ensure_future(own.look_up(read, time.monotonic()))
+        await wait_until(lambda: len(begun) == calls.THREADS, "all threads taken")
+        assert await asyncio.wait_for(own.run(lambda: 7), 30) == 7
+        go_on.set()
+        await asyncio.gather(*stuck)
+        with pytest.raises(UnavailableError, match="no answer in time"):
+            await late
+        assert len(begun) == calls.THREADS
+        assert max(begun) <= 300
+        await own.close(lambda: None)
+
+    run(main)
 
 
 def test_more_tasks_write_than_may_at_once(connect: Connect) -> None:

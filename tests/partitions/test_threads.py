@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import subprocess
 import sys
@@ -14,6 +15,9 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.database.write_gathering import WriteGathering
+from marble.server.ordered_writes import OrderedWrites
+from marble.server.partition_clients import NodePartition
 
 PARTITIONS = 48
 
@@ -126,3 +130,34 @@ def test_who_follows_for_a_second_waits_by_calls_too(make_cluster: Callable[...,
                 return not ended.done()
 
         eventually(rests, "partitions without threads")
+
+
+def test_a_table_keeps_no_thread_after_writes_have_gathered(make_cluster: Callable[..., Cluster]) -> None:
+    def gathers() -> bool:
+        return "marble-gathered-burst" in {each.name for each in threading.enumerate()}
+
+    with marble.connect(url_of(make_cluster()), timeout_s=WAIT_S) as db:
+        table = db.create_table("burst", SCHEMA, key=["id"], partitions=2)
+        for first in (0, 200):
+            written = [table.write_async(rows(number, number + 1)) for number in range(first, first + 200)]
+            assert gathers()
+            assert all(each.result(WAIT_S) for each in written)
+            eventually(lambda: not gathers(), "no thread")
+        assert table.count_rows() == 400
+
+
+def test_a_worker_keeps_nothing_for_the_tables_that_it_drops(make_cluster: Callable[..., Cluster]) -> None:
+    db = make_cluster().servers[1].database
+
+    def alive() -> int:
+        gc.collect()
+        return sum(isinstance(each, NodePartition | OrderedWrites | WriteGathering) for each in gc.get_objects())
+
+    before = alive()
+    for partitions in (None, 3) * 6:
+        table = db.create_table("passing", SCHEMA, key=["id"], partitions=partitions)
+        table.write_async(rows(0, 30)).result(WAIT_S)
+        db.drop_table("passing")
+    eventually(lambda: alive() <= before + 12, "all gone but the last ones' lines")
+    with pytest.raises(marble.UsageError, match="has been dropped"):
+        table.write(rows(0, 30))

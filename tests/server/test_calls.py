@@ -385,6 +385,44 @@ def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Clust
             assert quiet is not None
 
 
+def writing_threads() -> list[str]:
+    return [each.name for each in threading.enumerate() if each.name.startswith("marble-put-")]
+
+
+def test_tables_take_no_thread_each_when_their_leader_has_gone(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster()
+    with connect(cluster) as db:
+        many = [db.create_table(f"many{number}", SCHEMA, key=["id"]) for number in range(40)]
+        for table in many:
+            table.write(rows(0, 1))
+        eventually(lambda: not writing_threads(), "all on one stream")
+        begun: list[str] = []
+        start = threading.Thread.start
+        monkeypatch.setattr(threading.Thread, "start", lambda thread: (begun.append(thread.name), start(thread)))
+        cluster.stop_node(cluster.leader())
+        eventually(lambda: not any(put._pipeline.rests for put in db._backend._open_puts()), "all lines ended")
+        assert not [name for name in begun if name.startswith("marble-put-")]
+        for table in many:
+            table.write(rows(1, 2))
+        assert [table.count_rows() for table in many] == [2] * len(many)
+        eventually(lambda: not writing_threads(), "all on one stream again")
+        begun.clear()
+    assert not [name for name in begun if name.startswith("marble-put-")]
+
+
+def test_tables_that_others_drop_leave_nothing_of_their_writes(shared: Cluster) -> None:
+    with connect(shared) as db, connect(shared) as other:
+        kept = db.create_table("outlives", SCHEMA, key=["id"])
+        for number in range(40):
+            kept.write(rows(number, number + 1))
+            db.create_table("passing", SCHEMA, key=["id"]).write(rows(0, 1))
+            other.drop_table("passing")
+        eventually(lambda: gc.collect() >= 0 and len(db._backend._open_puts()) <= 5, "their streams gone")
+        assert kept.count_rows() == 40
+
+
 CLOSED = """
 import contextlib, os, sys, threading, marble, pyarrow as pa
 

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 import pyarrow.flight as fl
 import pytest
 
+from marble.client import small_reads
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
@@ -89,6 +90,39 @@ def test_it_follows_a_nodes_word_to_a_leader_that_it_was_not_given(
     backend = make(follower.endpoint)
     backend._locate(time.monotonic() + DEADLINE_S, False)
     assert (follower.asked, leader.asked) == (1, 1)
+
+
+def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_for_each_look_up(
+    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follower, leader, _ = nodes
+    follower.says("follower", leader.endpoint, [follower.endpoint, leader.endpoint])
+    leader.hung = True
+    backend = make(follower.endpoint, leader.endpoint)
+    with pytest.raises(UnavailableError, match=f"the others follow {leader.endpoint}, which this client does not"):
+        backend._locate(time.monotonic() + 4, False)
+    monkeypatch.setattr(small_reads, "SEEK_AGAIN_S", DEADLINE_S)
+    reads, sought = backend._small_reads, []
+    locate = reads._locate
+    reads._locate = lambda deadline: (sought.append(deadline - time.monotonic()), locate(deadline))
+    for _ in range(3):
+        assert reads.get_many(TABLE, pa.record_batch({"k": [1]}, schema=SCHEMA), "linearizable") is None
+        assert reads.get_row(TABLE, (1,), "linearizable") is False
+    assert len(sought) == 1
+    assert sought[0] <= small_reads.SILENT_S
+
+
+@pytest.mark.parametrize("fault", ["hangs", "has gone"])
+def test_who_waits_for_a_lease_leaves_a_node_that(
+    nodes: list[Node], make: Callable[..., RemoteBackend], fault: str
+) -> None:
+    first, second, _ = nodes
+    second.status = lambda: {"free": True}
+    first.hung = True
+    if fault == "has gone":
+        first.shutdown()
+    backend = make(first.endpoint, second.endpoint)
+    assert [backend.await_lease("it", 600.0, 1.0) for _ in range(2)] == [False, True]
 
 
 def test_nodes_that_name_one_another_do_not_keep_it_busy(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:

@@ -87,6 +87,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
         cbool refused()
         void Renew()
         cbool rests()
+        cbool idle()
 
 
 cdef class Pipeline:
@@ -96,6 +97,8 @@ cdef class Pipeline:
     cdef object shared  # The stream that it is a line of, if it is one.
     cdef uint64_t line
     cdef object _at_end
+    cdef object _wake
+    cdef readonly bint sleeps
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s)

@@ -35,10 +35,10 @@ class Message:
 class Pipeline:
     """Writes of many callers on one stream at a time. `next` and all below it belong to the stream's own thread.
 
-    `at_end` is called, on any thread, when a stream of others takes its writes no more.
+    `at_end` is called, on any thread, when a stream of others takes its writes no more; `wake`, when a write comes while it `sleeps`.
     """
 
-    def __new__(cls, at_end: Callable[[], None] | None = None) -> Self: ...
+    def __new__(cls, at_end: Callable[[], None] | None = None, wake: Callable[[], None] | None = None) -> Self: ...
     def write(self, batch: pa.RecordBatch, timeout_s: float, patience_s: float) -> int:
         """Write `batch` and return its index.
 
@@ -73,12 +73,19 @@ class Pipeline:
 
     def next(self) -> Literal["open", "ended", "closed", "rests"]:
         """Answer writes until there is something else to do: "open" a stream, settle one that has "ended", or all is "closed"; or nothing,
-        as it "rests" on a stream of others.
+        as it "rests": on a stream of others, or without writes.
         """
 
     @property
     def rests(self) -> bool:
         """Whether others read its answers, and a thread of its own has nothing to do until its line ends."""
+
+    @property
+    def sleeps(self) -> bool:
+        """Whether no write has come since `fall_asleep`."""
+
+    def fall_asleep(self, leave_line: bool = False) -> bool:
+        """Whether it has nothing to do and no line, or has left it. Then it `sleeps` until the next write."""
 
     def attach(
         self, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader, session: int, sequence: int, gather_max: int

@@ -122,11 +122,12 @@ cdef list messages_of(vector[CMessage]& values):
 cdef class Pipeline:
     """Writes of many callers on one stream at a time."""
 
-    def __cinit__(self, at_end=None):
+    def __cinit__(self, at_end=None, wake=None):
         self.core = make_shared[CPipeline]()
         self._futures = {}
         self._errors = {}
         self._at_end = at_end
+        self._wake = wake
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0:
         cdef int64_t nbytes = BytesOf(rows.get()[0])
@@ -142,13 +143,17 @@ cdef class Pipeline:
         ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller)
         if ticket == 0:
             raise UsageError("the connection is closed")
+        if future is not None:
+            # Nobody else could end it before this: that takes Python's lock.
+            self._futures[ticket] = future
+        if self.sleeps:
+            self.sleeps = False
+            self._wake()
         if future is None:
             with nogil:
                 self.core.get().Send()
                 caller.get().Wait()
             return ticket
-        # Nobody else could end it before this: that takes Python's lock.
-        self._futures[ticket] = future
         self._send()
         return ticket
 
@@ -203,7 +208,7 @@ cdef class Pipeline:
 
     def next(self):
         """Answer writes until there is something else to do: "open" a stream, settle one that has "ended", or all is "closed"; or nothing,
-        as it "rests" on a stream of others."""
+        as it "rests": on a stream of others, or without writes."""
         cdef CEvent event
         cdef vector[CAnswer] answers
         while True:
@@ -248,6 +253,16 @@ cdef class Pipeline:
     def rests(self):
         """Whether others read its answers, and a thread of its own has nothing to do until its line ends."""
         return self.core.get().rests()
+
+    def fall_asleep(self, bint leave_line=False):
+        """Whether it has nothing to do and no line, or has left it. Then it `sleeps` until the next write."""
+        # Writes come under Python's lock, too: none comes in between.
+        if not self.core.get().idle() or (self.core.get().rests() and not leave_line):
+            return False
+        if self.core.get().rests():
+            self.core.get().EndLine(False)
+        self.sleeps = True
+        return True
 
     cdef int end_line(self, cbool refused) except -1:
         """Its line has ended; see ``EndLine``."""

@@ -83,6 +83,7 @@ class Pipeline {
   static constexpr int64_t kGatheredMax = 1024 * 1024;     // what is gathered into one message
   static constexpr size_t kGatherAfter = 3;                // who owes so many answers is sent no more small writes,
                                                            // and who owes any, only when as many writes have gathered as it owes
+  static constexpr std::chrono::milliseconds kLinger{500};  // a thread without a stream waits for the next write
   static constexpr int64_t kWritesMax = 1024;              // writes without an answer
   static constexpr int64_t kBytesMax = 64 * 1024 * 1024;   // the same in bytes; one alone may have more
 
@@ -163,8 +164,8 @@ class Pipeline {
         return Event::kOpen;
       } else if (closing_) {
         return Event::kClosed;
-      } else {
-        work_.wait(lock);
+      } else if (work_.wait_for(lock, kLinger) == std::cv_status::timeout) {
+        return Event::kRests;
       }
     }
   }
@@ -172,6 +173,11 @@ class Pipeline {
   bool rests() {
     const std::lock_guard lock(mutex_);
     return attached_ && shared_ != nullptr && !ended_ && !closing_;
+  }
+  // Whether nothing is left to do for a thread of its own until the next write, with or without a line.
+  bool idle() {
+    const std::lock_guard lock(mutex_);
+    return count_ == 0 && answers_.empty() && (!attached_ || shared_ != nullptr) && !closing_;
   }
   // For those who do not block. Who does goes on from now, and not before those before him have their answers.
   std::vector<Answer> TakeAnswers() {

@@ -19,7 +19,7 @@ As long as the answer is "written", everything happens in `marble.transport.stre
 here is what follows from any other.
 
 Threads: any thread may write. One thread of the stream's own ("marble-put-…") opens it, reads answers and mends it. While the writes go
-out on a stream of calls there is none.
+out on a stream of calls, or there are none, it has none.
 """
 
 from __future__ import annotations
@@ -108,10 +108,11 @@ class WriteStream:
         self._open_session = open_session
         self._gather_bytes_max = gather_bytes_max
         self._options = call_options(None, definition=definition)
-        self._pipeline = Pipeline(self._begin)
+        self._pipeline = Pipeline(self._line_ended, self._begin)
         self._session = 0
         self._sequence = 0
         self._client: fl.FlightClient | None = None
+        """Of the stream or line that it has."""
         self._share = share
         self._alone_s = patience.ALONE_MIN_S
         self._alone_until = 0.0 if share is not None else math.inf
@@ -121,7 +122,6 @@ class WriteStream:
         """The stamp of the write with which a proxy has cut off the last stream."""
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._used = False
 
     @property
     def session(self) -> int:
@@ -173,8 +173,24 @@ class WriteStream:
             if not has_begun(self._thread):
                 check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
-                self._thread, self._used = Thread(name, self._run), True
+                self._thread = Thread(name, self._run)
                 self._thread.start()
+
+    def _line_ended(self) -> None:
+        """Those of all tables end when a leader goes, and most have nothing to send again."""
+        with self._lock:
+            if self._sleep(leave_line=False):
+                return
+        self._begin()
+
+    def _sleep(self, *, leave_line: bool) -> bool:
+        """Do without a stream until the next write, unless there is work or a thread. Under the lock, without which none begins."""
+        if has_begun(self._thread) or not self._pipeline.fall_asleep(leave_line):
+            return False
+        if self._client is not None:
+            *_, self._sequence = self._pipeline.detach()
+            self._client = None
+        return True
 
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""
@@ -215,9 +231,10 @@ class WriteStream:
 
     def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` seconds for what is in flight, then end the stream. Idempotent."""
-        if not self._used:
-            self._pipeline.close()
-            return
+        with self._lock:
+            if self._sleep(leave_line=True):
+                self._pipeline.close()
+                return
         # A server that does not read holds whoever sends; this ends that in time.
         with alarm("marble-put-alarm", timeout_s, self.abort):
             self._pipeline.close()
@@ -245,7 +262,7 @@ class WriteStream:
         while (event := self._pipeline.next()) != "closed":
             if event == "rests":
                 with self._lock:
-                    if self._pipeline.rests:
+                    if self._pipeline.rests or (self._client is None and self._pipeline.fall_asleep()):
                         self._thread = None
                         return
                 continue
@@ -302,12 +319,13 @@ class WriteStream:
             self._session, self._sequence = self._open_session(client, until_s), 0
         if self._share is not None and time.monotonic() >= self._alone_until:
             shared = self._share()
-            self._client = client
             if shared is not None:
+                self._client = client
                 stream, kind, group, table = shared
                 gather_max = self._gather_bytes_max()
                 if stream.attach(self._pipeline, kind, group, table, self._session, self._sequence, gather_max):
                     return None
+                self._client = None
             self._alone_until = time.monotonic() + patience.ALONE_MAX_S
         writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*self._path), self._options)
         writer.begin(self._schema)

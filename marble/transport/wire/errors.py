@@ -76,7 +76,7 @@ _CAUSES: Final = tuple(
         ),
         ("No route to host|Network is unreachable", "there is no way to that address (the network, a VPN, routes?)"),
         (
-            "FD Shutdown|connection attempt timed out|Connection timed out|Timeout occurred",
+            "FD Shutdown|connection attempt timed out|Connection timed out|Timeout occurred|connect\\(\\) timed out|handshaker shutdown",
             "no connection in time (a firewall, or the machine is down?)",
         ),
         ("Stream removed", "the connection broke, or did not come about in time (a firewall, or the machine is down?)"),
@@ -87,7 +87,7 @@ _CAUSES: Final = tuple(
             "its certificate is not trusted (`marble doctor` says why)",
         ),
         (
-            "Ssl handshake failed|SSL_ERROR_SSL|handshaker shutdown",
+            "Ssl handshake failed|SSL_ERROR_SSL",
             "the TLS handshake failed (`marble doctor` says why)",
         ),
         ("Connection reset|Socket closed|recvmsg|Broken pipe", "the connection broke"),
