@@ -135,9 +135,10 @@ class ClusterAdmin:
         """
         self._backend.order("transfer_leadership", encode_json({"to": to}))
 
-    def take_snapshots(self) -> dict[str, int]:
-        """Let each node of the URL write a snapshot now; the index that each covers, by endpoint."""
-        return {endpoint: _whole(self._backend.ask_one(endpoint, "snapshot", b""), "index") for endpoint in self._given}
+    def take_snapshots(self, endpoints: Sequence[str] = ()) -> dict[str, int]:
+        """Let these nodes, or else those of the URL, write a snapshot now; the index that each covers, by endpoint."""
+        asked = endpoints or self._given
+        return {endpoint: _whole(self._backend.ask_one(endpoint, "snapshot", b""), "index") for endpoint in asked}
 
     def close(self) -> None:
         """Give everything back. Idempotent."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.leader_client import BRIEF
 from marble.commands.repository import Repository, is_repository
 from marble.config import parse_url
 from marble.errors import ProtocolError, UnavailableError, UsageError
@@ -209,13 +210,20 @@ def _runs(source: str | os.PathLike[str]) -> bool:
 def verify_directory(path: str | os.PathLike[str], progress: Progress | None = None) -> Verified:
     """Check every byte of a data directory that no node uses, or of a backup. See `marble.replica.verify`.
 
+    Of a repository the newest backup is taken out into a temporary directory.
+
     Raises
     ------
+    CorruptionError
+        That backup is damaged.
     UsageError
         There is no such directory.
     UnavailableError
         A node uses it.
     """
+    if is_repository(path):
+        with tempfile.TemporaryDirectory(prefix="marble-verify-") as place:
+            return Repository(path).take_out(SystemFiles(place), "backup", progress or tell_nobody)
     if not Path(path).is_dir():
         raise UsageError(f"there is no directory {os.fspath(path)}")
     files = SystemFiles(path)
@@ -348,6 +356,16 @@ class _Cluster:
     def splits(self) -> Mapping[str, tuple[int, bool]]:
         return splits_of(self._backend.tables())
 
+    def now_us(self) -> int | None:
+        times = []
+        for node, endpoint in self._nodes.items():
+            # One of an older version has no partitions. An entry has the time of a clock, or of one before it.
+            with contextlib.suppress(UnavailableError, UsageError):
+                standings = self._backend.ask_one(endpoint, "groups", b"", PING_TIMEOUT_S)["groups"]
+                times += [copy_of(node, standing).entry_time_us for standing in standings.values()]
+                times.append(int(self._backend.ask_one(endpoint, "status", BRIEF, PING_TIMEOUT_S)["wall_us"]))
+        return max(times, default=None)
+
     def node(self) -> _Remote:
         """The first that can give all it has."""
         return _Remote(self._backend, self._endpoints)
@@ -390,6 +408,9 @@ class _Stopped:
 
     def splits(self) -> Mapping[str, tuple[int, bool]]:
         return {}
+
+    def now_us(self) -> None:
+        """Its log is of one moment."""
 
     def wait(self, seconds: float) -> None:
         """It stays as it is."""

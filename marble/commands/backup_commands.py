@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from marble.commands.columns import in_columns
@@ -62,7 +61,9 @@ def add_backup_commands(commands: Any) -> None:
         help="read every byte of a data directory or a backup, and check it",
         description="Check every byte of every file of a data directory that no node uses, or of a backup. Ends with 1 if any is damaged.",
     )
-    verify.add_argument("directory", type=Path, metavar="DIR", help="a node's data directory, or a backup")
+    verify.add_argument(
+        "directory", metavar="DIR", help="a node's data directory, a backup, or a repository, of which it is the newest"
+    )
     verify.set_defaults(command=_verify)
 
 
@@ -110,6 +111,7 @@ def _add_restore(commands: Any) -> None:
     restore.set_defaults(command=_restore)
 
 
+@signals_raise()
 def _backup(options: argparse.Namespace) -> int:
     from marble.commands.backup import backup
     from marble.commands.repository import is_repository
@@ -125,6 +127,8 @@ def _backup(options: argparse.Namespace) -> int:
         )
     if options.without_lost and not options.survivors:
         raise UsageError("--without-lost goes with --survivors")
+    if options.survivors and is_repository(options.target):
+        raise UsageError("--survivors writes into a new directory, not into a repository: name one")
     if options.survivors:
         found, remains = back_up_survivors(options.source, options.target, without_lost=options.without_lost)
         print("\n".join(_table_of(remains)))
@@ -188,6 +192,7 @@ def _table_of(remains: Sequence[Remains]) -> Iterator[str]:
     return in_columns(rows)
 
 
+@signals_raise()
 def _restore(options: argparse.Namespace) -> int:
     from marble.commands.backup import restore
     from marble.commands.moments import moment_us
@@ -202,10 +207,9 @@ def _restore(options: argparse.Namespace) -> int:
             raise UsageError(
                 "--table brings a table into a cluster that there is: leave out --cluster-id, --node and --as"
             )
-        with signals_raise():
-            rows = restore_table(
-                options.backup, options.directory, options.table, options.rename, name=options.name, moment_us=moment
-            )
+        rows = restore_table(
+            options.backup, options.directory, options.table, options.rename, name=options.name, moment_us=moment
+        )
         print(f"{options.directory}: table {options.rename or options.table} restored, {rows:,} rows")
         return 0
     if options.rename is not None:
@@ -228,6 +232,7 @@ def _restore(options: argparse.Namespace) -> int:
     return 0
 
 
+@signals_raise()
 def _verify(options: argparse.Namespace) -> int:
     from marble.commands.backup import verify_directory
 

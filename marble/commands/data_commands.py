@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from marble.commands.columns import as_lines
+from marble.commands.signals import signals_raise
 from marble.commands.silence import telling_of_silence
 from marble.errors import UsageError
 
@@ -253,6 +254,7 @@ def _query(options: argparse.Namespace) -> int:
     return 0
 
 
+@signals_raise()
 def _export(options: argparse.Namespace) -> int:
     from marble.commands.files import write_file
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from marble.commands.columns import in_columns
 from marble.commands.silence import telling_of_silence
-from marble.errors import UsageError
+from marble.errors import UnavailableError, UsageError
 
 LOOK_S: Final = 1.0
 """Between two looks at where the partitions are."""
@@ -130,11 +130,19 @@ def _transfer(options: argparse.Namespace) -> int:
 
 def _snapshot(options: argparse.Namespace) -> int:
     from marble.client.admin import ClusterAdmin
+    from marble.config import parse_url
 
+    lines, failures = [("endpoint", "snapshot")], []
     with ClusterAdmin(options.url, timeout_s=SNAPSHOT_TIMEOUT_S) as admin:
-        lines = [("endpoint", "snapshot")]
-        lines += [(endpoint, str(index)) for endpoint, index in admin.take_snapshots().items()]
-    print("\n".join(in_columns(lines)))
+        for endpoint in parse_url(options.url):
+            try:
+                lines.append((endpoint, str(admin.take_snapshots([endpoint])[endpoint])))
+            except UnavailableError as error:
+                failures.append(f"{endpoint}: {str(error).removeprefix(f'{endpoint}: ')}")
+    if lines[1:]:
+        print("\n".join(in_columns(lines)))
+    if failures:
+        raise UnavailableError("; ".join(failures))
     return 0
 
 

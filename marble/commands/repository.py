@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import json
+import logging
 import os
 import re
 import secrets
@@ -46,6 +47,8 @@ from marble.replica.identity import IDENTITY_FILE, seal, unseal
 from marble.replica.verify import Verified
 from marble.runtime.env import Files
 
+logger = logging.getLogger("marble")
+
 FORMAT: Final = 1
 BACKUPS: Final = "backups"
 FILES: Final = "files"
@@ -61,6 +64,10 @@ _NAME: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
 
 Parts = tuple[tuple[str, int], ...]
 """Names and lengths of files that make up one."""
+
+
+class _OtherFormatError(CorruptionError):
+    """A list of a backup is sound, and has files that this marble would take for nobody's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +92,13 @@ class Backup:
     name: str
     made_us: int
     given: tuple[Given, ...]
+    moment_us: int | None = None
+    """See `marble.replica.cluster_backup.record_cluster`."""
+
+    @property
+    def stored(self) -> set[str]:
+        """The names of its files in the repository."""
+        return {stored for each in self.given for parts in each.files.values() for stored, _ in parts}
 
     @property
     def nbytes(self) -> int:
@@ -134,10 +148,19 @@ class Repository:
     # -- backups -------------------------------------------------------------------------------------------------------
 
     def backups(self) -> list[Backup]:
-        """All that are whole, the oldest first."""
-        return [
-            self._read(name) for name in sorted(self._sizes(BACKUPS)) if _NAME.fullmatch(name.removesuffix(".json"))
-        ]
+        """All that are whole, the oldest first. Those whose lists are damaged are left out, with a warning."""
+        found = []
+        for name in self._names():
+            try:
+                found.append(self._read(name))
+            except _OtherFormatError:
+                raise
+            except CorruptionError as error:
+                logger.warning("backup %s is of no use: %s", name, error)
+        return found
+
+    def _names(self) -> list[str]:
+        return sorted(name for file in self._sizes(BACKUPS) if _NAME.fullmatch(name := file.removesuffix(".json")))
 
     def add(self, cluster: Cluster, told: Progress) -> tuple[Backup, int]:
         """Make one of a running cluster, or of a directory. Returns it, and how many bytes were new.
@@ -146,9 +169,9 @@ class Repository:
         """
         known = self.backups()
         taken = _Taken(self, self._sizes(FILES), known[-1].given if known else (), told)
-        record_cluster(cluster, taken.begin)
+        moment_us = record_cluster(cluster, taken.begin)
         now = datetime.datetime.now(datetime.UTC)
-        made = Backup(f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6), tuple(taken.given))
+        made = Backup(f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6), tuple(taken.given), moment_us)
         self.write(f"{BACKUPS}/{made.name}.json", [_encode(made)])
         return made, taken.new_bytes
 
@@ -164,6 +187,10 @@ class Repository:
         CorruptionError
             Something of it is damaged.
         """
+        if moment_us is None or backup is not None:
+            # A damaged one is not to be taken for none: nobody would notice that an older one came.
+            for wanted in [each for each in self._names() if backup in (None, each)][-1:]:
+                self._read(wanted)
         known = self.backups()
         if not known:
             raise UsageError(f"there is no backup in {self.place}")
@@ -179,22 +206,21 @@ class Repository:
                 raise UsageError(f"the last backup in {self.place} is older than that: leave out --at to take it")
             number = later[0]
         before = known[number - 1].given if number and moment_us is not None else ()
-        cluster = _Recorded(self, known[number].given, before)
-        return back_up_cluster(cluster, parent, name, told, moment_us=moment_us)
+        try:
+            return back_up_cluster(_Recorded(self, known[number], before), parent, name, told, moment_us=moment_us)
+        except (CorruptionError, UnavailableError) as error:  # No other node is there to be asked.
+            raise CorruptionError(
+                f"backup {known[number].name} is damaged, and later ones may share that file: back up into a new place ({error})",
+                self.place,
+            ) from None
 
     def keep(self, count: int) -> tuple[int, int]:
         """Remove all but the newest `count`, and files that none has any more. Returns how many of each."""
-        known = self.backups()
-        gone = known[: max(0, len(known) - count)]
-        for each in gone:
-            self._system.delete_file(f"{self._root}/{BACKUPS}/{each.name}.json")
-        used = {
-            stored
-            for each in known[len(gone) :]
-            for given in each.given
-            for parts in given.files.values()
-            for stored, _ in parts
-        }
+        kept = self.backups()[-count:] if count else []
+        gone = [name for name in self._names() if not kept or name < kept[0].name]
+        for name in gone:
+            self._system.delete_file(f"{self._root}/{BACKUPS}/{name}.json")
+        used = {stored for each in kept for stored in each.stored}
         old = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=UNUSED_S)
         unused = [info for info in self._infos(FILES) if info.base_name not in used and info.mtime < old]
         for info in unused:
@@ -231,12 +257,14 @@ class Repository:
             raise CorruptionError("a file of the backup is missing", f"{self.place}/{FILES}/{stored}") from None
 
     def _read(self, name: str) -> Backup:
-        where = f"{self.place}/{BACKUPS}/{name}"
-        with self._system.open_input_stream(f"{self._root}/{BACKUPS}/{name}") as file:
+        where = f"{self.place}/{BACKUPS}/{name}.json"
+        with self._system.open_input_stream(f"{self._root}/{BACKUPS}/{name}.json") as file:
             found = unseal(file.read(), "list of a backup", where)
         if found.get("format") != FORMAT:
-            raise CorruptionError(f"the backup has format {found.get('format')!r}, not {FORMAT}: use its marble", where)
-        return _decode(name.removesuffix(".json"), found)
+            raise _OtherFormatError(
+                f"the backup has format {found.get('format')!r}, not {FORMAT}: use its marble", where
+            )
+        return _decode(name, found)
 
     def _infos(self, folder: str) -> list[pafs.FileInfo]:
         selector = pafs.FileSelector(f"{self._root}/{folder}", allow_not_found=True)
@@ -271,7 +299,7 @@ def _encode(backup: Backup) -> bytes:
         }
         for each in backup.given
     ]
-    return seal({"format": FORMAT, "made_us": backup.made_us, "given": given})
+    return seal({"format": FORMAT, "made_us": backup.made_us, "moment_us": backup.moment_us, "given": given})
 
 
 def _decode(name: str, found: Mapping[str, Any]) -> Backup:
@@ -284,7 +312,7 @@ def _decode(name: str, found: Mapping[str, Any]) -> Backup:
         )
         for each in found["given"]
     )
-    return Backup(name, found["made_us"], given)
+    return Backup(name, found["made_us"], given, found.get("moment_us"))
 
 
 class _Taken:
@@ -360,10 +388,14 @@ def _pieces(share: Share, path: str, begin: int, end: int, name: str | None) -> 
 class _Recorded:
     """A `Cluster` as it was when a backup was made. `before`: what the one before it has, of which snapshots may be wanted."""
 
-    def __init__(self, repository: Repository, given: Sequence[Given], before: Sequence[Given]) -> None:
+    def __init__(self, repository: Repository, backup: Backup, before: Sequence[Given]) -> None:
         self._repository = repository
-        self._given = given
+        self._given = backup.given
+        self._moment_us = backup.moment_us
         self._before = before
+
+    def now_us(self) -> int | None:
+        return self._moment_us
 
     def partitions(self) -> Mapping[int, Place]:
         return {

@@ -155,6 +155,9 @@ class _Survivors:
         """Nothing splits on without a majority of all."""
         return {}
 
+    def now_us(self) -> None:
+        """All that is left is wanted."""
+
     def wait(self, seconds: float) -> None:
         raise UnavailableError("a node that had answered does not any more: try again, or leave it out of the URL")
 

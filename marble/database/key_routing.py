@@ -68,13 +68,10 @@ class KeyRouting:
 
     def _present(self, table: TableInfo) -> KeyRanges:
         present = self._find(table.name)
-        if (
-            present is None
-            or present.origin != table.origin
-            or present.partitioning is None
-            or present.partitioning.ranges is None
-        ):
+        if present is None or present.origin != table.origin:
             raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
+        if present.partitioning is None or present.partitioning.ranges is None:
+            raise moved(table.name)  # Without ranges no keys move: it is being restored.
         return present.partitioning.ranges
 
     def after(self, table: TableInfo, splits: int) -> KeyRanges:

@@ -54,6 +54,8 @@ class TableView:
     @property
     def row_count(self) -> int:
         """Rows of the table. With a time to live, all times are read to tell; else keys that lie in several files."""
+        if self.info.span is not None and self.info.span.closed:
+            return 0  # It shows none of those that it has got so far.
         if self.expired_until is None:
             return self.snapshot.row_count
         return sum(batch.num_rows for batch in self.scan(self.info.key[:1]))

@@ -155,4 +155,7 @@ CLOSED: Final = KeySpan(closed=True)
 
 def moved(name: str) -> MovedError:
     """What is told who asks the wrong partition of a table."""
-    return MovedError(f"table {name!r}: these keys are in another partition now, or on their way there: look again")
+    return MovedError(
+        f"table {name!r}: these keys are in another partition now, or on their way there: look again. If the table is being restored, "
+        "wait for that; if that was killed, drop it"
+    )

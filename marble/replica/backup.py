@@ -177,9 +177,9 @@ def restore_directory(
             raise UsageError(
                 f"the backup is of cluster {cluster_id!r} itself, whose nodes may live: choose another name"
             )
-        found_again(old, new, read.snapshots, identity, members, chosen, places, told, moment_us=moment_us)
+        ends = found_again(old, new, read.snapshots, identity, members, chosen, places, told, moment_us=moment_us)
         make_durable(new)
-        make_identity(new, cluster_id, chosen, members.voters, random)
+        make_identity(new, cluster_id, chosen, members.voters, random, repr(ends).encode())
         return verified(new, told)
 
 
@@ -194,10 +194,11 @@ def found_again(
     told: Progress,
     take: Take | None = None,
     moment_us: int | None = None,
-) -> None:
+) -> list[tuple[int, int, int]]:
     """Give `new` the groups of `old` that the node `chosen` of `members` is to have, with the files that `take` brings (copies of them).
 
     `snapshots` are the sound ones of `old`, by group. With `moment_us` nothing later is taken over.
+    Returns each group of the new cluster with the index and the term of its last entry.
     Raises UsageError if something is missing that other nodes have.
     """
     with contextlib.ExitStack() as stack:
@@ -217,6 +218,7 @@ def found_again(
         if moment_us is not None and refounding is not None:
             check_partitions(refounding.catalog.tables(), {*log.groups, *snapshots})
         holders = {} if refounding is None else refounding.voters()
+        ends = _ends(log, snapshots, (0, *holders))
         for group in sorted({*log.groups, *snapshots}):
             infos = snapshots.get(group, [])
             if group < FIRST_GROUP:
@@ -254,6 +256,19 @@ def found_again(
                 fresh.start_after(group, info.index, info.term)
             if state is not None:
                 restore_log(group, state, after, log, fresh, changed)
+    return ends
+
+
+def _ends(
+    log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]], groups: Iterable[int]
+) -> list[tuple[int, int, int]]:
+    ends = []
+    for group in sorted(groups):
+        if (state := log.groups.get(group)) is not None and state.last_index:
+            ends.append((group, state.last_index, state.last_term))
+        elif infos := snapshots.get(group):
+            ends.append((group, infos[-1].index, infos[-1].term))
+    return ends
 
 
 def _copied(source: Files, path: str, target: Files, nbytes: int) -> None:

@@ -35,6 +35,8 @@ LAST_BACKUP_FILE: Final = "last-backup.json"
 FORMAT: Final = 1
 KEPT_MAX: Final = 2
 """Checkpoints that are being fetched at a time. One that is kept keeps its files on the disk."""
+UNREAD_S: Final = 3600.0
+"""After so long one is dropped of which nothing was read: who wanted it was killed."""
 DIRECTORIES: Final = (segment.DIRECTORY, snapshot_directory.DIRECTORY, contents.DIRECTORY)
 """Where the files of a node are, besides its identity."""
 
@@ -104,6 +106,7 @@ class Checkpoints:
         self._lock = threading.Lock()
         self._made = 0
         self._kept: dict[str, dict[str, int]] = {}
+        self._unread_since: dict[str, float] = {}
         self.last_backup_us = _read_last(files)
         """When the last backup was made that somebody told of, microseconds since 1970; 0 if none was."""
         files.remove_tree(CHECKPOINTS)
@@ -126,6 +129,7 @@ class Checkpoints:
         gone = UsageError(f"there is no checkpoint {name[:80]!a} with a file {path[:80]!a} here any more: begin anew")
         if nbytes is None:
             raise gone
+        self._unread_since.pop(name, None)
         if not 0 <= offset <= nbytes:
             raise UsageError(f"asked for byte {offset} of {path}, which has {nbytes}")
         try:
@@ -140,6 +144,12 @@ class Checkpoints:
         with self._lock:
             if name in self._kept:
                 self._drop(name)
+
+    def expire(self, now: float) -> None:
+        """To be called now and then, with monotonic seconds: drops those that nobody has read for `UNREAD_S`."""
+        for name in [*self._kept]:
+            if now - self._unread_since.setdefault(name, now) >= UNREAD_S:
+                self.drop(name)
 
     def note_backup(self, made_us: int) -> None:
         """A backup of the cluster has been made, and is whole. Remembered over restarts."""
@@ -182,6 +192,7 @@ class Checkpoints:
 
     def _drop(self, name: str) -> None:
         del self._kept[name]
+        self._unread_since.pop(name, None)
         self._files.remove_tree(f"{CHECKPOINTS}/{name}")
 
 

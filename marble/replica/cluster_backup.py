@@ -7,6 +7,8 @@ Invariants:
 - a group comes from a node that has, after the backup began, applied what was committed anywhere. So all that was acknowledged before is in
   it, whoever leads;
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
+- what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. That fails
+  only for a group that has no snapshot from before any more; group 0 then stays as it is;
 - no range of keys has split meanwhile (`marble.model.key_ranges`): what left a partition could be in neither. Else it is made anew;
 - nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
 - the identity says that partitions of several nodes are in it (`CLUSTER_FORMAT`). A marble that would take it for the data of one node
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -51,12 +54,14 @@ from marble.replica.backup import (
 )
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
-from marble.replica.past import OutOfReachError, check_partitions, go_back
+from marble.replica.past import OutOfReachError, check_partitions, go_back, go_towards
 from marble.replica.refounding import read_refounding, start_of
 from marble.replica.survivors import begun_anew
 from marble.replica.verify import Verified
 from marble.runtime.env import Files
 from marble.types import HardState
+
+logger = logging.getLogger("marble")
 
 ASIDE: Final = "share"
 """Where a node's copy is until all of it is there."""
@@ -111,6 +116,10 @@ class Cluster(Protocol):
         """See `splits_of`; of all tables that there are now."""
         ...
 
+    def now_us(self) -> int | None:
+        """A time that no entry is later than which has been acknowledged, or None: groups stay as they come."""
+        ...
+
     def wait(self, seconds: float) -> None:
         """Let it find a leader, or end a move."""
         ...
@@ -123,6 +132,33 @@ node is to be asked."""
 
 class _RangesSplitError(Exception):
     """A range of keys has split meanwhile."""
+
+
+class _Cut:
+    """Lets groups end at the moment at which a backup began."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._ahead = {*cluster.partitions()}
+        """Partitions that do not end at it so far. One that is dropped meanwhile stays among them."""
+        self._moment_us = cluster.now_us() if self._ahead else None
+        self._warned = False
+
+    def make(self, share: Share, files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> None:
+        """With those that `share` has given."""
+        if self._moment_us is None:
+            return
+        for group in share.applied:
+            may = group >= FIRST_GROUP or not self._ahead
+            if may and go_towards(files, log, group, snapshots.get(group, ()), self._moment_us):
+                self._ahead.discard(group)
+                continue
+            self._ahead.add(group)
+            if not self._warned:
+                self._warned = True
+                logger.warning(
+                    "snapshots were written, or tables dropped, while the backup was made: of a transaction over partitions that was "
+                    "under way then it may have a part"
+                )
 
 
 def splits_of(tables: Collection[TableInfo]) -> dict[str, tuple[int, bool]]:
@@ -193,6 +229,7 @@ def _back_up(
     lost: Collection[int],
     moment_us: int | None,
 ) -> Verified:
+    cut = _Cut(cluster) if moment_us is None else None
     with new_directory(parent, name) as target:
         for folder in DIRECTORIES:
             target.make_directory(folder)
@@ -201,7 +238,8 @@ def _back_up(
             def take(share: Share, groups: Sequence[int]) -> bytes:
                 identity = _put_aside(share, groups, target, told)
                 with _opened(target.below(ASIDE)) as theirs:
-                    _put_together(_beginnings(share, target.below(ASIDE), theirs, moment_us), target, theirs, log)
+                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, cut)
+                    _put_together(groups_there, target, theirs, log)
                 target.remove_tree(ASIDE)
                 return identity
 
@@ -217,13 +255,17 @@ def _back_up(
         return verified(target, told)
 
 
-def record_cluster(cluster: Cluster, begin: Callable[[], Take]) -> None:
-    """Let all groups be taken by what `begin` gives, which is called again if all have to be. Errors are those of `back_up_cluster`."""
+def record_cluster(cluster: Cluster, begin: Callable[[], Take]) -> int | None:
+    """Let all groups be taken by what `begin` gives, which is called again if all have to be. Errors are those of `back_up_cluster`.
+
+    Returns the moment at which they can end: `Cluster.now_us` of then, unless a partition of then is gone.
+    """
     for _ in range(TRIES_MAX):
         before = _settled(cluster)
+        partitions, moment_us = cluster.partitions().keys(), cluster.now_us()
         with contextlib.suppress(_RangesSplitError):
             _gather_all(cluster, before, begin())
-            return
+            return moment_us if partitions <= cluster.partitions().keys() else None
     raise _splitting()
 
 
@@ -339,7 +381,9 @@ def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progr
     return identity
 
 
-def _beginnings(share: Share, files: Files, log: Log, moment_us: int | None) -> dict[int, SnapshotInfo | None]:
+def _beginnings(
+    share: Share, files: Files, log: Log, moment_us: int | None, cut: _Cut | None
+) -> dict[int, SnapshotInfo | None]:
     """The groups that `share` has given, each with the snapshot that its log goes on from. Raises UnavailableError if one is not whole."""
     infos: dict[int, list[SnapshotInfo]] = {}
     for path, group in sorted(snapshot_paths(files)):
@@ -358,7 +402,9 @@ def _beginnings(share: Share, files: Files, log: Log, moment_us: int | None) -> 
         last = max(0 if state is None else state.last_index, 0 if after is None else after.index)
         if moment_us is None and share.applied.get(group, 0) > last:
             raise UnavailableError(f"{share.name} has less of group {group} than it says")
-    return found
+    if cut is not None:
+        cut.make(share, files, log, infos)
+    return {group: start_of(log.groups.get(group), infos.get(group, [])) for group in found}
 
 
 def _put_together(groups: Mapping[int, SnapshotInfo | None], target: Files, theirs: Log, log: Log) -> None:

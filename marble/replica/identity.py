@@ -8,6 +8,8 @@ Rule 3: one voter answers with one directory only. A node that lost its director
 acknowledged, and an empty one looks new to itself. Therefore each directory is given an *incarnation* when it is bound, a
 random number that no other has, and each node keeps the one under which it first met each other node, and refuses any
 other. Who lost a directory is removed from the cluster and added again, under a new id (`NodeOptions.join`).
+Rule 4: the first voters of a restored cluster begin with the same entries, or the same index and term would mean other ones at each
+(Raft §5.3). The upper half of their incarnations says with which, and they refuse one another unless it is the same.
 
 A copy that is put back is the same incarnation: that an older state of a directory came back goes unnoticed here.
 
@@ -25,6 +27,7 @@ from typing import Any, Final, NamedTuple
 from marble._core.checksum import xxh3_64
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.model.refusals import directory_replaced
+from marble.runtime.disk_space import NO_SPACE
 from marble.runtime.env import Files, Random, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.types import NODE_ID_MAX
@@ -42,6 +45,9 @@ CLUSTER_FORMAT: Final = 2
 """Of a backup that holds partitions of several nodes. No node starts on it, and a marble that knows no such backups refuses it."""
 ACQUAINTANCES_MAX: Final = 4096
 """More ids than a cluster uses up; bounds what a stranger who invents some can make a node keep."""
+
+HALF: Final = 32
+"""Bits of an incarnation."""
 
 _log = logging.getLogger("marble.transport")
 
@@ -131,10 +137,22 @@ def bind(
 
 
 def make_identity(
-    files: Files, cluster_id: str, node_id: int, voters: Sequence[int], random: Random | None = None
+    files: Files,
+    cluster_id: str,
+    node_id: int,
+    voters: Sequence[int],
+    random: Random | None = None,
+    restored: bytes = b"",
 ) -> Identity:
-    """Bind a directory that has no identity, whatever else is in it, durably; parameters as those of `bind`."""
-    identity = Identity(tuple(voters), (random or SystemRandom()).randrange(1, 1 << 64))
+    """Bind a directory that has no identity, whatever else is in it, durably; parameters as those of `bind`.
+
+    `restored` names the state that it was restored to, if it was.
+    """
+    incarnation = (random or SystemRandom()).randrange(1, 1 << 64)
+    if restored and len(voters) > 1:
+        incarnation = (xxh3_64(restored) >> HALF | 1) << HALF | incarnation % (1 << HALF)
+        _replace(files, INCARNATIONS_FILE, {"met": {}, "restored": list(voters)})
+    identity = Identity(tuple(voters), incarnation)
     mine = {"format": FORMAT_VERSION, "cluster_id": cluster_id, "node_id": node_id}
     _replace(files, IDENTITY_FILE, {**mine, "voters": list(voters), "incarnation": _format(identity.incarnation)})
     return identity
@@ -165,7 +183,7 @@ class PeerIncarnations:
         self._broken = False
         self._told: dict[int, int] = {}
         self._refused = metrics.counter("transport_incarnations_refused")
-        self._met = read_incarnations(files) if files.exists(INCARNATIONS_FILE) else {}
+        self._met, self._restored = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [])
 
     @property
     def text(self) -> str:
@@ -187,7 +205,8 @@ class PeerIncarnations:
         Raises
         ------
         ProtocolError
-            `node` comes with another directory than it had, or does not say with which.
+            `node` comes with another directory than it had, or does not say with which; or was restored to another state; or the disk is
+            full.
         InvariantError
             The disk failed; this node must stop.
         """
@@ -195,7 +214,8 @@ class PeerIncarnations:
             raise ProtocolError(f"node {node} does not say which data directory it has")
         with self._lock:
             known = self._met.get(node)
-            if known is None:
+            differs = node in self._restored and incarnation >> HALF != self.incarnation >> HALF
+            if known is None and not differs:
                 self._keep(node, incarnation)
                 return
             if known == incarnation:
@@ -203,6 +223,14 @@ class PeerIncarnations:
             news = self._told.get(node) != incarnation
             self._told[node] = incarnation
         self._refused.add()
+        if known is None:
+            message = (
+                f"node {node} was restored from another backup than the node that refuses it, or not at all: restore all from the same "
+                "one (`marble restore --backup NAME`), into new directories"
+            )
+            if news:
+                _log.error("%s", message)
+            raise ProtocolError(message)
         message = (
             f"{directory_replaced(node)}, and with it went votes and entries that it answered for: "
             f"remove node {node} from the cluster and add it under a new id (`marble members`)"
@@ -220,9 +248,11 @@ class PeerIncarnations:
         kept = {str(each): _format(number) for each, number in sorted(met.items())}
         if not failure:
             try:
-                _replace(self._files, INCARNATIONS_FILE, {"met": kept})
+                _replace(self._files, INCARNATIONS_FILE, {"met": kept, "restored": self._restored})
                 self._met = met
             except OSError as error:
+                if error.errno in NO_SPACE:  # The file is replaced whole, so that it can be tried again.
+                    raise ProtocolError(f"node {node} cannot be let in by a node whose disk is full") from None
                 self._broken, failure = True, str(error)
         if failure:
             where = self._files.describe(INCARNATIONS_FILE)
@@ -231,16 +261,22 @@ class PeerIncarnations:
 
 def read_incarnations(files: Files) -> dict[int, int]:
     """What `PeerIncarnations` has kept: node -> incarnation. Raises CorruptionError if it is not that, to the byte."""
+    return _read_kept(files)[0]
+
+
+def _read_kept(files: Files) -> tuple[dict[int, int], list[int]]:
+    """That, and the nodes that were restored together with this one."""
     where = files.describe(INCARNATIONS_FILE)
     what = "record of the other nodes' data directories"
     found = unseal(files.read(INCARNATIONS_FILE), what, where)
     try:
         met = {int(node): _parse(number) for node, number in found["met"].items()}
+        restored = [int(node) for node in found.get("restored", ())]
     except (ValueError, KeyError, TypeError, AttributeError):
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not all(1 <= node <= NODE_ID_MAX and number for node, number in met.items()):
         raise CorruptionError(f"the {what} cannot be read", where, 0)
-    return {node: number for node, number in met.items() if number is not None}
+    return {node: number for node, number in met.items() if number is not None}, restored
 
 
 def _replace(files: Files, path: str, content: dict[str, Any]) -> None:

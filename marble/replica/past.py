@@ -20,6 +20,7 @@ from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.snapshot import MACHINE_SCHEMA
 from marble.model.schema import TableInfo
+from marble.replica.recovery import newest
 from marble.runtime.env import Files
 
 
@@ -46,6 +47,22 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
             begins_us = later_us
     if begins_us:
         raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
+
+
+def go_towards(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:
+    """As `go_back`, of one group, which ends with its oldest snapshot if that is later. Returns whether it ends at the moment."""
+    state = log.groups.get(group)
+    if state is None:
+        return not snapshots or _time_of(files, snapshots[-1]) <= moment_us
+    last, _ = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
+    if not state.purged_index:
+        log.groups[group] = _ended(state, last)
+        return True
+    oldest = next((info for info in snapshots if newest([info], state.term_index)), None)
+    if oldest is None:
+        return False
+    log.groups[group] = _ended(state, max(last, oldest.index))
+    return _time_of(files, oldest) <= moment_us
 
 
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:

@@ -86,6 +86,13 @@ class _Cluster:
         self.confirm(leader, GROUP)
         return splits_of(leader.catalog.tables())
 
+    def now_us(self) -> int | None:
+        running = [(node, node.process) for node in self.simulation.nodes.values() if node.process is not None]
+        times = [
+            getattr(machine, "time_us", 0) for _, process in running for machine in process.hosted.machines.values()
+        ]
+        return max([*times, *(node.wall_us() for node, _ in running)], default=None)
+
     def everywhere(self) -> Place:
         return Place("the catalog", [*self.simulation.nodes])
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, Writer, free_endpoints, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, Writer, eventually, free_endpoints, rows
 
 import marble
 from marble.client.client import ClientOptions, RemoteBackend
@@ -108,8 +108,80 @@ def test_other_nodes_get_tables_that_lie_together(
             assert len({info.partitioning.voters for info in db.tables() if info.partitioning is not None}) == 1
 
 
+@pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
+def test_transactions_over_partitions_are_in_it_as_a_whole_or_not_at_all(
+    make_cluster: Make, tmp_path: Path, into: str
+) -> None:
+    url = url_of(make_cluster())
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        accounts = pa.schema({"id": pa.int64(), "cents": pa.int64()})
+        table = db.create_table("accounts", accounts, ["id"], partitions=6, replicas=1)
+        table.write(pa.table({"id": range(60), "cents": [0] * 60}))
+
+        def pay(path: str) -> None:
+            with db.transaction() as together:
+                for account in range(60):
+                    together.add(table, account, {"cents": 1})
+
+        pay("")
+        backup(url, into.format(tmp_path), pay)
+        assert table.get(0)["cents"] > 3
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("accounts").scan(at="now").to_table()["cents"].to_pylist() == [1] * 60
+
+
+def test_a_backup_says_when_snapshots_have_passed_its_moment(
+    make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    url = url_of(make_cluster())
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
+        table.write(rows(0, 60))
+        seen: list[str] = []
+
+        def meanwhile(path: str) -> None:
+            if not seen:
+                table.write(rows(0, 60))
+                assert main(["snapshot", url]) == 0
+            seen.append(path)
+
+        assert backup(url, tmp_path / "backup", meanwhile).findings == []
+    assert caplog.text.count("it may have a part") == 1
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("t").count_rows() == 60
+
+
+def test_nodes_that_were_restored_from_different_backups_refuse_each_other(
+    make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, place = url_of(make_cluster(1)), f"file://{tmp_path}/kept"
+    endpoints = dict(enumerate(free_endpoints(3), 1))
+    with marble.connect(url) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        for first, nodes in ((0, (1, 2)), (10, (3,))):
+            table.write(rows(first, first + 10))
+            backup(url, place)
+            for node in nodes:
+                restore(place, tmp_path / f"new-{node}", "new", endpoints, node)
+    with contextlib.ExitStack() as stack:
+        for node, endpoint in endpoints.items():
+            transport = create_arrow_flight_transport(endpoint)
+            server = stack.enter_context(create_raft_server(transport, data_dir=tmp_path / f"new-{node}", node_id=node))
+            server.initialize(RaftClusterConfig("new", endpoints, **PATIENT))
+            server.start()
+        eventually(lambda: "node 3 was restored from another backup" in caplog.text, "a refusal")
+        with marble.connect("grpc://" + ",".join(endpoints.values()), timeout_s=WAIT_S) as db:
+            db.table("t").write(rows(100, 101))
+            assert db.table("t").count_rows() == 11
+
+
 @pytest.mark.long
-def test_tables_and_nodes_that_come_and_go_meanwhile(make_cluster: Make, tmp_path: Path) -> None:
+@pytest.mark.parametrize("goes_back", [False, True])
+def test_tables_and_nodes_that_come_and_go_meanwhile(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, goes_back: bool
+) -> None:
+    if not goes_back:
+        monkeypatch.setattr(cluster_backup, "go_towards", lambda *_: False)
     cluster = make_cluster(4)
     url = url_of(cluster)
     with marble.connect(url) as db:
@@ -129,6 +201,11 @@ def test_tables_and_nodes_that_come_and_go_meanwhile(make_cluster: Make, tmp_pat
         assert backup(url, tmp_path / "backup", meanwhile).findings == []
     cluster.stop()
     with restored(tmp_path / "backup", tmp_path, (2, 3)) as db:
+        # Whether all partitions of the dropped table were still to be had depends on where they lay.
+        if goes_back and [table.name for table in db.tables()] == ["gone", "kept"]:
+            assert db.table("gone").scan().to_table() == db.table("kept").scan().to_table()
+            assert db.table("kept").scan().to_table().to_pylist() == rows(0, 200).to_pylist()
+            return
         assert [table.name for table in db.tables()] == ["kept", "late"]
         # Partitions that were copied before follow the list of tables.
         kept = db.table("kept")

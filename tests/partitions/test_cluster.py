@@ -222,3 +222,9 @@ def test_a_header_names_a_partition_or_is_refused(cluster: Cluster, db: marble.D
     db.drop_table("orders")
     with refused(UsageError, "has been dropped"):
         ask(cluster, other, group)
+
+
+def test_each_node_says_how_many_partitions_it_leads(make_cluster: Make) -> None:
+    cluster = make_cluster()
+    cluster.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=4).write(rows(0, 60))
+    eventually(lambda: sum(cluster.act(node, "status")["partitions_led"] for node in (1, 2, 3)) == 4, "four leaders")

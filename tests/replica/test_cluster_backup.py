@@ -113,6 +113,9 @@ class Cluster:
     def splits(self) -> dict[str, tuple[int, bool]]:
         return {}
 
+    def now_us(self) -> None:
+        return None
+
     def everywhere(self) -> Place:
         return Place("the catalog", (2, 1, 3))
 

@@ -8,7 +8,14 @@ import logging
 import pytest
 
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
-from marble.replica.identity import ACQUAINTANCES_MAX, IDENTITY_FILE, INCARNATIONS_FILE, PeerIncarnations, bind
+from marble.replica.identity import (
+    ACQUAINTANCES_MAX,
+    IDENTITY_FILE,
+    INCARNATIONS_FILE,
+    PeerIncarnations,
+    bind,
+    make_identity,
+)
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.testing.disk import DiskCrash, SimulatedFiles
@@ -173,6 +180,31 @@ def test_a_disk_that_fails_lets_nobody_pass_from_then_on() -> None:
     with pytest.raises(InvariantError, match="failed before"):
         known.meet(3, 3)
     known.meet(2, 2)
+
+
+def test_a_full_disk_lets_nobody_new_pass_until_it_has_space() -> None:
+    files = disk()
+    known = incarnations(files)
+    files.full = True
+    with pytest.raises(ProtocolError, match="disk is full"):
+        known.meet(3, 3)
+    assert not known.knows(3)
+    files.full = False
+    known.meet(3, 3)
+    assert incarnations(files).knows(3)
+
+
+def test_who_was_restored_together_must_have_been_to_the_same_state() -> None:
+    files = disk()
+    own = make_identity(files, "c", 1, (1, 2, 3), restored=b"one").incarnation
+    same, other = (make_identity(disk(), "c", 2, (1, 2, 3), restored=each).incarnation for each in (b"one", b"two"))
+    assert same != own
+    PeerIncarnations(files, own, Metrics()).meet(2, same)
+    known = PeerIncarnations(files, own, Metrics())
+    with pytest.raises(ProtocolError, match="node 3 was restored from another backup"):
+        known.meet(3, other)
+    known.meet(4, other)  # It has joined, and begins with nothing.
+    known.meet(3, same + 1)
 
 
 def _fail(path: str) -> None:

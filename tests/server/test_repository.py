@@ -17,7 +17,7 @@ import marble
 from marble.commands.backup import backup, restore
 from marble.commands.cli import main
 from marble.commands.repository import BACKUPS, FILES, UNUSED_S, Repository
-from marble.errors import UsageError
+from marble.errors import CorruptionError, UsageError
 from marble.runtime.env import SystemFiles
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.string())])
@@ -158,6 +158,39 @@ def test_old_ones_go_with_what_only_they_have(tmp_path: Path, monkeypatch: pytes
         assert db.table("t").get(1)["v"] == "c" * 300
 
 
+def test_damage_in_a_repository_is_found_and_spoils_no_other_backup(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    place, source = tmp_path / "kept", tmp_path / "db"
+    for value in "abc":
+        with marble.open(source, snapshot_distance=1) as db:
+            db.create_table("t", SCHEMA, ["k"], exist_ok=True).write(rows(value * 300, ROWS))
+        backup(source, f"file://{place}")
+    assert main(["verify", f"file://{place}"]) == main(["verify", str(place)]) == 0
+    first, _, last = sorted((place / BACKUPS).iterdir())
+    first.write_bytes(first.read_bytes()[:-9])
+    restore(place, tmp_path / "newest")
+    assert len(Repository(place).backups()) == 2
+    last.write_bytes(b"")
+    with pytest.raises(CorruptionError, match=last.name):
+        restore(place, tmp_path / "not the one before")
+    assert main(["backup", str(source), str(place), "--keep", "2"]) == 0
+    assert not first.exists()
+    assert main(["verify", str(place)]) == 0
+    largest = max(Repository(place).backups()[-1].stored, key=stored(place).get)
+    with (place / FILES / largest).open("r+b") as file:
+        file.seek(1000)
+        file.write(b"damage")
+    capsys.readouterr()
+    assert main(["verify", str(place)]) == 1
+    assert "back up into a new place" in capsys.readouterr().err
+
+
+def test_survivors_go_into_no_repository(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["backup", "grpc://127.0.0.1:1", f"file://{tmp_path}/kept", "--survivors"]) == 2
+    assert "not into a repository" in capsys.readouterr().err
+
+
 def test_a_backup_that_breaks_off_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place, source = tmp_path / "kept", tmp_path / "db"
     with marble.open(source) as db:
@@ -212,3 +245,14 @@ def test_what_pyarrow_cannot_name_is_a_short_error(
     assert main(["backups", "abfs://name:key@host/orders"]) == 1
     said = capsys.readouterr().err
     assert said == "marble: abfs://host/orders cannot be read: Unknown error: no tokens without TLS\n"
+
+
+def test_a_node_lets_go_of_a_copy_that_nobody_fetches(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(1)
+    asked = {"token": cluster.act(1, "begin_backup")["token"], "path": "identity.json", "offset": 0, "bytes": 1 << 16}
+    assert cluster.act(1, "read_backup", asked)["node_id"] == 1
+    [copy] = cluster.directory.glob("*/checkpoints/*")
+    monkeypatch.setattr("marble.replica.checkpoint.UNREAD_S", 0.1)
+    eventually(lambda: not copy.exists(), "its end")
