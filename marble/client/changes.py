@@ -72,6 +72,8 @@ class RemoteChanges:
         Hears of a node whose stream broke off, which may be cut off from the others and still be taken for the leader; knows who is silent.
     applied
         Up to which entry the node at an endpoint has applied, at least.
+    seek
+        Lets `tracker` know who leads, if that can be found out within so many seconds.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class RemoteChanges:
         tracker: EndpointTracker | None = None,
         wait: Wait = lambda _: None,
         applied: Callable[[str], int] = lambda _: 0,
+        seek: Callable[[float], None] = lambda _: None,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -98,6 +101,7 @@ class RemoteChanges:
         self._wait = wait
         self._tracker = tracker or EndpointTracker(())
         self._applied = applied
+        self._seek = seek
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
@@ -123,7 +127,8 @@ class RemoteChanges:
     @property
     def is_behind(self) -> bool:
         # To give a node up takes seconds, which all of its streams are to spend at the same time.
-        return self._has_more and not (self._reader is not None and self._tracker.is_silent(self._reader[0]))
+        reader = self._reader
+        return self._has_more and not (reader is not None and self._tracker.is_silent(reader[0]))
 
     @property
     def _has_more(self) -> bool:
@@ -146,7 +151,7 @@ class RemoteChanges:
 
     def close(self) -> None:
         self._closed.set()
-        reader, waiting = self._reader, self._waiting
+        reader, waiting, self._reader = self._reader, self._waiting, None  # It has its socket for as long as it lives.
         if reader is not None:
             reader[1].cancel()
         if waiting is not None:
@@ -193,15 +198,18 @@ class RemoteChanges:
             return True
         if self.index is None or self._has_more or time.monotonic() < self._again or self._left_s < WORTH_S:
             return False
-        waiting = self._wait(self.index)
-        if waiting is None or (self._reader is not None and not waiting.begins(min(BEGIN_S, self._left_s))):
+        waiting, reader = self._wait(self.index), self._reader
+        if waiting is None or (reader is not None and not waiting.begins(min(BEGIN_S, self._left_s))):
             self._wait_later()
-            if self._reader is not None:
-                self._there = self._applied(self._reader[0])
+            if reader is not None:
+                self._there = self._applied(reader[0])
+                if self._request.until is None:
+                    # A stream goes on at any node, so that nothing else would tell of another leader.
+                    self._seek(min(BEGIN_S, self._left_s))
             return False
         self._waiting = waiting
-        if self._reader is not None:
-            self._reader[1].cancel()
+        if reader is not None:
+            reader[1].cancel()
             self._reader = None
         if self._closed.is_set():
             waiting.close()

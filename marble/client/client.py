@@ -29,7 +29,7 @@ from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.filters import columns_read, filter_batches
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
-from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
+from marble.client.endpoints import FAREWELL_S, FRESH_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
 from marble.client.leader_client import (
     ATTEMPT_TIMEOUT_S,
     BRIEF,
@@ -192,7 +192,7 @@ class RemoteBackend:
         """The last list of all tables, with its mark: each statement of SQL and each transaction of a task asks."""
         self._catalog_decoder = CatalogDecoder()
         self._shapes: dict[int, tuple[TableInfo, Sequence[IndexShape]]] = {}
-        self._refreshed = -REFRESH_S
+        self._refreshed = self._sought = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
         self.timeout_s: float | None = options.timeout_s
@@ -829,7 +829,16 @@ class RemoteBackend:
             self._tracker,
             wait,
             self._applied,
+            self._seek_now_and_then,
         )
+
+    def _seek_now_and_then(self, timeout_s: float) -> None:
+        """Ask who leads, unless somebody has just done so: hundreds may want to know."""
+        now = time.monotonic()
+        if now >= self._sought + FRESH_S:
+            self._sought = now
+            with contextlib.suppress(MarbleError), self._tracker.presence.searching(now + timeout_s):
+                self._seek_leader(now + timeout_s)
 
     def _applied(self, endpoint: str) -> int:
         """Up to which entry a node has applied, at least. Only who follows partitions has a use for more than this."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import os
+import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -51,6 +52,7 @@ class Database:
         self._backend = backend
         self._partitions = Partitions(backend)
         self._kept: dict[str, Table] = {}
+        self._leases: weakref.WeakValueDictionary[int, Lease] = weakref.WeakValueDictionary()
 
     def __repr__(self) -> str:
         return f"<marble.Database at {self.place}: see tables()>" if self.place else "<marble.Database: see tables()>"
@@ -379,7 +381,9 @@ class Database:
             Let this partition of a table keep it, so that transactions there can require it, and a node that leads it decides alone. Names
             of leases are its own. None: it is kept with the tables without partitions.
         """
-        return Lease(self._keeper(table, partition), name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
+        lease = Lease(self._keeper(table, partition), name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
+        self._leases[id(lease)] = lease
+        return lease
 
     def _keeper(self, table: Table | str | None, partition: int) -> LeaseKeeper:
         """Who has a lease: the partition that is named, or else group 0."""
@@ -502,7 +506,13 @@ class Database:
         return self._backend.checkpoint(path)
 
     def close(self) -> None:
-        """Give everything back. Idempotent; later calls on the database and its tables raise UsageError."""
+        """Give everything back. Idempotent; later calls on the database and its tables raise UsageError.
+
+        Leases that are still held are `Lease.lost` from now on, and free when their time is over.
+        """
+        for known in self._leases.valuerefs():
+            if (lease := known()) is not None:
+                lease._end()
         self._partitions.close()
         self._backend.close()
 

@@ -102,7 +102,8 @@ class Lease:
         self._held_until = 0.0
         self._stop = Event()
         self._thread: threading.Thread | None = None
-        owner = f"{socket.gethostname()}:{os.getpid()}"
+        self._process = os.getpid()
+        owner = f"{socket.gethostname()}:{self._process}"
         self._request = LeaseRequest(LeaseAction.TAKE, name, secrets.randbits(63) + 1, int(ttl_s * 1_000_000), owner)
         check_request(self._request)
 
@@ -149,6 +150,15 @@ class Lease:
                 # It ends by itself.
                 logger.info("lease %r could not be given back and ends by itself: %s", self.name, failure)
 
+    def _end(self) -> None:
+        """Its database is being closed. It is not given back: another thread may still work under it."""
+        thread = self._thread
+        if thread is not None and self._process == os.getpid():
+            self._stop.set()
+            self.lost.set()
+            if later.cancel(thread):
+                self._thread = None
+
     def _give_up(self) -> None:
         """Nobody would have what was given to somebody who does not know of it."""
         thread, self._thread = self._thread, None
@@ -193,6 +203,8 @@ class Lease:
                     break
                 self._held_until, pause_s = asked + self._ttl_s, self._ttl_s / RENEWALS
             except Exception as failure:
+                if self.lost.is_set():
+                    return
                 # A fault of ours, too, must not keep the holder from hearing that the lease is lost.
                 known = isinstance(failure, MarbleError)
                 logger.warning("lease %r could not be renewed: %s", self.name, failure, exc_info=not known)

@@ -156,6 +156,19 @@ def test_what_was_written_before_the_columns_changed_comes_in_those_of_its_time(
     later.changes.close()
 
 
+def test_who_only_follows_finds_the_next_leader_and_waits_there_by_a_call(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster()
+    cluster.create_table("t")
+    with connect(cluster) as db, ExitStack() as open_:
+        followers = [Follower(open_.enter_context(db.table("t").changes())) for _ in range(5)]
+        eventually(lambda: all(waits_by_call(each.changes) for each in followers), "calls that wait")
+        cluster.stop_node(cluster.leader())
+        with connect(cluster) as other:
+            last = other.table("t").write(rows(0, 1))
+        eventually(lambda: all(each.last == last for each in followers), "the change")
+        eventually(lambda: all(waits_by_call(each.changes) for each in followers), "calls that wait again")
+
+
 def test_who_is_quiet_costs_no_node_a_thread(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     with connect(cluster) as db, ExitStack() as open_:

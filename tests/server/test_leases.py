@@ -174,6 +174,17 @@ def test_leases_survive_restarts_and_snapshots(tmp_path: Path) -> None:
             t.require(old)
 
 
+def test_close_tells_who_still_works_under_a_lease_and_leaves_it_its_time(shared: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    url = "grpc://" + ",".join(shared.config.endpoints.values())
+    with marble.connect(url) as db, marble.connect(url) as other, db.lease("closed", ttl_s=600) as lease:
+        db.close()
+        assert lease.lost.is_set()
+        assert not lease.is_held
+        with pytest.raises(UnavailableError, match="held by another"), other.lease("closed", timeout_s=0):
+            pass
+    assert "lease" not in caplog.text
+
+
 def test_waiting_for_what_nobody_has_ends_at_once_and_leaves_nothing(shared: Cluster) -> None:
     body = b'{"name": "nobody", "free_s": 1%s, "wait_s": 1%s}' % (b"0" * 400, b"0" * 400)
     assert shared.act(shared.leader(), "await_lease", body) == {"free": True}

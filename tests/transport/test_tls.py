@@ -239,6 +239,40 @@ def test_files_that_do_not_fit_change_nothing(files: Files) -> None:
         assert serial(node.endpoint) != before
 
 
+def test_a_certificate_of_another_ca_counts_when_that_ca_does(files: Files, caplog: pytest.LogCaptureFixture) -> None:
+    config = files.node()
+    with running(node := Node(1, SecurityConfig(tls=config)).start()):
+        before = serial(node.endpoint)
+        files.pair("node", issue(authority("second"), LOCAL, serves=True))
+        eventually(lambda: "not trusted by the node's own `ca`" in caplog.text, "not seen")
+        assert serial(node.endpoint) == before
+        assert ask(node.endpoint, client()) == b"you"
+        files.put(config.ca.name, config.ca.read_bytes() + authority("second")[0])
+        eventually(lambda: node.count("security_reloads") == 1, "not read again")
+        assert serial(node.endpoint) != before
+
+
+def test_a_certificate_that_had_to_wait_for_old_streams_is_taken_up_after_them(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.transport.port.listener.DRAINS_MAX", 1)
+    node = Streams(SecurityConfig(tls=files.node()))
+    with running(node.start()), client().client(node.endpoint) as old:
+        writer, reader = old.do_exchange(fl.FlightDescriptor.for_path("x"))
+        writer.write_metadata(b"1")
+        reader.read_chunk()
+        shown = []
+        for number in (1, 2):
+            files.pair("node", issue(authority(), LOCAL, serves=True))
+            eventually(lambda n=number: node.count("security_reloads") == n, "not read again")  # type: ignore[misc]
+            shown.append(serial(node.endpoint))
+        assert shown[0] == shown[1]
+        assert "the change to a new certificate" in node.metrics.failures.now()
+        writer.close()
+        eventually(lambda: serial(node.endpoint) != shown[0], "the old certificate is still shown")
+        assert not node.metrics.failures.now()
+
+
 def test_what_is_told_of_a_port_is_not_of_who_had_it_before(files: Files) -> None:
     endpoint = f"127.0.0.1:{find_free_ports(1)[0]}"
     former = SecurityConfig(), dataclasses.replace(QUICK, sockets="off"), PLAIN, "grpc"

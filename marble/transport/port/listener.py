@@ -47,7 +47,9 @@ from marble.transport.port.port import Port, PortOwner
 from marble.transport.security.files import Security
 
 DRAIN_S: Final = 6 * 3600.0
-"""After this long a server that was replaced cancels what is still open there: no stream keeps an old certificate for ever."""
+"""After this long a server that was replaced cancels what is still open there: no stream keeps an old certificate for ever.
+
+Half of it for each that was replaced before and is still there, so that certificates may change every few minutes."""
 
 DRAINS_MAX: Final = 8
 """Servers that may be waited for at a time; certificates that change more often are taken up later."""
@@ -123,7 +125,7 @@ class _Server:
 
 
 class PortListener:
-    """Listens from construction on. `reopen` belongs to one thread.
+    """Listens from construction on.
 
     Parameters
     ----------
@@ -169,6 +171,9 @@ class PortListener:
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._older: list[_Server] = []
+        self._reopening = threading.Lock()
+        self._owed = False
+        """Whether a new certificate waits until one of those has gone."""
         self._failures = metrics.failures
         self._oversized = metrics.counter("transport_messages_oversized")
         self._slow = metrics.counter("transport_slow_readers_dropped")
@@ -201,13 +206,17 @@ class PortListener:
 
     def reopen(self) -> bool:
         """Let a new server, with the certificates that count now, take all new connections; whether it does."""
-        with self._lock:
-            draining = len(self._older)
-        if draining >= DRAINS_MAX:
-            _log.warning(
-                "node %d keeps its certificate for now: %d servers still have streams open", self._node_id, draining
-            )
-            return False
+        with self._reopening:
+            with self._lock:
+                draining = len(self._older)
+            self._owed = draining >= DRAINS_MAX
+            why = f"{draining} servers still have streams open" if self._owed else ""
+            self._failures.set("the change to a new certificate", why)
+            if self._owed:
+                _log.warning("node %d keeps its certificate for now: %s", self._node_id, why)
+            return not self._owed and not self._stopping.is_set() and self._replace()
+
+    def _replace(self) -> bool:
         old, endpoint = self._server, f"{self.host}:{self.port}"
         try:
             if old.server_limits.holds:
@@ -244,14 +253,17 @@ class PortListener:
     def _retire(self, server: _Server, *, at_once: bool = False) -> None:
         """Let `server` listen no more, and go when its calls have ended."""
         with self._lock:
+            grace_s = DRAIN_S / 2 ** len(self._older)
             self._older.append(server)
 
         def drain() -> None:
             # Connections that it was given may still be shaking hands.
             self._stopping.wait(0.0 if at_once else HANDSHAKE_S)
-            server.shut_down(DRAIN_S)
+            server.shut_down(grace_s)
             with self._lock:
                 self._older.remove(server)
+            if self._owed:
+                self.reopen()
 
         server.drain = threading.Thread(target=drain, name=f"marble-drain-{self._node_id}", daemon=True)
         server.drain.start()
@@ -259,7 +271,7 @@ class PortListener:
     def stop(self, end: float) -> bool:
         """Cancel all calls and free the port, until `end` of the clock; False if a handler hangs in its own code."""
         self._stopping.set()
-        with self._lock:
+        with self._reopening, self._lock:
             older = list(self._older)
         # A thread of its own waits for the handlers, since one of them may never look at its stream.
         stopper = threading.Thread(

@@ -12,7 +12,7 @@ import codecs
 import os
 import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -261,6 +261,25 @@ def check_pair(certificate: bytes, key: bytes, what: str) -> None:
             context.load_cert_chain(certificate_name, key_name, password=_no_password)
         except (ssl.SSLError, OSError, ValueError) as error:
             raise UsageError(f"{what} are no certificate and its key: {_reason(error)}") from None
+
+
+def distrust_of(tls: Tls) -> str:
+    """Why a node with the same CA would not accept the certificate now, whatever names it has; empty if it would."""
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with _named(tls.certificate) as certificate, _named(tls.key) as key, _named(tls.ca) as ca:
+        server.load_cert_chain(certificate, key)
+        client.load_verify_locations(ca)
+    client.check_hostname = False
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    asking, answering = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
+    try:
+        for end in (asking, answering, asking):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return getattr(error, "verify_message", "") or _reason(error)
+    return ""
 
 
 def _no_password() -> str:

@@ -23,7 +23,7 @@ from marble.config import SecurityConfig
 from marble.errors import UsageError
 from marble.runtime.failures import attempt
 from marble.runtime.metrics import Metrics
-from marble.transport.security.files import Credentials, Security, files_of, read_security
+from marble.transport.security.files import Credentials, Security, distrust_of, files_of, read_security
 from marble.transport.security.tokens import Principal
 from marble.transport.security.validity import RENEW, Validity, ending, validity_of
 
@@ -136,6 +136,7 @@ class WatchedSecurity:
                 return False
             try:
                 fresh = read_security(self._config)
+                _check_no_worse(self._current, fresh)
             except UsageError as error:
                 if str(error) != self._problem:
                     self._failed_reloads.add()
@@ -197,3 +198,11 @@ def _content(path: Path) -> bytes | None:
 
 def _ignore(before: Security, after: Security) -> None:
     """For changes that nobody waits for."""
+
+
+def _check_no_worse(before: Security, after: Security) -> None:
+    """Raise UsageError if a certificate that is trusted would give way to one that is not."""
+    if before.tls is None or after.tls is None or before.tls == after.tls:
+        return
+    if (why := distrust_of(after.tls)) and not distrust_of(before.tls):
+        raise UsageError(f"the new certificate is not trusted by the node's own `ca`: {why}")
