@@ -323,7 +323,7 @@ class RemoteBackend:
             return self._client(leader)
         backoff = Backoff(deadline, self._closed)
         while True:
-            with tracker.presence.searching(deadline):
+            with tracker.presence.searching(deadline, self._group):
                 leader, why = self._seek_leader(deadline)
             if leader is not None:
                 return self._client(leader)
@@ -837,7 +837,7 @@ class RemoteBackend:
         now = time.monotonic()
         if now >= self._sought + FRESH_S:
             self._sought = now
-            with contextlib.suppress(MarbleError), self._tracker.presence.searching(now + timeout_s):
+            with contextlib.suppress(MarbleError), self._tracker.presence.searching(now + timeout_s, self._group):
                 self._seek_leader(now + timeout_s)
 
     def _applied(self, endpoint: str) -> int:

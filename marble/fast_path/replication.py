@@ -28,6 +28,7 @@ from marble.fast_path._replicator import PeerStreams, Replicator
 from marble.logstore.log import Log
 from marble.model.machine import Result
 from marble.runtime.metrics import Metrics
+from marble.runtime.threads import alarm
 from marble.runtime.uninterrupted import undisturbed
 from marble.transport.link.carrier import FlightStream
 from marble.transport.link.handshake import BUNDLED, CONFIRMS, PACKED
@@ -37,6 +38,10 @@ from marble.transport.wire.errors import STREAM_ERRORS
 
 RETRY_S: Final = 1.0
 """Between a stream to a peer that failed and the next attempt."""
+
+DETOUR_MIN_S: Final = 60.0
+DETOUR_MAX_S: Final = 3600.0
+"""After so long a stream begins anew that took gRPC because the peer's plain socket was not reached; doubling while that stays so."""
 
 TURN_S: Final = 1.0
 """How long the next message waits for the engine to take in the last one."""
@@ -59,6 +64,8 @@ def lane_of(group: int) -> int:
 @runtime_checkable
 class NearTransport(Protocol):
     """What is needed of `marble.transport.port.flight.FlightTransport`."""
+
+    def way_to(self, peer: int) -> tuple[str, str]: ...
 
     codec: Codec
 
@@ -124,6 +131,7 @@ class FastPathReplication:
         """Those that this node gave up since it last opened them: their end was no failure, so no pause follows."""
         self._threads: dict[tuple[int, int], threading.Thread] = {}
         self._streams: dict[tuple[int, int], FlightStream] = {}
+        self._detours: dict[tuple[int, int], float] = {}
         self._stopped = False
         self._peer_streams = (
             None
@@ -287,8 +295,25 @@ class FastPathReplication:
                     return
                 self._streams[peer, lane] = stream
             skills = bool(features & PACKED), bool(features & BUNDLED)
-            self._peer_streams.read_answers(peer, lane, *stream.ends, *skills)
+            with self._until_next_try(peer, lane, stream):
+                self._peer_streams.read_answers(peer, lane, *stream.ends, *skills)
         finally:
             with self._lock:
                 self._streams.pop((peer, lane), None)
             stream.close()
+
+    def _until_next_try(self, peer: int, lane: int, stream: FlightStream) -> contextlib.AbstractContextManager[None]:
+        """Ends `stream` after a while if it is on a detour: it would stay there for as long as both nodes run."""
+        assert self._transport is not None
+        if "was not reached" not in self._transport.way_to(peer)[1]:
+            self._detours.pop((peer, lane), None)
+            return contextlib.nullcontext()
+        wait_s = self._detours.get((peer, lane), DETOUR_MIN_S)
+
+        def end() -> None:
+            with self._lock:
+                self._detours[peer, lane] = min(2 * wait_s, DETOUR_MAX_S)
+                self._dismissed.add((peer, lane))
+            stream.cancel()
+
+        return alarm(f"marble-fast-path-{self._node}-{peer}-{lane}-detour", wait_s, end)

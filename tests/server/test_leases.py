@@ -174,7 +174,9 @@ def test_leases_survive_restarts_and_snapshots(tmp_path: Path) -> None:
             t.require(old)
 
 
-def test_close_tells_who_still_works_under_a_lease_and_leaves_it_its_time(shared: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_close_tells_who_still_works_under_a_lease_and_leaves_it_its_time(
+    shared: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     url = "grpc://" + ",".join(shared.config.endpoints.values())
     with marble.connect(url) as db, marble.connect(url) as other, db.lease("closed", ttl_s=600) as lease:
         db.close()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, Cluster, options
+from server.cluster import SCHEMA, Cluster, Writer, eventually, options, rows
 
 import marble
 from marble.commands.backup import restore
@@ -151,3 +151,23 @@ def test_what_was_answered_is_in_a_checkpoint(shared: Cluster, db: Database, tab
         restore(place, restored, "embedded")
         with marble.open(restored) as copy:
             assert copy.table(table).count_rows() == 20 * (number + 1)
+
+
+def test_streams_between_nodes_that_took_a_detour_try_again_and_no_write_notices(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ways = [("grpc", "its port 1, for plain sockets, was not reached when the stream began: a firewall?")]
+    monkeypatch.setattr("marble.fast_path.replication.DETOUR_MIN_S", 0.1)
+    monkeypatch.setattr("marble.transport.port.flight.FlightTransport.way_to", lambda *_: ways[0])
+    cluster = make_cluster()
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        detours = [server._started("a test").node.fast_path._detours for server in cluster.servers.values()]
+        with Writer(table) as writer:
+            eventually(lambda: max([0, *detours[cluster.leader() - 1].values()]) >= 0.8, "three tries")
+            writer.wait_for_more()
+            ways[0] = "tcp", ""
+            eventually(lambda: not detours[cluster.leader() - 1], "streams that stay")
+            writer.wait_for_more()
+        assert table.count_rows() == writer.written
+        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
