@@ -261,7 +261,7 @@ class Engine:
 
     @property
     def syncing_s(self) -> float:
-        """For how many seconds the present sync of the log has lasted. Each embedded read at a follower asks."""
+        """For how many seconds the present sync of the log has lasted."""
         return self._syncer.busy_s
 
     def working(self) -> dict[str, float]:

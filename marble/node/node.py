@@ -197,8 +197,6 @@ class Node:
                 any(len(driver.raft.members.all) != 1 or driver.raft.log.changes for driver in self._groups),
             )
             self.checkpoints = Checkpoints(files, self._log, self._hosted.stores)
-            # A server is looked at each second, beside its engine.
-            self.metrics.add_source(lambda: self.checkpoints.expire(self._clock.monotonic()))
             self._engine.partitions = self._divide(partitions, given.get(GROUP))
             self._resources = stack.pop_all()
 

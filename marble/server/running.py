@@ -182,6 +182,8 @@ class RunningServer:
             machines = {GROUP: machine, LOCAL_GROUP: local_tables}
             node = Node(options, files, machines, flight, metrics=metrics, alone=(LOCAL_GROUP,), partitions=make)
             stack.callback(node.stop)
+            # The observer asks each second, beside the engine.
+            node.metrics.add_source(lambda: node.checkpoints.expire(time.monotonic()))
             monitoring = _monitor(node, data_dir, flight, watched, http)
             stack.callback(monitoring.stop)
             backend = LocalBackend(node, machine, lease_reads=config.lease_reads)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, Cluster, Writer, eventually, options, rows
+from server.cluster import SCHEMA, Cluster, Writer, eventually, options
 
 import marble
 from marble.commands.backup import restore
@@ -170,4 +170,4 @@ def test_streams_between_nodes_that_took_a_detour_try_again_and_no_write_notices
             eventually(lambda: not detours[cluster.leader() - 1], "streams that stay")
             writer.wait_for_more()
         assert table.count_rows() == writer.written
-        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+        cluster.await_fast_path(lambda: table.write(rows(0)))
