@@ -962,7 +962,11 @@ class RemoteBackend:
     def _refresh(self) -> None:
         """Ask the likely leader which nodes there are; not to know it now costs nothing."""
         with contextlib.suppress(MarbleError):
-            self._learn(as_object(self._action(self._tracker.candidates()[0], "status", BRIEF, REFRESH_TIMEOUT_S)))
+            endpoint = self._tracker.candidates()[0]
+            status = as_object(self._action(endpoint, "status", BRIEF, REFRESH_TIMEOUT_S))
+            self._learn(status)
+            if status.get("role") != "leader" and self._tracker.leader == endpoint:
+                self._tracker.leader = None  # It passes everything on, so that no call would find that out.
 
     def _look_around(self) -> None:
         """No node that is known could help: others may be known elsewhere."""

@@ -41,7 +41,7 @@ SEEK_AGAIN_S: Final = 3.0
 """For how long look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
 
 LARGE_S: Final = 10.0
-"""For how long it is believed that all rows of a table are too many for a call."""
+"""For how long it is believed that all rows of a table are too many for a call, or that it was made anew."""
 
 PLACES_MAX: Final = 16_384
 """For so many tables it is kept how they are read. Nobody tells a client which are dropped."""
@@ -202,8 +202,11 @@ class SmallReads:
             return place, calls
         # Somebody else may have altered the table. Its caller goes on with the former id, and gets the present columns.
         now = _table_in(calls.definition(self._group, table.name.encode(), place.local, self._patience_s()))
-        if now is None or now.origin != table.origin or not now.key_schema.equals(table.key_schema):
+        if now is None:
             self._refused(place)
+            return place, None
+        if now.origin != table.origin or not now.key_schema.equals(table.key_schema):
+            place.elsewhere_until = time.monotonic() + LARGE_S  # Another one has its name.
             return place, None
         place = self._places[known] = _Place(self._group, now, place.local)
         return place, calls

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import pyarrow as pa
 
@@ -52,6 +52,9 @@ from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
 
 T = TypeVar("T")
+
+MEND_S: Final = 1.0
+"""Between two attempts to make look-ups that cannot wait work again."""
 
 
 class Replicas:
@@ -111,6 +114,7 @@ class NodeClient(RemoteBackend):
         self._near = replicas
         self._writes: dict[tuple[int, EntryKind], OrderedWrites] = {}
         self._pending = PendingWrites()
+        self._asked_afar, self._mended = False, -MEND_S
         super().__init__(endpoints, options, credentials, presence, clients)
 
     # -- where ---------------------------------------------------------------------------------------------------------
@@ -292,6 +296,10 @@ class NodeClient(RemoteBackend):
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
     ) -> dict[str, object] | Literal[False] | None:
         client = super().get_row
+        if self._asked_afar and self._mends(consistency):
+            row = client(table, names, key, consistency)
+            if row is not False:
+                return row
         return self._read(
             consistency,
             lambda here: here.get_row(table, names, key, consistency),
@@ -318,11 +326,27 @@ class NodeClient(RemoteBackend):
         return super().ask_rows(table, keys, consistency) if self._reads_afar(consistency) else None
 
     def _reads_afar(self, consistency: str) -> bool:
-        return (self._leader() if consistency == "linearizable" else self._here()) is None
+        self._asked_afar = afar = (self._leader() if consistency == "linearizable" else self._here()) is None
+        return afar
+
+    def _mends(self, consistency: str) -> bool:
+        """Whether a look-up that may wait goes to the leader, now and then, although this node could answer.
+
+        It may be one that was asked for there in vain, and only who may wait finds a leader, a stream, and a table's present definition.
+        """
+        now = time.monotonic()
+        if consistency != "linearizable" or now < self._mended + MEND_S:
+            return False
+        self._asked_afar, self._mended = False, now
+        return self._leader() is None
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> pa.RecordBatch:
+        if self._asked_afar and at_index is None and self._mends(consistency):
+            found = self._small_reads.get_many(table, keys, consistency)
+            if found is not None:
+                return found[0]
         client = super().get_many
         return self._read(
             consistency,

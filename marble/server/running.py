@@ -88,6 +88,9 @@ def _monitor(
     http: HttpConfig | None,
 ) -> Monitoring:
     """What watches the node, and tells those who may know."""
+    node.metrics.add_source(
+        lambda: node.checkpoints.expire(time.monotonic())
+    )  # It asks each second, beside the engine.
     return Monitoring(
         node,
         node.options.node_id,
@@ -182,8 +185,6 @@ class RunningServer:
             machines = {GROUP: machine, LOCAL_GROUP: local_tables}
             node = Node(options, files, machines, flight, metrics=metrics, alone=(LOCAL_GROUP,), partitions=make)
             stack.callback(node.stop)
-            # The observer asks each second, beside the engine.
-            node.metrics.add_source(lambda: node.checkpoints.expire(time.monotonic()))
             monitoring = _monitor(node, data_dir, flight, watched, http)
             stack.callback(monitoring.stop)
             backend = LocalBackend(node, machine, lease_reads=config.lease_reads)

@@ -385,6 +385,31 @@ def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Clust
             assert quiet is not None
 
 
+@pytest.mark.parametrize("partitions", [None, 1])
+def test_who_reads_at_the_former_leader_between_his_writes_finds_the_next_one(
+    make_cluster: Callable[..., Cluster], partitions: int | None
+) -> None:
+    cluster = make_cluster()
+    with connect(cluster) as db:
+        table = db.create_table("t", SCHEMA, key=["id"], partitions=partitions)
+        table.write(rows(0, 1))
+        if partitions is None:
+            backend, former = db._backend, cluster.leader()
+        else:
+            backend, former = table.partition(0)._backend, db.partitions("t")[0].leader
+        heir = former % 3 + 1
+        if partitions is None:
+            cluster.act(former, "transfer_leadership", {"to": heir})
+        else:
+            cluster.servers[heir].database.partitions("t", prefer=[0])
+
+        def is_found() -> bool:
+            db.table("t").write(rows(0, 1))
+            return table.count_rows() == 1 and backend._tracker.leader == cluster.config.endpoints[heir]
+
+        eventually(is_found, "the next leader")
+
+
 def writing_threads() -> list[str]:
     return [each.name for each in threading.enumerate() if each.name.startswith("marble-put-")]
 

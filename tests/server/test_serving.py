@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from server.cluster import SCHEMA, eventually, free_endpoints, rows
 
@@ -64,6 +65,28 @@ def test_each_worker_takes_a_node_and_the_next_that_is_free(workers: list[marble
         if worker is not leader:
             table.write({"id": 1000, "name": "y"})
             assert table.count_rows() == 81
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_a_worker_that_only_reads_gets_its_look_ups_without_a_thread_and_again_after_an_alteration(
+    workers: list[marble.Database], many: bool
+) -> None:
+    workers[3].create_table("t", SCHEMA, ["id"]).write(rows(0, 1))
+    reader = next(each for each in workers[:3] if not leads(each))
+    table, keys = reader.table("t"), rows(0, 1).select(["id"])
+
+    def needs_no_thread() -> bool:
+        """As `marble.aio` does it."""
+        backend, info = reader._backend, table.info
+        asked = backend.ask_rows(info, keys, "linearizable") if many else backend.ask_row(info, (0,), "linearizable")  # type: ignore[attr-defined]
+        if asked is not None and asked.result(60):
+            return True
+        assert table.get_many(keys) if many else table.get(0)
+        return False
+
+    eventually(needs_no_thread, "a look-up without a thread")
+    workers[3].table("t").alter(add={"note": pa.string()})
+    eventually(needs_no_thread, "the same after an alteration")
 
 
 def test_writes_of_a_worker_keep_their_order_while_the_lead_moves(workers: list[marble.Database]) -> None:

@@ -285,7 +285,8 @@ class WriteStream:
             try:
                 if self._pipeline.aborted:
                     raise UnavailableError("the connection is closed")
-                client = self._locate(deadline, failed)
+                # Who refuses again and again may lead no more, and pass everything on.
+                client = self._locate(deadline, failed or self._alone_s > patience.ALONE_MIN_S)
             except MarbleError as error:
                 failed = True
                 self._fail_waiting(error)
