@@ -35,6 +35,7 @@ from marble.replica.backup import (
 )
 from marble.replica.checkpoint import DIRECTORIES
 from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
+from marble.replica.cluster_clock import SLACK_US
 from marble.replica.identity import IDENTITY_FILE
 from marble.replica.survivors import Copy, copy_of, remains_of
 from marble.replica.verify import Verified, verify
@@ -357,14 +358,20 @@ class _Cluster:
         return splits_of(self._backend.tables())
 
     def now_us(self) -> int | None:
-        times = []
+        entries: list[int] = []
+        clocks: list[int] = []
         for node, endpoint in self._nodes.items():
             # One of an older version has no partitions. An entry has the time of a clock, or of one before it.
             with contextlib.suppress(UnavailableError, UsageError):
                 standings = self._backend.ask_one(endpoint, "groups", b"", PING_TIMEOUT_S)["groups"]
-                times += [copy_of(node, standing).entry_time_us for standing in standings.values()]
-                times.append(int(self._backend.ask_one(endpoint, "status", BRIEF, PING_TIMEOUT_S)["wall_us"]))
-        return max(times, default=None)
+                entries += [copy_of(node, standing).entry_time_us for standing in standings.values()]
+                clocks.append(int(self._backend.ask_one(endpoint, "status", BRIEF, PING_TIMEOUT_S)["wall_us"]))
+        if not clocks:
+            return None
+        now_us = max(entries + clocks)
+        # Until each clock is past it, entries may still come that are no later.
+        self.wait(min(now_us - min(clocks), 2 * SLACK_US) / 1e6)
+        return now_us
 
     def node(self) -> _Remote:
         """The first that can give all it has."""

@@ -201,7 +201,7 @@ class Repository:
                 raise UsageError(f"there is no backup {backup!r} in {self.place}: `marble backups` lists them")
             number = found[0]
         elif moment_us is not None:
-            later = [at for at, each in enumerate(known) if each.made_us >= moment_us]
+            later = [at for at, each in enumerate(known) if (each.moment_us or each.made_us) >= moment_us]
             if not later:
                 raise UsageError(f"the last backup in {self.place} is older than that: leave out --at to take it")
             number = later[0]

@@ -7,8 +7,8 @@ Invariants:
 - a group comes from a node that has, after the backup began, applied what was committed anywhere. So all that was acknowledged before is in
   it, whoever leads;
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
-- what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. That fails
-  only for a group that has no snapshot from before any more; group 0 then stays as it is;
+- what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. If that
+  fails for one group, it is made anew, and all stay as they come;
 - no range of keys has split meanwhile (`marble.model.key_ranges`): what left a partition could be in neither. Else it is made anew;
 - nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
 - the identity says that partitions of several nodes are in it (`CLUSTER_FORMAT`). A marble that would take it for the data of one node
@@ -26,6 +26,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, Protocol
 
 from marble._core import entry_batch
@@ -54,7 +55,7 @@ from marble.replica.backup import (
 )
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
-from marble.replica.past import OutOfReachError, check_partitions, go_back, go_towards
+from marble.replica.past import OutOfReachError, check_partitions, end_at, go_back
 from marble.replica.refounding import read_refounding, start_of
 from marble.replica.survivors import begun_anew
 from marble.replica.verify import Verified
@@ -134,31 +135,33 @@ class _RangesSplitError(Exception):
     """A range of keys has split meanwhile."""
 
 
+class _MomentPassedError(Exception):
+    """Something is not to be had any more as it was when the backup began."""
+
+
 class _Cut:
-    """Lets groups end at the moment at which a backup began."""
+    """Lets all groups end at the moment at which a backup began. If only some did, rows that went from one to another could be in none."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._ahead = {*cluster.partitions()}
-        """Partitions that do not end at it so far. One that is dropped meanwhile stays among them."""
-        self._moment_us = cluster.now_us() if self._ahead else None
-        self._warned = False
+        self.owed = {*cluster.partitions()}
+        """Partitions of then that have not come yet. One that is dropped meanwhile may never."""
+        self.moment_us = cluster.now_us() if self.owed else None
 
     def make(self, share: Share, files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> None:
-        """With those that `share` has given."""
-        if self._moment_us is None:
+        """With those that `share` has given. Raises _MomentPassedError."""
+        if self.moment_us is None:
             return
         for group in share.applied:
-            may = group >= FIRST_GROUP or not self._ahead
-            if may and go_towards(files, log, group, snapshots.get(group, ()), self._moment_us):
-                self._ahead.discard(group)
-                continue
-            self._ahead.add(group)
-            if not self._warned:
-                self._warned = True
-                logger.warning(
-                    "snapshots were written, or tables dropped, while the backup was made: of a transaction over partitions that was "
-                    "under way then it may have a part"
-                )
+            if (group == 0 and self.owed) or not end_at(files, log, group, snapshots.get(group, ()), self.moment_us):
+                raise _MomentPassedError
+            self.owed.discard(group)
+
+
+def _warn_of_moments() -> None:
+    logger.warning(
+        "logs were shortened, or tables dropped, while the backup was made: it has each partition at a moment of its own, and of a "
+        "transaction over partitions that was under way then it may have a part"
+    )
 
 
 def splits_of(tables: Collection[TableInfo]) -> dict[str, tuple[int, bool]]:
@@ -191,10 +194,16 @@ def back_up_cluster(
 
     `lost` are groups of partitions that no node has any more: in the backup they are empty. With `moment_us` nothing later is in it.
     """
+    cuts = moment_us is None
     for _ in range(TRIES_MAX):
         before = _settled(cluster)
-        with contextlib.suppress(_RangesSplitError):
-            return _back_up(cluster, parent, name, told, before, lost, moment_us)
+        try:
+            return _back_up(cluster, parent, name, told, before, lost, moment_us, _Cut(cluster) if cuts else None)
+        except _RangesSplitError:
+            pass
+        except _MomentPassedError:
+            cuts = False
+            _warn_of_moments()
     raise _splitting()
 
 
@@ -228,8 +237,8 @@ def _back_up(
     before: Mapping[str, tuple[int, bool]],
     lost: Collection[int],
     moment_us: int | None,
+    cut: _Cut | None,
 ) -> Verified:
-    cut = _Cut(cluster) if moment_us is None else None
     with new_directory(parent, name) as target:
         for folder in DIRECTORIES:
             target.make_directory(folder)
@@ -258,14 +267,21 @@ def _back_up(
 def record_cluster(cluster: Cluster, begin: Callable[[], Take]) -> int | None:
     """Let all groups be taken by what `begin` gives, which is called again if all have to be. Errors are those of `back_up_cluster`.
 
-    Returns the moment at which they can end: `Cluster.now_us` of then, unless a partition of then is gone.
+    Returns the moment at which they are to end: `Cluster.now_us` of then, unless a partition of then has not come.
     """
+
+    def noted(cut: _Cut, take: Take, share: Share, groups: Sequence[int]) -> bytes:
+        identity = take(share, groups)
+        cut.owed -= share.applied.keys()
+        return identity
+
     for _ in range(TRIES_MAX):
-        before = _settled(cluster)
-        partitions, moment_us = cluster.partitions().keys(), cluster.now_us()
+        before, cut = _settled(cluster), _Cut(cluster)
         with contextlib.suppress(_RangesSplitError):
-            _gather_all(cluster, before, begin())
-            return moment_us if partitions <= cluster.partitions().keys() else None
+            _gather_all(cluster, before, partial(noted, cut, begin()))
+            if cut.owed and cut.moment_us is not None:
+                _warn_of_moments()
+            return None if cut.owed else cut.moment_us
     raise _splitting()
 
 

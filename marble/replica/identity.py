@@ -9,7 +9,7 @@ acknowledged, and an empty one looks new to itself. Therefore each directory is 
 random number that no other has, and each node keeps the one under which it first met each other node, and refuses any
 other. Who lost a directory is removed from the cluster and added again, under a new id (`NodeOptions.join`).
 Rule 4: the first voters of a restored cluster begin with the same entries, or the same index and term would mean other ones at each
-(Raft §5.3). The upper half of their incarnations says with which, and they refuse one another unless it is the same.
+(Raft §5.3). Their incarnations say with which, and they refuse one another unless it is the same.
 
 A copy that is put back is the same incarnation: that an older state of a directory came back goes unnoticed here.
 
@@ -46,8 +46,10 @@ CLUSTER_FORMAT: Final = 2
 ACQUAINTANCES_MAX: Final = 4096
 """More ids than a cluster uses up; bounds what a stranger who invents some can make a node keep."""
 
-HALF: Final = 32
-"""Bits of an incarnation."""
+RESTORED: Final = 0xB0CE
+RANDOM_BITS: Final = 28
+STATE_BITS: Final = 20
+"""The incarnation of a restored directory is that mark, then bits that name the state, then random ones. Older versions mark none."""
 
 _log = logging.getLogger("marble.transport")
 
@@ -150,7 +152,8 @@ def make_identity(
     """
     incarnation = (random or SystemRandom()).randrange(1, 1 << 64)
     if restored and len(voters) > 1:
-        incarnation = (xxh3_64(restored) >> HALF | 1) << HALF | incarnation % (1 << HALF)
+        state = RESTORED << STATE_BITS | xxh3_64(restored) % (1 << STATE_BITS)
+        incarnation = state << RANDOM_BITS | incarnation % (1 << RANDOM_BITS)
         _replace(files, INCARNATIONS_FILE, {"met": {}, "restored": list(voters)})
     identity = Identity(tuple(voters), incarnation)
     mine = {"format": FORMAT_VERSION, "cluster_id": cluster_id, "node_id": node_id}
@@ -214,7 +217,10 @@ class PeerIncarnations:
             raise ProtocolError(f"node {node} does not say which data directory it has")
         with self._lock:
             known = self._met.get(node)
-            differs = node in self._restored and incarnation >> HALF != self.incarnation >> HALF
+            state = incarnation >> RANDOM_BITS
+            differs = (
+                node in self._restored and state >> STATE_BITS == RESTORED and state != self.incarnation >> RANDOM_BITS
+            )
             if known is None and not differs:
                 self._keep(node, incarnation)
                 return
@@ -225,7 +231,7 @@ class PeerIncarnations:
         self._refused.add()
         if known is None:
             message = (
-                f"node {node} was restored from another backup than the node that refuses it, or not at all: restore all from the same "
+                f"node {node} was restored from another backup than the node that refuses it: restore all from the same "
                 "one (`marble restore --backup NAME`), into new directories"
             )
             if news:

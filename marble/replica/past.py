@@ -49,20 +49,15 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
         raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
 
 
-def go_towards(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:
-    """As `go_back`, of one group, which ends with its oldest snapshot if that is later. Returns whether it ends at the moment."""
+def end_at(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:
+    """As `go_back`, of one group. Returns whether it has what it takes to begin with before that moment."""
     state = log.groups.get(group)
     if state is None:
         return not snapshots or _time_of(files, snapshots[-1]) <= moment_us
     last, _ = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
-    if not state.purged_index:
-        log.groups[group] = _ended(state, last)
-        return True
-    oldest = next((info for info in snapshots if newest([info], state.term_index)), None)
-    if oldest is None:
-        return False
-    log.groups[group] = _ended(state, max(last, oldest.index))
-    return _time_of(files, oldest) <= moment_us
+    log.groups[group] = ended = _ended(state, last)
+    start = newest(snapshots, ended.term_index)
+    return not state.purged_index if start is None else _time_of(files, start) <= moment_us
 
 
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,12 @@ import marble
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.commands.backup import backup, restore, verify_directory
 from marble.commands.cli import main
+from marble.commands.repository import Repository
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
 from marble.model.partitioning import group_of
 from marble.replica import cluster_backup
+from marble.runtime.env import SystemFiles
 from marble.server.server import create_arrow_flight_transport, create_raft_server
 
 Make = Callable[..., Cluster]
@@ -151,6 +154,44 @@ def test_a_backup_says_when_snapshots_have_passed_its_moment(
         assert db.table("t").count_rows() == 60
 
 
+def test_rows_that_go_into_a_new_table_while_snapshots_pass_the_moment_are_in_one_of_them(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = url_of(make_cluster())
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        old, busy = (db.create_table(name, SCHEMA, ["id"], partitions=3, replicas=1) for name in ("old", "busy"))
+        old.write(rows(0, 60))
+        end_at, seen = cluster_backup.end_at, []
+        monkeypatch.setattr(cluster_backup, "end_at", lambda *given: end_at(*given) and given[2] != busy.info.group(2))
+
+        def meanwhile(path: str) -> None:
+            if not seen:
+                db.create_table("new", SCHEMA, ["id"], partitions=3, replicas=1).write(old.scan().to_table())
+                db.drop_table("old")
+            seen.append(path)
+
+        backup(url, tmp_path / "backup", meanwhile)
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("new").count_rows() == 60
+
+
+def test_a_moment_while_a_backup_was_made_is_taken_of_the_next_one(make_cluster: Make, tmp_path: Path) -> None:
+    url, place = url_of(make_cluster()), f"file://{tmp_path}/kept"
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table, moments = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1), []
+
+        def meanwhile(path: str) -> None:
+            if not moments:
+                table.write(rows(0, 60))
+                moments.append(time.time_ns() // 1000)
+
+        backup(url, place, meanwhile)
+        backup(url, place)
+    Repository(place).take_out(SystemFiles(tmp_path), "backup", str, moment_us=moments[0])
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("t").count_rows() == 60
+
+
 def test_nodes_that_were_restored_from_different_backups_refuse_each_other(
     make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -181,7 +222,7 @@ def test_tables_and_nodes_that_come_and_go_meanwhile(
     make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, goes_back: bool
 ) -> None:
     if not goes_back:
-        monkeypatch.setattr(cluster_backup, "go_towards", lambda *_: False)
+        monkeypatch.setattr(cluster_backup, "end_at", lambda *_: False)
     cluster = make_cluster(4)
     url = url_of(cluster)
     with marble.connect(url) as db:

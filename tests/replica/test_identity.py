@@ -204,7 +204,7 @@ def test_who_was_restored_together_must_have_been_to_the_same_state() -> None:
     with pytest.raises(ProtocolError, match="node 3 was restored from another backup"):
         known.meet(3, other)
     known.meet(4, other)  # It has joined, and begins with nothing.
-    known.meet(3, same + 1)
+    known.meet(3, 77)  # An older marble has restored it, and says nothing.
 
 
 def _fail(path: str) -> None:
