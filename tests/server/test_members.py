@@ -18,6 +18,7 @@ import marble
 from marble.client import watchdog
 from marble.client.admin import ClusterAdmin
 from marble.client.client import ClientOptions, RemoteBackend
+from marble.commands.cli import main
 from marble.database import Database
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.node.local import open as marble_open
@@ -448,3 +449,16 @@ def test_an_action_whose_session_ended_has_another(shared: Cluster) -> None:
         shared.act(1, "close_session", {"session": ended})
         database.drop_table("ended")
         assert backend._leader_client.session not in (0, ended)
+
+
+def test_snapshot_says_which_nodes_did_and_which_did_not(
+    make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = make_cluster()
+    endpoints = cluster.config.endpoints
+    gone = cluster.follower()
+    cluster.stop_node(gone)
+    assert main(["snapshot", "grpc://" + ",".join(endpoints.values())]) == 1
+    out, err = capsys.readouterr()
+    assert [line.split()[0] for line in out.splitlines()[1:]] == [endpoints[node] for node in endpoints if node != gone]
+    assert err.count(endpoints[gone]) == 1
