@@ -217,7 +217,7 @@ class Repository:
     def keep(self, count: int) -> tuple[int, int]:
         """Remove all but the newest `count`, and files that none has any more. Returns how many of each."""
         kept = self.backups()[-count:] if count else []
-        gone = [name for name in self._names() if not kept or name < kept[0].name]
+        gone = [name for name in self._names() if not count or (kept and name < kept[0].name)]
         for name in gone:
             self._system.delete_file(f"{self._root}/{BACKUPS}/{name}.json")
         used = {stored for each in kept for stored in each.stored}
