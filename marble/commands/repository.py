@@ -47,7 +47,7 @@ from marble.replica.identity import IDENTITY_FILE, seal, unseal
 from marble.replica.verify import Verified
 from marble.runtime.env import Files
 
-logger = logging.getLogger("marble")
+logger = logging.getLogger("marble.client")
 
 FORMAT: Final = 1
 BACKUPS: Final = "backups"

@@ -62,7 +62,7 @@ from marble.replica.verify import Verified
 from marble.runtime.env import Files
 from marble.types import HardState
 
-logger = logging.getLogger("marble")
+logger = logging.getLogger("marble.client")
 
 ASIDE: Final = "share"
 """Where a node's copy is until all of it is there."""
