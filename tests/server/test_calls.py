@@ -442,8 +442,8 @@ def test_tables_that_others_drop_leave_nothing_of_their_writes(shared: Cluster) 
         kept = db.create_table("outlives", SCHEMA, key=["id"])
         for number in range(40):
             kept.write(rows(number, number + 1))
-            db.create_table("passing", SCHEMA, key=["id"]).write(rows(0, 1))
-            other.drop_table("passing")
+            db.create_table("transient", SCHEMA, key=["id"]).write(rows(0, 1))
+            other.drop_table("transient")
         eventually(lambda: gc.collect() >= 0 and len(db._backend._open_puts()) <= 5, "their streams gone")
         assert kept.count_rows() == 40
 

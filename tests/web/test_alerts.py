@@ -260,8 +260,10 @@ def secure(tmp_path: Path) -> Iterator[tuple[RaftServer, Files]]:
     ("days", "alerts"), [(5, {"CertificateEndsSoon"}), (-1, {"CertificateEnded", "CertificateEndsSoon"})]
 )
 def test_certificates_that_end_are_told(
-    secure: tuple[RaftServer, Files], tmp_path: Path, days: int, alerts: set[str]
+    secure: tuple[RaftServer, Files], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int, alerts: set[str]
 ) -> None:
+    # It stands for one that ends while it is in use: as a new one it would not be taken.
+    monkeypatch.setattr("marble.transport.security.reloading.distrust_of", lambda tls: "")
     server, files = secure
     well = eventually(lambda: shown_well({1: server}), "it to be well")
     files.pair("node", issue(authority(), ("127.0.0.1",), serves=True, days=60, begins_days=days - 60))

@@ -304,7 +304,7 @@ class WriteStream:
                     self._fail_waiting(late if mends else told)
 
     def _go_alone(self) -> None:
-        """Have a stream of its own for a while: the shared one refused something, or was lost."""
+        """Have a stream of its own for a while: the shared one refused something, was lost, or is not to be had."""
         now = time.monotonic()
         self._alone_s = (
             min(2 * self._alone_s, patience.ALONE_MAX_S)
@@ -327,7 +327,7 @@ class WriteStream:
                 if stream.attach(self._pipeline, kind, group, table, self._session, self._sequence, gather_max):
                     return None
                 self._client = None
-            self._alone_until = time.monotonic() + patience.ALONE_MAX_S
+            self._go_alone()
         writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*self._path), self._options)
         writer.begin(self._schema)
         self._client = client
