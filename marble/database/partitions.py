@@ -138,6 +138,8 @@ class Partitions:
         self._lock = threading.Lock()
         self._parts: dict[tuple[int, int], dict[int, Part]] = {}
         """By the home of their tables and their number, then by the id of the definition that somebody knows."""
+        self._dropped: set[int] = set()
+        """The origins of the tables that were dropped through this."""
         self._gatherings: dict[int, WriteGathering] = {}
         self._single_rows: dict[int, SingleRows] = {}
         self.timeout_s: float | None = getattr(catalog, "timeout_s", None)
@@ -157,6 +159,8 @@ class Partitions:
         found = known.get(table.id)
         if found is not None:
             return found
+        if table.origin in self._dropped:
+            self._check_there(table)  # A replica of the partition may not have heard of it yet.
         assert isinstance(self._catalog, PartitionedBackend)
         deadline = until(self._ready_s if ready_s is None else ready_s)
         backend = next((part.backend for part in [*known.values()]), None)
@@ -885,6 +889,7 @@ class Partitions:
     def drop_table(self, table: TableInfo) -> int:
         index = self._catalog.drop_table(table)
         if table.partitioning is not None:
+            self._dropped.add(table.origin)
             for definition in table.definitions:
                 for kept in (self._gatherings, self._single_rows, self._codecs):
                     kept.pop(definition.id, None)
