@@ -50,13 +50,15 @@ class Presence:
         self.farewell_s = FAREWELL_S
         """What is left of that time."""
         self._asked: set[str] = set()
-        self._places = Semaphore(SEARCHES_MAX), Semaphore(SEARCHES_MAX)
-        """For partitions, and for group 0, which is not to wait for those whose nodes are away."""
+        self._partition_searches = Semaphore(SEARCHES_MAX)
+        self._catalog_searches = Semaphore(SEARCHES_MAX)
+        """Group 0 is not to wait for partitions whose nodes are away."""
 
     @contextlib.contextmanager
     def searching(self, deadline: float, group: int | None = None) -> Iterator[None]:
         """Look for a leader in here. Raises UnavailableError if `SEARCHES_MAX` others still do so at `deadline` (``time.monotonic()``)."""
-        with acquired(self._places[group == 0], deadline - time.monotonic()) as held:
+        searches = self._catalog_searches if group == 0 else self._partition_searches
+        with acquired(searches, deadline - time.monotonic()) as held:
             if not held:
                 raise UnavailableError(
                     "many partitions look for their leaders, and this one could not begin to in time"

@@ -41,7 +41,10 @@ SEEK_AGAIN_S: Final = 3.0
 """For how long look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
 
 LARGE_S: Final = 10.0
-"""For how long it is believed that all rows of a table are too many for a call, or that it was made anew."""
+"""For how long it is believed that all rows of a table are too many for a call."""
+
+REPLACED_S: Final = 10.0
+"""For how long it is believed that another table has the name of one."""
 
 PLACES_MAX: Final = 16_384
 """For so many tables it is kept how they are read. Nobody tells a client which are dropped."""
@@ -206,7 +209,7 @@ class SmallReads:
             self._refused(place)
             return place, None
         if now.origin != table.origin or not now.key_schema.equals(table.key_schema):
-            place.elsewhere_until = time.monotonic() + LARGE_S  # Another one has its name.
+            place.elsewhere_until = time.monotonic() + REPLACED_S
             return place, None
         place = self._places[known] = _Place(self._group, now, place.local)
         return place, calls

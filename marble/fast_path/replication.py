@@ -65,9 +65,9 @@ def lane_of(group: int) -> int:
 class NearTransport(Protocol):
     """What is needed of `marble.transport.port.flight.FlightTransport`."""
 
-    def way_to(self, peer: int) -> tuple[str, str]: ...
-
     codec: Codec
+
+    def way_to(self, peer: int) -> tuple[str, str]: ...
 
     def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None: ...
 

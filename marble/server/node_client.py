@@ -53,7 +53,7 @@ from marble.types import NO_NODE, EntryKind, Role
 
 T = TypeVar("T")
 
-MEND_S: Final = 1.0
+TRY_LEADER_S: Final = 1.0
 """Between two attempts to make look-ups that cannot wait work again."""
 
 
@@ -114,16 +114,13 @@ class NodeClient(RemoteBackend):
         self._near = replicas
         self._writes: dict[tuple[int, EntryKind], OrderedWrites] = {}
         self._pending = PendingWrites()
-        self._asked_afar, self._mended = False, -MEND_S
+        self._asked_afar, self._leader_tried = False, -TRY_LEADER_S
         super().__init__(endpoints, options, credentials, presence, clients)
 
     # -- where ---------------------------------------------------------------------------------------------------------
 
     def _here(self) -> PartitionBackend | None:
         return self._near.find(self._group)
-
-    def _replicas(self, consistency: str) -> None:
-        """Any: all that the configuration names may be gone."""
 
     def _leader(self) -> PartitionBackend | None:
         here = self._here()
@@ -296,7 +293,7 @@ class NodeClient(RemoteBackend):
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
     ) -> dict[str, object] | Literal[False] | None:
         client = super().get_row
-        if self._asked_afar and self._mends(consistency):
+        if self._asked_afar and self._tries_leader(consistency):
             row = client(table, names, key, consistency)
             if row is not False:
                 return row
@@ -329,21 +326,21 @@ class NodeClient(RemoteBackend):
         self._asked_afar = afar = (self._leader() if consistency == "linearizable" else self._here()) is None
         return afar
 
-    def _mends(self, consistency: str) -> bool:
+    def _tries_leader(self, consistency: str) -> bool:
         """Whether a look-up that may wait goes to the leader, now and then, although this node could answer.
 
         It may be one that was asked for there in vain, and only who may wait finds a leader, a stream, and a table's present definition.
         """
         now = time.monotonic()
-        if consistency != "linearizable" or now < self._mended + MEND_S:
+        if consistency != "linearizable" or now < self._leader_tried + TRY_LEADER_S:
             return False
-        self._asked_afar, self._mended = False, now
+        self._asked_afar, self._leader_tried = False, now
         return self._leader() is None
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> pa.RecordBatch:
-        if self._asked_afar and at_index is None and self._mends(consistency):
+        if self._asked_afar and at_index is None and self._tries_leader(consistency):
             found = self._small_reads.get_many(table, keys, consistency)
             if found is not None:
                 return found[0]

@@ -88,9 +88,8 @@ def _monitor(
     http: HttpConfig | None,
 ) -> Monitoring:
     """What watches the node, and tells those who may know."""
-    node.metrics.add_source(
-        lambda: node.checkpoints.expire(time.monotonic())
-    )  # It asks each second, beside the engine.
+    # Sources are asked each second, beside the engine.
+    node.metrics.add_source(lambda: node.checkpoints.expire(time.monotonic()))
     return Monitoring(
         node,
         node.options.node_id,

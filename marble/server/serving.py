@@ -67,6 +67,9 @@ class WorkerTables(NodeClient):
             self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *own.node.endpoints.values())))
         return self._tracker.candidates()
 
+    def _replicas(self, consistency: str) -> None:
+        """Any: all that the configuration names may be gone."""
+
     def _look_around(self) -> None:
         self._nodes_heard_of()
         super()._look_around()
