@@ -285,6 +285,7 @@ class RemoteShare(_Remote):
         super().__init__(backend, (endpoint,))
         self.applied: dict[int, int] = {}
         self.lacking: dict[int, str] = {}
+        self.snapshots_us = 0
         # A node of an older version knows only the first.
         self._asked: dict[str, object] = {"groups": list(groups)} | ({} if confirmed else {"confirmed": False})
 
@@ -298,6 +299,7 @@ class RemoteShare(_Remote):
         try:
             self.applied = {int(group): int(index) for group, index in applied.items()}
             self.lacking = {int(group): str(why) for group, why in lacking.items()}
+            self.snapshots_us = int(answer.get("snapshots_us", 0))
         except (ValueError, TypeError):
             raise ProtocolError(f"{self.name} did not say which groups it gives") from None
         if not self.applied:
@@ -403,6 +405,7 @@ class _Stopped:
         self.name = files.describe("")
         self.lacking: dict[int, str] = {}
         self.applied: dict[int, int] = {}
+        self.snapshots_us = 0
 
     def partitions(self) -> Mapping[int, Place]:
         return {}  # They come with group 0.

@@ -431,6 +431,7 @@ class _RecordedShare:
         self.name = f"{repository.place}, {given.name}"
         self.applied = {group: given.applied[group] for group in groups if group in given.applied}
         self.lacking: dict[int, str] = {}
+        self.snapshots_us = 0
         self._repository = repository
         self._identity = given.identity.encode()
         self._files = {**older, **given.files}

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from marble.errors import CorruptionError, UsageError
@@ -24,6 +24,7 @@ from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshots import SnapshotStore
 from marble.replica.identity import IDENTITY_FILE, seal, unseal
+from marble.replica.past import latest_snapshot_us
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.writing import SYNC_BYTES
 
@@ -33,8 +34,8 @@ CHECKPOINTS: Final = "checkpoints"
 LAST_BACKUP_FILE: Final = "last-backup.json"
 """When the last backup was made in which this node took part."""
 FORMAT: Final = 1
-KEPT_MAX: Final = 2
-"""Checkpoints that are being fetched at a time. One that is kept keeps its files on the disk."""
+KEPT_MAX: Final = 4
+"""Checkpoints that are being fetched at a time, of which a backup with partitions has two. One that is kept keeps its files on the disk."""
 UNREAD_S: Final = 3600.0
 """After so long one is dropped of which nothing was read: who wanted it was killed."""
 DIRECTORIES: Final = (segment.DIRECTORY, snapshot_directory.DIRECTORY, contents.DIRECTORY)
@@ -138,6 +139,11 @@ class Checkpoints:
             if name in self._kept:
                 raise
             raise gone from None  # It was dropped meanwhile.
+
+    def snapshots_us(self, name: str, groups: Collection[int]) -> int:
+        """`marble.replica.past.latest_snapshot_us` of the checkpoint `name`; 0 if it is gone."""
+        with self._lock:
+            return latest_snapshot_us(self._files.below(f"{CHECKPOINTS}/{name}"), groups) if name in self._kept else 0
 
     def drop(self, name: str) -> None:
         """The checkpoint is needed no longer. Idempotent."""

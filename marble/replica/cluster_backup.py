@@ -9,12 +9,14 @@ Invariants:
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
 - what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. If that
   fails for one group, it is made anew, and all stay as they come;
-- no range of keys has split meanwhile (`marble.model.key_ranges`): what left a partition could be in neither. Else it is made anew;
+- no range of keys has split between the first node's checkpoint and the last (`marble.model.key_ranges`): what left a partition could be in
+  neither. Else it is made anew;
 - nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
 - the identity says that partitions of several nodes are in it (`CLUSTER_FORMAT`). A marble that would take it for the data of one node
   does not take it at all.
 
 Rule 1: what a node gives is put aside until all of it is there. So another node can be asked instead at any time.
+Rule 2: all nodes make their checkpoints before any is fetched. So what happens while that lasts, for hours maybe, does not matter.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
@@ -70,9 +72,14 @@ ASIDE: Final = "share"
 TRIES_MAX: Final = 10
 """How often all nodes are asked for what none has given before that is an error."""
 
+PIECES_BETWEEN_TOUCHES: Final = 64
+"""After so many pieces a byte is read of each checkpoint that waits for its turn: a node drops one that nobody reads."""
+
 WAIT_MIN_S: Final = 0.1
 WAIT_MAX_S: Final = 5.0
 """Between these; it doubles."""
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +102,11 @@ class Share(Source, Protocol):
     @property
     def lacking(self) -> Mapping[int, str]:
         """After `begin`: why the others are not."""
+        ...
+
+    @property
+    def snapshots_us(self) -> int:
+        """After `begin`: see `marble.replica.past.latest_snapshot_us`; 0 if it does not say."""
         ...
 
 
@@ -139,22 +151,114 @@ class _MomentPassedError(Exception):
     """Something is not to be had any more as it was when the backup began."""
 
 
-class _Cut:
-    """Lets all groups end at the moment at which a backup began. If only some did, rows that went from one to another could be in none."""
+class _Begun:
+    """A `Share` whose node has made its checkpoint. `on_read` is called before each piece."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.owed = {*cluster.partitions()}
-        """Partitions of then that have not come yet. One that is dropped meanwhile may never."""
-        self.moment_us = cluster.now_us() if self.owed else None
+    def __init__(self, share: Share, groups: Sequence[int], on_read: Callable[[], None]) -> None:
+        self._listed = share.begin()
+        self.name, self.applied, self.lacking = share.name, share.applied, share.lacking
+        self.snapshots_us = share.snapshots_us
+        self.groups = groups
+        self._share, self._on_read = share, on_read
+        self._is_kept = self._answers = True
 
-    def make(self, share: Share, files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> None:
-        """With those that `share` has given. Raises _MomentPassedError."""
+    def begin(self) -> Mapping[str, object]:
+        return self._listed
+
+    def read(self, path: str, offset: int, bytes_max: int) -> bytes | memoryview:
+        self._on_read()
+        return self._share.read(path, offset, bytes_max)
+
+    def touch(self) -> None:
+        """Let the node see that the checkpoint is still wanted."""
+        if self._is_kept and self._answers:
+            try:
+                self._share.read(IDENTITY_FILE, 0, 1)
+            except (UnavailableError, UsageError):
+                self._answers = False  # Its turn will show whether it is back.
+
+    def end(self) -> None:
+        if self._is_kept:
+            self._is_kept = False
+            self._share.end()
+
+
+class _Attempt:
+    """One try at a backup: checkpoints of all groups, kept until it is closed, and the moment at which these are to end.
+
+    With `cuts` all end there. If only some did, rows that went from one to another could be in none.
+    """
+
+    def __init__(self, cluster: Cluster, *, cuts: bool) -> None:
+        self._cluster = cluster
+        self._splits = _settled(cluster)
+        self._then = {*cluster.partitions()} if cuts else set[int]()
+        self.moment_us = cluster.now_us() if self._then else None
+        self._begun: list[_Begun] = []
+        self._done: set[int] = set()
+        self._pieces = 0
+
+    def begin(self) -> bool:
+        """Have the checkpoints made. Returns whether they go back to the moment, as far as can be told. Raises _RangesSplitError."""
+        given: set[int] = set()
+        _gather_all(self._cluster, self._splits, self._hold, given)
+        return self.moment_us is None or (
+            self._then <= given and all(share.snapshots_us <= self.moment_us for share in self._begun)
+        )
+
+    def fetch(self, take: Take) -> bytes:
+        """Have all groups taken, group 0 last; returns the identity of the node that gave it. Raises _RangesSplitError."""
+        *partitions, catalog = self._begun
+        taken = [_taken(take, share, share.groups, self._done)[0] for share in partitions]
+        identity = all(taken) and _taken(take, catalog, catalog.groups, self._done)[0]
+        self.close()
+        return identity or _gather_all(self._cluster, self._splits, take, self._done)
+
+    @property
+    def lacks_partitions(self) -> bool:
+        """Whether one of the moment has not been taken. If it was dropped since, it never will."""
+        return self.moment_us is not None and not self._then <= self._done
+
+    def cut(self, share: Share, files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> None:
+        """Let the groups that `share` has given end at the moment. Raises _MomentPassedError."""
         if self.moment_us is None:
             return
         for group in share.applied:
-            if (group == 0 and self.owed) or not end_at(files, log, group, snapshots.get(group, ()), self.moment_us):
+            if group == 0 and self.lacks_partitions:
                 raise _MomentPassedError
-            self.owed.discard(group)
+            if not end_at(files, log, group, snapshots.get(group, ()), self.moment_us):
+                raise _MomentPassedError
+
+    def close(self) -> None:
+        """Have the checkpoints dropped."""
+        for share in self._begun:
+            share.end()
+
+    def _hold(self, share: Share, groups: Sequence[int]) -> bytes:
+        self._begun.append(_Begun(share, groups, self._count_piece))
+        return b""
+
+    def _count_piece(self) -> None:
+        self._pieces += 1
+        if self._pieces % PIECES_BETWEEN_TOUCHES == 0:
+            for share in self._begun:
+                share.touch()
+
+
+def _attempted(cluster: Cluster, make: Callable[[_Attempt], T], *, cuts: bool) -> T:
+    """What `make` makes of the first attempt that it can finish."""
+    for tries in range(TRIES_MAX):
+        try:
+            with contextlib.closing(_Attempt(cluster, cuts=cuts)) as attempt:
+                # To begin anew costs little, as long as nothing has been fetched.
+                if attempt.begin() or tries >= TRIES_MAX // 2:
+                    return make(attempt)
+        except _RangesSplitError:
+            pass
+        except _MomentPassedError:
+            cuts = False
+            _warn_of_moments()
+    raise UnavailableError("ranges of keys split all the time: try again when less is written")
 
 
 def _warn_of_moments() -> None:
@@ -194,17 +298,7 @@ def back_up_cluster(
 
     `lost` are groups of partitions that no node has any more: in the backup they are empty. With `moment_us` nothing later is in it.
     """
-    cuts = moment_us is None
-    for _ in range(TRIES_MAX):
-        before = _settled(cluster)
-        try:
-            return _back_up(cluster, parent, name, told, before, lost, moment_us, _Cut(cluster) if cuts else None)
-        except _RangesSplitError:
-            pass
-        except _MomentPassedError:
-            cuts = False
-            _warn_of_moments()
-    raise _splitting()
+    return _attempted(cluster, partial(_back_up, parent, name, told, lost, moment_us), cuts=moment_us is None)
 
 
 def _settled(cluster: Cluster) -> Mapping[str, tuple[int, bool]]:
@@ -230,14 +324,7 @@ def _still(cluster: Cluster, before: Mapping[str, tuple[int, bool]]) -> Mapping[
 
 
 def _back_up(
-    cluster: Cluster,
-    parent: Files,
-    name: str,
-    told: Progress,
-    before: Mapping[str, tuple[int, bool]],
-    lost: Collection[int],
-    moment_us: int | None,
-    cut: _Cut | None,
+    parent: Files, name: str, told: Progress, lost: Collection[int], moment_us: int | None, attempt: _Attempt
 ) -> Verified:
     with new_directory(parent, name) as target:
         for folder in DIRECTORIES:
@@ -247,12 +334,12 @@ def _back_up(
             def take(share: Share, groups: Sequence[int]) -> bytes:
                 identity = _put_aside(share, groups, target, told)
                 with _opened(target.below(ASIDE)) as theirs:
-                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, cut)
+                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, attempt)
                     _put_together(groups_there, target, theirs, log)
                 target.remove_tree(ASIDE)
                 return identity
 
-            identity = _gather_all(cluster, before, take)
+            identity = attempt.fetch(take)
         if lost or moment_us is not None:
             tables, groups = _tables_of(target)
             if moment_us is not None:
@@ -270,30 +357,21 @@ def record_cluster(cluster: Cluster, begin: Callable[[], Take]) -> int | None:
     Returns the moment at which they are to end: `Cluster.now_us` of then, unless a partition of then has not come.
     """
 
-    def noted(cut: _Cut, take: Take, share: Share, groups: Sequence[int]) -> bytes:
-        identity = take(share, groups)
-        cut.owed -= share.applied.keys()
-        return identity
+    def record(attempt: _Attempt) -> int | None:
+        attempt.fetch(begin())
+        if attempt.lacks_partitions:
+            _warn_of_moments()
+            return None
+        return attempt.moment_us
 
-    for _ in range(TRIES_MAX):
-        before, cut = _settled(cluster), _Cut(cluster)
-        with contextlib.suppress(_RangesSplitError):
-            _gather_all(cluster, before, partial(noted, cut, begin()))
-            if cut.owed and cut.moment_us is not None:
-                _warn_of_moments()
-            return None if cut.owed else cut.moment_us
-    raise _splitting()
+    return _attempted(cluster, record, cuts=True)
 
 
-def _splitting() -> UnavailableError:
-    return UnavailableError("ranges of keys split all the time: try again when less is written")
-
-
-def _gather_all(cluster: Cluster, before: Mapping[str, tuple[int, bool]], take: Take) -> bytes:
-    """Have all groups taken, group 0 last; returns the identity of the node that gave it."""
-    _gather(cluster, cluster.partitions, take)
+def _gather_all(cluster: Cluster, before: Mapping[str, tuple[int, bool]], take: Take, done: set[int]) -> bytes:
+    """Have all groups taken that are not `done`, group 0 last; returns the identity of the node that gave it."""
+    _gather(cluster, cluster.partitions, take, done)
     before = _still(cluster, before)
-    identity = _gather(cluster, lambda: {0: cluster.everywhere()}, take)
+    identity = _gather(cluster, lambda: {0: cluster.everywhere()}, take, done)
     _still(cluster, before)
     return identity
 
@@ -324,9 +402,8 @@ def next_share(wanted: Mapping[int, Sequence[int]]) -> tuple[int, list[int]] | N
     return node, sorted(group for group, nodes in wanted.items() if node in nodes)
 
 
-def _gather(cluster: Cluster, places: Callable[[], Mapping[int, Place]], take: Take) -> bytes:
-    """Take each of these groups from some node. Returns the identity of the last."""
-    done: set[int] = set()
+def _gather(cluster: Cluster, places: Callable[[], Mapping[int, Place]], take: Take, done: set[int]) -> bytes:
+    """Take each of these groups that is not `done` from some node. Returns the identity of the last."""
     tries, identity = 0, b""
     while left := {group: place for group, place in places().items() if group not in done}:
         before = len(done)
@@ -361,20 +438,25 @@ def _ask(
     while asked := next_share({group: left[group] for group in left.keys() - done}):
         node, groups = asked
         share = cluster.share(node, groups)
-        try:
-            identity = take(share, groups)
-        except OutOfReachError:
-            raise
-        except (UnavailableError, UsageError, CorruptionError) as error:
-            lacking: Mapping[int, str] = dict.fromkeys(groups, str(error))
-        else:
-            done.update(share.applied)
-            lacking = share.lacking
+        given, lacking = _taken(take, share, groups, done)
+        identity = given or identity
         for group in groups:
             left[group].remove(node)
             if group in why and group in lacking:
                 why[group].append(f"{share.name}: {lacking[group]}")
     return identity
+
+
+def _taken(take: Take, share: Share, groups: Sequence[int], done: set[int]) -> tuple[bytes, Mapping[int, str]]:
+    """Add what `share` gives to `done`. Returns its identity, which is empty if it failed, and why it lacks the others."""
+    try:
+        identity = take(share, groups)
+    except OutOfReachError:
+        raise
+    except (UnavailableError, UsageError, CorruptionError) as error:
+        return b"", dict.fromkeys(groups, str(error))
+    done.update(share.applied)
+    return identity, share.lacking
 
 
 def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progress) -> bytes:
@@ -398,7 +480,7 @@ def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progr
 
 
 def _beginnings(
-    share: Share, files: Files, log: Log, moment_us: int | None, cut: _Cut | None
+    share: Share, files: Files, log: Log, moment_us: int | None, attempt: _Attempt
 ) -> dict[int, SnapshotInfo | None]:
     """The groups that `share` has given, each with the snapshot that its log goes on from. Raises UnavailableError if one is not whole."""
     infos: dict[int, list[SnapshotInfo]] = {}
@@ -418,8 +500,7 @@ def _beginnings(
         last = max(0 if state is None else state.last_index, 0 if after is None else after.index)
         if moment_us is None and share.applied.get(group, 0) > last:
             raise UnavailableError(f"{share.name} has less of group {group} than it says")
-    if cut is not None:
-        cut.make(share, files, log, infos)
+    attempt.cut(share, files, log, infos)
     return {group: start_of(log.groups.get(group), infos.get(group, [])) for group in found}
 
 

@@ -16,7 +16,7 @@ from marble._core.entry_batch import decode_payload
 from marble.errors import UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
-from marble.logstore.snapshot_directory import snapshot_path
+from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.snapshot import MACHINE_SCHEMA
 from marble.model.schema import TableInfo
@@ -39,7 +39,9 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
         last, later_us = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
         infos = snapshots.get(group, ())
         if last < state.first_index and state.purged_index:
-            kept_us = min((_time_of(files, info) for info in infos if info.index <= state.purged_index), default=0)
+            kept_us = min(
+                (_time_of(files, snapshot_path(info)) for info in infos if info.index <= state.purged_index), default=0
+            )
             if kept_us > moment_us:
                 raise OutOfReachError(f"this backup goes back to {shown(kept_us)} only: take an earlier one")
         log.groups[group] = _ended(state, last)
@@ -53,11 +55,16 @@ def end_at(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo]
     """As `go_back`, of one group. Returns whether it has what it takes to begin with before that moment."""
     state = log.groups.get(group)
     if state is None:
-        return not snapshots or _time_of(files, snapshots[-1]) <= moment_us
+        return not snapshots or _time_of(files, snapshot_path(snapshots[-1])) <= moment_us
     last, _ = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
     log.groups[group] = ended = _ended(state, last)
     start = newest(snapshots, ended.term_index)
-    return not state.purged_index if start is None else _time_of(files, start) <= moment_us
+    return not state.purged_index if start is None else _time_of(files, snapshot_path(start)) <= moment_us
+
+
+def latest_snapshot_us(files: Files, groups: Collection[int]) -> int:
+    """The time of the last entry that any snapshot of `groups` has: to each later moment they can go back."""
+    return max((_time_of(files, path) for path, group in snapshot_paths(files) if group in groups), default=0)
 
 
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:
@@ -89,9 +96,9 @@ def _ended(state: GroupState, last: int) -> GroupState:
     return replace(state, last_index=last, last_term=state.term_index.term_at(last), changes=changes)
 
 
-def _time_of(files: Files, info: SnapshotInfo) -> int:
+def _time_of(files: Files, path: str) -> int:
     """The time of the last entry in a snapshot."""
-    first = next(iter(FileReader(files, snapshot_path(info)).rows()))
+    first = next(iter(FileReader(files, path).rows()))
     row = decode_payload(first.column("payload")[0].as_buffer(), MACHINE_SCHEMA)
     return int(row.column("time_us")[0].as_py())
 

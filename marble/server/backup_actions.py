@@ -101,6 +101,7 @@ class BackupActions:
             self._node.catch_up_all()
             token, files = self._node.checkpoints.make()
             answer = {"token": token, "files": files}
+            answer["snapshots_us"] = self._node.checkpoints.snapshots_us(token, applied)
         return json_values.encode_json(
             answer
             | {"applied": {str(each): index for each, index in applied.items()}}

@@ -62,6 +62,7 @@ class _Cluster:
 
     def __init__(self, simulation: PlacementSimulation) -> None:
         self.simulation = simulation
+        self.checkpoints: dict[PlacedProcess, Checkpoints] = {}
 
     def partitions(self) -> Mapping[int, Place]:
         leader = self.simulation.leader(GROUP)
@@ -132,6 +133,7 @@ class _Share:
         self.name = f"node {node.id}"
         self.applied: dict[int, int] = {}
         self.lacking: dict[int, str] = {}
+        self.snapshots_us = 0
         self._cluster, self._node, self._groups = cluster, node, groups
         self._process = node.process
         self._checkpoints: Checkpoints | None = None
@@ -148,8 +150,12 @@ class _Share:
                 self.lacking[group] = str(error)
         if not self.applied:
             raise UnavailableError(f"{self.name} has none of them")
-        self._checkpoints = self._do(lambda: Checkpoints(self._node.files, process.log, process.hosted.stores))
-        self._token, listed = self._do(self._checkpoints.make)
+        known = self._cluster.checkpoints
+        if process not in known:
+            known[process] = self._do(lambda: Checkpoints(self._node.files, process.log, process.hosted.stores))
+        self._checkpoints = checkpoints = known[process]
+        self._token, listed = self._do(checkpoints.make)
+        self.snapshots_us = self._do(lambda: checkpoints.snapshots_us(self._token, self.applied))
         return listed
 
     def _do(self, action: Callable[[], T]) -> T:

@@ -133,22 +133,65 @@ def test_transactions_over_partitions_are_in_it_as_a_whole_or_not_at_all(
         assert db.table("accounts").scan(at="now").to_table()["cents"].to_pylist() == [1] * 60
 
 
-def test_a_backup_says_when_snapshots_have_passed_its_moment(
-    make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def before_checkpoints(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object], times: int) -> None:
+    """Let `action` happen after a backup has chosen its moment, so many `times`."""
+    begin, left = cluster_backup._Attempt.begin, iter(range(times))
+
+    def act_and_begin(attempt: Any) -> bool:
+        if next(left, None) is not None:
+            action()
+        return begin(attempt)
+
+    monkeypatch.setattr(cluster_backup._Attempt, "begin", act_and_begin)
+
+
+@pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
+def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, into: str
 ) -> None:
     url = url_of(make_cluster())
     with marble.connect(url, timeout_s=WAIT_S) as db:
-        table = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
-        table.write(rows(0, 60))
+        accounts = pa.schema({"id": pa.int64(), "cents": pa.int64()})
+        table = db.create_table("accounts", accounts, ["id"], partitions=3, replicas=1)
+        table.write(pa.table({"id": range(60), "cents": [0] * 60}))
+        db.create_table("gone", SCHEMA, ["id"], partitions=3, replicas=1).write(rows(0, 60))
         seen: list[str] = []
+
+        def pay() -> None:
+            with db.transaction() as together:
+                for account in range(60):
+                    together.add(table, account, {"cents": 1})
+            assert main(["snapshot", url]) == 0
 
         def meanwhile(path: str) -> None:
             if not seen:
-                table.write(rows(0, 60))
-                assert main(["snapshot", url]) == 0
+                db.drop_table("gone")
+                pay()
             seen.append(path)
 
-        assert backup(url, tmp_path / "backup", meanwhile).findings == []
+        before_checkpoints(monkeypatch, pay, 1)
+        backup(url, into.format(tmp_path), meanwhile)
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("accounts").scan().to_table()["cents"].to_pylist() == [1] * 60
+        assert db.table("gone").count_rows() == 60
+    assert "it may have a part" not in caplog.text
+    assert not list(tmp_path.glob("**/checkpoints/*"))
+
+
+def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(cluster_backup, "TRIES_MAX", 3)
+    url = url_of(make_cluster())
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
+
+        def write_and_shorten() -> None:
+            table.write(rows(0, 60))
+            assert main(["snapshot", url]) == 0
+
+        before_checkpoints(monkeypatch, write_and_shorten, 2)
+        assert backup(url, tmp_path / "backup").findings == []
     assert caplog.text.count("it may have a part") == 1
     with restored(tmp_path / "backup", tmp_path, (1,)) as db:
         assert db.table("t").count_rows() == 60
@@ -242,8 +285,8 @@ def test_tables_and_nodes_that_come_and_go_meanwhile(
         assert backup(url, tmp_path / "backup", meanwhile).findings == []
     cluster.stop()
     with restored(tmp_path / "backup", tmp_path, (2, 3)) as db:
-        # Whether all partitions of the dropped table were still to be had depends on where they lay.
-        if goes_back and [table.name for table in db.tables()] == ["gone", "kept"]:
+        if goes_back:
+            assert [table.name for table in db.tables()] == ["gone", "kept"]
             assert db.table("gone").scan().to_table() == db.table("kept").scan().to_table()
             assert db.table("kept").scan().to_table().to_pylist() == rows(0, 200).to_pylist()
             return

@@ -134,7 +134,7 @@ def test_checkpoints_that_nobody_drops_go(tmp_path: Path) -> None:
                 checkpoints.read(name, path, offset, 1)
         checkpoints.drop(names[-1])
         checkpoints.drop(names[-1])
-        assert os.listdir(tmp_path / "data" / CHECKPOINTS) == names[1:-1]
+        assert sorted(os.listdir(tmp_path / "data" / CHECKPOINTS)) == names[1:-1]
     with marble.open(tmp_path / "data"):
         assert not (tmp_path / "data" / CHECKPOINTS).exists()
 

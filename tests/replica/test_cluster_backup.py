@@ -9,6 +9,7 @@ Invariants, after whatever befell it:
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Mapping, Sequence
 from functools import cache
 from random import Random
@@ -57,6 +58,12 @@ def ring() -> Ring:
     return found
 
 
+@cache
+def checkpoints_of(node: int) -> Checkpoints:
+    peer = ring()[node]
+    return Checkpoints(peer.files, peer.log, list(peer.stores.values()))
+
+
 def check_rows(rows: Rows) -> None:
     assert sorted(row["k"] for row in rows["t"]) == list(range(ROWS))
     assert sorted(row["k"] for row in rows["p"]) == [*range(5), *range(100, 110), *range(200, 215)]
@@ -70,8 +77,8 @@ class Share:
         self.applied: dict[int, int] = {}
         self.lacking: dict[int, str] = {}
         self._cluster, self._node, self._groups = cluster, node, groups
-        peer = ring()[node]
-        self._checkpoints = Checkpoints(peer.files, peer.log, list(peer.stores.values()))
+        self.snapshots_us = 0
+        self._checkpoints = checkpoints_of(node)
         self._token = ""
 
     def begin(self) -> Mapping[str, object]:
@@ -225,6 +232,24 @@ def test_what_may_have_split_meanwhile_is_copied_anew(told: list[dict[str, tuple
     told[:] = [T]
     run(Faulty(0), plain)
     assert cluster.began == times * plain.began
+
+
+def test_checkpoints_come_first_and_are_not_left_unread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.replica.cluster_backup.PIECES_BETWEEN_TOUCHES", 4)
+    steps: list[tuple[str, Share]] = []
+
+    def noting(name: str) -> None:
+        step = getattr(Share, name)
+        monkeypatch.setattr(Share, name, lambda share, *given: steps.append((name, share)) or step(share, *given))
+
+    for name in ("begin", "read", "end"):
+        noting(name)
+    run(Faulty(0))
+    assert [name for name, _ in steps[:4]] == ["begin", "begin", "begin", "read"]
+    for _, share in steps[:3]:
+        own = [number for number, (_, each) in enumerate(steps) if each is share]
+        assert max(later - earlier for earlier, later in itertools.pairwise(own)) <= 10
+        assert [steps[number][0] for number in own].count("end") == 1
 
 
 def test_few_nodes_are_asked() -> None:
