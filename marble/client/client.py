@@ -75,6 +75,7 @@ from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.partitioning import Division
+from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -765,7 +766,7 @@ class RemoteBackend:
             present = self.find(table.name)
             if present is None or not (present.is_same_table(table) or _is_alike(present, table)):
                 reader.cancel()
-                raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
+                raise table_dropped(table.name)
             read = next((each for each in present.definitions if each.id == definition), None)
             if request.entries and (read is None or not names_agree(table, read)):
                 reader.cancel()

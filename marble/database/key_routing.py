@@ -16,8 +16,9 @@ import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
 from marble.database.write_gathering import Divided
-from marble.errors import MovedError, UnavailableError, UsageError
+from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges, moved
+from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import until
 
@@ -69,7 +70,7 @@ class KeyRouting:
     def _present(self, table: TableInfo) -> KeyRanges:
         present = self._find(table.name)
         if present is None or present.origin != table.origin:
-            raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
+            raise table_dropped(table.name)
         if present.partitioning is None or present.partitioning.ranges is None:
             raise moved(table.name)  # Without ranges no keys move: it is being restored.
         return present.partitioning.ranges

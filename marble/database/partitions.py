@@ -59,6 +59,7 @@ from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseRequest
 from marble.model.partition_tables import as_there
 from marble.model.partitioning import Partitioning
+from marble.model.refusals import table_dropped
 from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
@@ -185,7 +186,7 @@ class Partitions:
         """Raise UsageError if `table` is gone."""
         known = self._catalog.find(table.name)
         if known is None or known.origin != table.origin:
-            raise UsageError(f"the table {table.name!r} that was meant has been dropped: look it up by name again")
+            raise table_dropped(table.name)
 
     def ready(self, table: TableInfo) -> None:
         """Wait until all partitions of a new table are there. Raises as `part`, if one does not come about in the time of a call."""

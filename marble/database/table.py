@@ -59,6 +59,7 @@ from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, noth
 from marble.errors import InvariantError, UnavailableError, UsageError
 from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
+from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
 from marble.types import EntryKind
@@ -258,7 +259,7 @@ class Table:
         """The table as it is now."""
         present = self._backend.find(self.name)
         if present is None or not present.is_same_table(self.info):
-            raise UsageError(f"the table {self.name!r} that was meant has been dropped: look it up by name again")
+            raise table_dropped(self.name)
         return present
 
     def write(self, data: object, *, if_absent: bool = False) -> int:

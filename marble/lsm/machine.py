@@ -63,6 +63,7 @@ from marble.model.key_ranges import CLOSED, KeyRanges, moved
 from marble.model.leases import HeldLease, LeaseAction, Leases
 from marble.model.machine import FileRef, Pace, Result
 from marble.model.partitioning import Partitioning
+from marble.model.refusals import TABLE_DROPPED
 from marble.model.schema import TableInfo, check_whole
 from marble.model.sessions import Head, Sessions
 from marble.model.table_options import TableOptions, expired_until
@@ -916,7 +917,7 @@ class TableMachine:
     def _drop_table(self, index: int, table: int, data: pa.Buffer) -> int:
         name = payload.decode_drop_table(data)
         if table and self._catalog.get(name).id != table:
-            raise UsageError(f"the table {name!r} that was meant has been dropped, and another one has its name")
+            raise UsageError(f"the table {name!r} {TABLE_DROPPED}, and another one has its name")
         check_whole_free(self._catalog.get(name))
         self._catalog, info = self._catalog.drop(name)
         with self._lock:

@@ -1,9 +1,20 @@
-"""Words by which nodes tell each other why one of them may not take part, and by which the one that hears them knows itself meant.
+"""Words by which a node refuses another one or a caller, and by which these know what is meant.
 
-Rule 1: a node of another version says the same, so the beginning of each never changes.
+Rule 1: a node of another version says the same, so the words that are looked for never change.
 """
 
 from __future__ import annotations
+
+from typing import Final
+
+from marble.errors import UsageError
+
+TABLE_DROPPED: Final = "that was meant has been dropped"
+
+
+def table_dropped(name: str | None = None) -> UsageError:
+    """For who calls with the id of a table that is gone."""
+    return UsageError(f"the table {'' if name is None else f'{name!r} '}{TABLE_DROPPED}: look it up by name again")
 
 
 def directory_replaced(node: int) -> str:

@@ -23,6 +23,7 @@ from marble.lsm import payload
 from marble.lsm.catalog import GIVEN_ID_MAX
 from marble.model.leases import TTL_US_MAX
 from marble.model.partitioning import PARTITIONS_MAX
+from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.leases import wait_until_free
 from marble.node.local import LocalBackend
@@ -244,7 +245,7 @@ class Actions:
             self._backend.await_definition(id_)
             table = self._machine.table(id_)
             if table.name != name:
-                raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
+                raise table_dropped(name)
             kind, encoded = payload.encode_alteration_of(table, change)
             committed = self._commit(kind, encoded, stamp, id_)
             return wire.encode_table_info(self._machine.table(committed.value).as_of(committed.value))
@@ -267,7 +268,7 @@ class Actions:
             self._backend.await_definition(id_)
             table = self._machine.table(id_) if id_ else None
             if table is not None and table.name != name:
-                raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
+                raise table_dropped(name)
             if table is not None and self._group == GROUP and table.partitioning is None:
                 raise UsageError(f"table {name!r} has no partitions that would have to agree: use alter_table")
             committed = self._commit(EntryKind.ALTER_JOINTLY, encoded, stamp, id_)
@@ -293,7 +294,7 @@ class Actions:
         def index() -> bytes:
             self._backend.await_definition(id_)
             if self._machine.catalog.get(id_).name != name:
-                raise UsageError(f"the table {name!r} that was meant has been dropped: look it up by name again")
+                raise table_dropped(name)
             committed = self._commit(EntryKind.INDEX_TABLE, payload.encode_index(columns, dropped=dropped), stamp, id_)
             return json_values.encode_json({"changed": committed.value > 0})
 

@@ -16,6 +16,7 @@ import pyarrow.flight as flight
 from marble.config import SqlConfig
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.model.partitioning import partition_of
+from marble.model.refusals import table_dropped
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.renewal import GAP
@@ -180,7 +181,7 @@ class GroupServices:
                     "that table lies together with others, which older clients do not know: upgrade marble here"
                 )
             if home < catalog.next_id:
-                return UsageError("the table that was meant has been dropped: look it up by name again")
+                return table_dropped()
             return UnavailableError(f"node {own} does not know of group {group} yet: retry")
         voters = info.partitioning.voters[number]
         if own in voters:

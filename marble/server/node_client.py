@@ -24,6 +24,7 @@ from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
 from marble.client.leader_client import Backoff
 from marble.database.backend import Begun
+from marble.database.window import outcome
 from marble.errors import (
     CorruptionError,
     MarbleError,
@@ -242,7 +243,7 @@ class NodeClient(RemoteBackend):
         try:
             answer.set_result(
                 self._change(
-                    lambda leader: leader.change(changes, conditions).result(),
+                    lambda leader: outcome(leader.change(changes, conditions)),
                     lambda: client(changes, conditions).result(),
                 )
             )
@@ -261,8 +262,9 @@ class NodeClient(RemoteBackend):
             return None
 
         def finish() -> int:
-            refused = isinstance(answer.exception(), NotLeaderError | UnavailableError)
-            return (self.change(changes, conditions) if refused else answer).result()
+            with contextlib.suppress(NotLeaderError, UnavailableError):  # Then nothing was done.
+                return outcome(answer)
+            return self.change(changes, conditions).result()
 
         return Begun(answer, finish)
 

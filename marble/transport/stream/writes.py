@@ -47,6 +47,7 @@ from marble.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from marble.model.refusals import TABLE_DROPPED
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
 from marble.runtime.threads import Thread, alarm, check_real, has_begun
@@ -429,7 +430,7 @@ class WriteStream:
     def _give_up(self, message: Message, why: MarbleError) -> None:
         """End `message` with what is known: `why` if nothing was replicated."""
         # Of a table that is gone nothing stays, and no repeat would help.
-        if message.open and "that was meant has been dropped" not in str(why):
+        if message.open and TABLE_DROPPED not in str(why):
             why = OutcomeUnknownError(f"the write was sent and its answer was lost ({why})")
         self._pipeline.fail(message, why)
 
