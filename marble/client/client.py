@@ -71,6 +71,7 @@ from marble.lsm.pushdown import push_down
 from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.definitions import WrittenDefinitions
 from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
@@ -203,6 +204,7 @@ class RemoteBackend:
         self._clients = clients or GroupClients(ClientPool(credentials or options.credentials.current), 0)
         self._puts: weakref.WeakValueDictionary[tuple[int, str], WriteStream] = weakref.WeakValueDictionary()
         """Each is kept by its thread, its line, or a `Table`: so those of dropped tables go."""
+        self._written = WrittenDefinitions()
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
         self._closed = Event()
         self._leader_client = LeaderClient(self._locate, options.timeout_s, self._closed)
@@ -276,16 +278,23 @@ class RemoteBackend:
         return [
             stream
             for table in tables
-            for each in ((table,) if table.lineage is None else table.definitions)
+            for id_ in self._written.of(table)
             for verb in verbs
-            if (stream := self._puts.get((each.id, verb))) is not None
+            if (stream := self._puts.get((id_, verb))) is not None
         ]
+
+    def settle_beside(self, table: TableInfo) -> None:
+        """See `marble.database.backend.QueueingBackend`."""
+        for id_ in self._written.beside(table):
+            if (stream := self._puts.get((id_, UPSERT))) is not None:
+                stream.settle(self._options.timeout_s)
 
     def _stream(self, table: TableInfo, verb: str, schema: pa.Schema) -> WriteStream:
         with self._lock:
             self._check_open(begins=True)
             stream = self._puts.get((table.id, verb))
             if stream is None:
+                self._written.note(table)
                 stream = self._puts[table.id, verb] = WriteStream(
                     (table.name, verb),
                     schema,

@@ -14,11 +14,13 @@ import pyarrow.types as pt
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of, column_of
+from marble.database.indexes import GroupIndexes, is_whole
 from marble.database.rows import conform_column, conform_keys, conform_rows
 from marble.database.values import is_text
 from marble.errors import UsageError
 from marble.model.additions import addend_field
 from marble.model.conditions import BOUNDS, ConditionKind, has_bounds, same_values
+from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
 from marble.model.selection import take_rows
@@ -266,6 +268,8 @@ def conditions_of(
         found.append(comparison(kind, table, keys, values))
     if unchanged_since is not None:
         since = check_index(unchanged_since)
+        if isinstance(since, GroupIndexes) and table.partitioning is None:
+            since = since.at(CATALOG_GROUP)
         found.append(TableCondition(ConditionKind.UNCHANGED, table, keys, since))
     return found or [TableCondition(ConditionKind.EXISTS, table, keys)]
 
@@ -326,7 +330,7 @@ def absence(table: TableInfo, rows: pa.RecordBatch) -> TableCondition:
 
 def check_index(index: object) -> int:
     """Return `index` if it is one of the log, else raise UsageError."""
-    if type(index) is not int or not 0 <= index <= INDEX_MAX:
+    if not is_whole(index) or not 0 <= index <= INDEX_MAX:
         raise UsageError(f"unchanged_since must be an index of the log, as a read or a write returns it, not {index!r}")
     return index
 

@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import expression_type
+from marble.database.indexes import is_whole
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.batches import Batches
@@ -270,6 +271,15 @@ class WaitingBackend(Protocol):
         ...
 
 
+@runtime_checkable
+class QueueingBackend(Protocol):
+    """A `Backend` in which writes wait by the definition of their table, and keep their order only within that."""
+
+    def settle_beside(self, table: TableInfo) -> None:
+        """Wait for the writes from before the call in other definitions of `table`; see `marble.runtime.settling`."""
+        ...
+
+
 class TableWriter(Protocol):
     """The short ways of small writes into one table. Thread-safe."""
 
@@ -414,7 +424,7 @@ def check_scan(
 
 def check_count(value: object, what: str, least: int = 0) -> int | None:
     """Return `value` if it is None or a whole number from `least` on, else raise UsageError."""
-    if value is not None and (type(value) is not int or not least <= value <= INDEX_MAX):
+    if value is not None and (not is_whole(value) or not least <= value <= INDEX_MAX):
         raise UsageError(f"{what} must be a whole number from {least}, or None, not {value!r}")
     return value
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from marble.database.backend import JointBackend
+from marble.database.indexes import GroupIndexes
 from marble.errors import ConditionError, MarbleError, UnavailableError
 from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
 from marble.model.requests import TableChange, TableCondition
@@ -46,7 +47,7 @@ def change_all(
     MarbleError
         What one of them answered: none has made anything.
     """
-    made: list[int] = []
+    made: dict[int, int] = {}
 
     def take(order: tuple[int, JointStep]) -> Answer:
         group, step = order
@@ -65,7 +66,7 @@ def change_all(
                     return error
             pause(AGAIN_S)
         if step.kind is not StepKind.HOLD:
-            made.append(index)
+            made[group] = index
         return answer
 
     while True:
@@ -76,7 +77,7 @@ def change_all(
                 orders = steps.send(each(take, orders))
         except StopIteration as end:
             if end.value:
-                return max(made)
+                return GroupIndexes.of(made)
         if time.monotonic() > deadline:
             raise UnavailableError("the transaction took too long, and nothing of it was done: retry")
 

@@ -43,6 +43,7 @@ from marble.database.changes import FollowedBackend
 from marble.database.entries import limit_of
 from marble.database.first_writes import FirstWrites
 from marble.database.held_states import HeldStates
+from marble.database.indexes import GroupIndexes
 from marble.database.joint_alteration import alter_all
 from marble.database.joint_changes import GroupPart, change_all
 from marble.database.key_routing import FIRST, KeyRouting, divided, index_of, own_index
@@ -54,6 +55,7 @@ from marble.errors import MarbleError, MovedError, OutcomeUnknownError, Unavaila
 from marble.model.alteration import Alteration, to_promise
 from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseRequest
@@ -142,6 +144,7 @@ class Partitions:
         self._dropped: set[int] = set()
         """The origins of the tables that were dropped through this."""
         self._gatherings: dict[int, WriteGathering] = {}
+        self._written = WrittenDefinitions()
         self._single_rows: dict[int, SingleRows] = {}
         self.timeout_s: float | None = getattr(catalog, "timeout_s", None)
         """How long a call may take, if that depends on the network; see `marble.runtime.deadlines.in_time`."""
@@ -305,10 +308,11 @@ class Partitions:
         if (found := self._single_rows.get(table.id)) is not None:
             return found
         catalog = self._catalog
-        home, id_, ids = table.home, table.id, [each.id for each in table.definitions]
+        home, id_ = table.home, table.id
 
         def is_settled() -> bool:
-            return all(gathering is None or gathering.is_settled for gathering in map(self._gatherings.get, ids))
+            gatherings = map(self._gatherings.get, self._written.of(table))
+            return all(gathering is None or gathering.is_settled for gathering in gatherings)
 
         made = SingleRows(
             table,
@@ -400,12 +404,21 @@ class Partitions:
                 None if known[0] is None else renew,
                 together,
                 entry_bytes_max,
+                table.group(0),
             )
+            self._written.note(table)
             return self._gatherings.setdefault(table.id, made)
 
     def _settle(self, tables: Sequence[TableInfo]) -> None:
         """What goes another way than writes into these tables comes after those that have no answer yet."""
-        for id_ in {each.id for table in tables for each in table.definitions}:
+        self._settle_ids({id_ for table in tables for id_ in self._written.of(table)})
+
+    def settle_beside(self, table: TableInfo) -> None:
+        """See `marble.database.backend.QueueingBackend`."""
+        self._settle_ids(self._written.beside(table))
+
+    def _settle_ids(self, ids: Iterable[int]) -> None:
+        for id_ in ids:
             if (gathering := self._gatherings.get(id_)) is not None:
                 gathering.settle()
 
@@ -434,7 +447,7 @@ class Partitions:
             except UnavailableError:
                 self._check_there(table)
                 raise
-        answer = PartialOutcomes(table.name, len(rows))
+        answer = PartialOutcomes(table.name, len(rows), table.group(0))
         for number, batch in rows.items():
             answer.wait_for(number, _begun(partial(send, parts[number], batch)))
         return answer
@@ -450,7 +463,7 @@ class Partitions:
         ended = self._routing.sent(
             table, what, divide, lambda number, each: _begun(lambda: send(self.part(table, number), each))
         )
-        answer = PartialOutcomes(table.name, len(ended))
+        answer = PartialOutcomes(table.name, len(ended), table.group(0))
         for number, done in ended:
             answer.take(number, done)
         return answer
@@ -486,8 +499,10 @@ class Partitions:
 
     def _change_groups(self, parts: Mapping[int, GroupPart]) -> Future[int]:
         if len(parts) == 1:
-            [part] = parts.values()
-            return part.backend.change(part.changes, part.conditions)
+            [(group, part)] = parts.items()
+            alone = PartialOutcomes("", 1, group)
+            alone.wait_for(0, part.backend.change(part.changes, part.conditions))
+            return alone
         if needs_catalog(parts):
             parts = {CATALOG_GROUP: _part_of(self._catalog), **parts}
         answer: Future[int] = Future()
@@ -533,7 +548,7 @@ class Partitions:
             home = None if condition.place is None else condition.place[1]
             for place, batch in ({home: condition.batch} if split is None else split).items():
                 part, info = part_at(table, place)
-                since = own_index(place or 0, condition.since) if _is_ranged(table) else condition.since
+                since = _index_in(table, place or 0, condition.since)
                 info = LEASES if condition.table is LEASES else info
                 part.conditions.append(TableCondition(condition.kind, info, batch, since, condition.place))
                 part.numbers.append(at)
@@ -586,7 +601,7 @@ class Partitions:
         numbers = self._reached(change)
         # If one is not there, none has lost a row.
         parts = self._each(lambda number: self.part(change.table, number), numbers)
-        answer = PartialOutcomes(change.table.name, len(numbers))
+        answer = PartialOutcomes(change.table.name, len(numbers), change.table.group(0))
         for number, part in zip(numbers, parts, strict=True):
             answer.wait_for(number, _begun(partial(part.backend.change, [replace(change, table=part.info)])))
         return answer
@@ -719,7 +734,7 @@ class Partitions:
         if keys:
             wanted = schema.names[: -len(keys)]
             rows, schema = (batch.select(wanted) for batch in rows), pa.schema([schema.field(name) for name in wanted])
-        return Batches(schema, rows)
+        return Batches(schema, rows, _index_of_scans(table, numbers, sources))
 
     def _scan_ranges(
         self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]
@@ -737,7 +752,7 @@ class Partitions:
         rows: Iterator[pa.RecordBatch] = (batch for source in sources for batch in source)
         if request.limit is not None:
             rows = first_rows(rows, request.limit)
-        return Batches(sources[0].schema, rows)
+        return Batches(sources[0].schema, rows, _index_of_scans(table, (number for number, _ in asked), sources))
 
     def _begin_scans(
         self, table: TableInfo, scans: Sequence[tuple[int, ScanRequest]], ask: Callable[[Part, ScanRequest], Batches]
@@ -1034,6 +1049,17 @@ def _of_ranges(change: TableChange, ranges: KeyRanges) -> dict[int, TableChange]
     parts = [part for part in ranges.within(change.lower, change.upper) if change.partition in (None, part.partition)]
     found = {part.partition: replace(change, lower=part.lower, upper=part.upper) for part in parts}
     return found or {ranges.owners[0]: replace(change, lower=FIRST, upper=FIRST)}
+
+
+def _index_in(table: TableInfo, number: int, index: int) -> int:
+    """What an `index` that a call about all of `table` gave is in one partition."""
+    if isinstance(index, GroupIndexes):
+        return index.at(table.group(number))
+    return own_index(number, index) if _is_ranged(table) else index
+
+
+def _index_of_scans(table: TableInfo, numbers: Iterable[int], sources: Sequence[Batches]) -> GroupIndexes:
+    return GroupIndexes.of({table.group(at): source.index or 0 for at, source in zip(numbers, sources, strict=True)})
 
 
 def _is_ranged(table: TableInfo) -> bool:

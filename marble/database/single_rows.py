@@ -26,6 +26,7 @@ from marble.database.backend import (
     TableWriter,
     WritingBackend,
 )
+from marble.database.indexes import GroupIndexes
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
@@ -84,6 +85,7 @@ class SingleRows:
     ) -> None:
         assert table.partitioning is not None
         self._count = table.partitioning.count
+        self._first_group = table.group(0)
         self._places = [table.key.index(name) for name in table.partitioning.by]
         self._key_length = len(table.key)
         self._plain = checked_table(table)
@@ -149,12 +151,13 @@ class SingleRows:
         if ways is None or ways.writer is None:
             return 0
         try:
-            return change(ways.writer)
+            index = change(ways.writer)
         except MovedError:
             return 0
         except UnavailableError:
             self._check_there()
             raise
+        return index and GroupIndexes.of({self._first_group + ways.part.number: index})
 
     def _ways_to(self, key: tuple[object, ...]) -> _Ways | None:
         if len(key) != self._key_length:

@@ -42,6 +42,7 @@ from marble.database.backend import (
     Consistency,
     CountingBackend,
     InProcessBackend,
+    QueueingBackend,
     WaitingBackend,
     WritingBackend,
     check_consistency,
@@ -62,6 +63,7 @@ from marble.model.changes import ChangesRequest
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
+from marble.runtime.settling import waits_for_room
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -102,6 +104,7 @@ class Table:
         self._database = database_of(backend)
         self._near = backend if isinstance(backend, InProcessBackend) else None
         self._waiting = backend if isinstance(backend, WaitingBackend) else None
+        self._queueing = backend if isinstance(backend, QueueingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
@@ -301,6 +304,7 @@ class Table:
         warn_beside(self._backend, "write")
         if if_absent:
             return self._write_stream(data, if_absent)
+        self._keep_order()
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
@@ -323,12 +327,18 @@ class Table:
                     raise
         return self._write_stream(data)
 
+    def _keep_order(self) -> None:
+        """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
+        if self._queueing is not None and waits_for_room():
+            self._queueing.settle_beside(self.info)
+
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
     ) -> int:
         """As `write`, of many batches or large ones. An error that `before_each` raises before one is sent ends it there."""
         if if_absent:
             return self._write_if_absent(data, before_each)
+        self._keep_order()
         info, bytes_max = self.info, self._entry_bytes_max
         with WriteWindow(self.name, before_each) as window:
             for batch in to_batches(rows_for(info, data)):
@@ -396,6 +406,11 @@ class Table:
         UnavailableError
             At once, if too much is in flight: wait for an earlier future, then call again.
         """
+        self._keep_order()
+        return self._send_write(data)
+
+    def _send_write(self, data: object) -> Future[int]:
+        """As `write_async`, for who must not wait for earlier writes."""
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
@@ -435,6 +450,7 @@ class Table:
         """Write the rows of `batch`, or delete its keys, as one entry, and return its index; 0: that must go another way."""
         if self._writer is None or not fits(batch, self._entry_bytes_max):
             return 0
+        self._keep_order()
         return (self._writer.delete if kind is EntryKind.DELETE else self._writer.write)(batch, ANSWER_TIMEOUT_S)
 
     def _begin_delete(self, keys: object, before_each: Callable[[], object] = lambda: None) -> Future[int]:

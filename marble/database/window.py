@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import Final
 
+from marble.database.indexes import following
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.conditions import explained
 from marble.model.features import NOT_SAID
@@ -124,7 +125,7 @@ class WriteWindow:
         future, size, row = self._flying.popleft()
         self._bytes -= size
         try:
-            self._index = outcome(future)
+            self._index = following(self._index, outcome(future))
         except Exception:
             self._failed = self._taken - len(self._flying), row
             raise

@@ -101,6 +101,8 @@ class WriteGathering:
         What is sent to these partitions in here may go out with its end.
     entry_bytes_max
         How large an entry may be: all that goes out together may be for one partition.
+    first_group
+        That of partition 0.
     """
 
     def __init__(
@@ -113,8 +115,10 @@ class WriteGathering:
         renew: Callable[[], None] | None = None,
         together: Callable[[Iterable[int]], AbstractContextManager[None]] = lambda numbers: nullcontext(),
         entry_bytes_max: int = USUAL_BYTES_MAX,
+        first_group: int = 0,
     ) -> None:
         self._name = name
+        self._first_group = first_group
         self._gathered_bytes_max = min(GATHERED_BYTES_MAX, entry_bytes_max // 2)
         self._small_bytes_max = min(partitions * SMALL_BYTES_MAX, SMALL_IN_ALL_MAX)
         self._divide = divide
@@ -155,9 +159,8 @@ class WriteGathering:
             raise UsageError("this database was opened before a fork and is the parent's: open one in this process")
         nbytes = size_of(batch, self._small_bytes_max)
         deadline = until(self._timeout_s)
-        write = _Write(
-            batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, PartialOutcomes(self._name), deadline
-        )
+        answer = PartialOutcomes(self._name, first_group=self._first_group)
+        write = _Write(batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, answer, deadline)
         round_ = _Round()
         try:
             if self._may_go(write, round_):

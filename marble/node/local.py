@@ -41,6 +41,7 @@ from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.partitioning import LOCAL_GROUP, Division, Partitioning
 from marble.model.placement import place
+from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -341,8 +342,13 @@ class LocalBackend:
         if index > self.machine.applied_index:
             self.node.catch_up(self.group, self._last_write(table, key, index))
         view = self.machine.read(table.id)
-        # `names` are those of the columns as the caller knows them.
-        return view.get_row(names, key) if view.info.id == table.id and not view.info.held else False
+        if view.info.id != table.id:
+            # Writes in the present columns are noted under another id.
+            if index > view.index:
+                self.node.catch_up(self.group, index)
+                view = self.machine.read(table.id)
+            names = tuple(view.info.schema.names)
+        return False if view.info.held else view.get_row(names, key)
 
     def _last_write(self, table: TableInfo, key: tuple[object, ...], index: int) -> int:
         """An entry after which this row is as after entry `index`. Any entry moves the time on, by which rows expire."""
@@ -567,9 +573,21 @@ class LocalBackend:
 class PartitionBackend(LocalBackend):
     """The tables of one partition's group; closing them leaves the node running."""
 
+    _dropped: str | None = None
+    """The table with which it has ended."""
+
     def row_count(self, table: TableInfo) -> int:
         """How many rows this replica has."""
         return self.view(table, "local").row_count
+
+    def drop_table(self, table: TableInfo) -> int:
+        self._dropped = table.name
+        return super().drop_table(table)
+
+    def _check_open(self) -> None:
+        if self._closed and self._dropped is not None:
+            raise table_dropped(self._dropped)
+        super()._check_open()
 
     def close(self) -> None:
         self._closed = True

@@ -181,6 +181,11 @@ class NodeClient(RemoteBackend):
         """Wait for those from before the call; see `marble.runtime.settling`."""
         self._pending.settle(self._options.timeout_s)
 
+    def settle_beside(self, table: TableInfo) -> None:
+        for id_ in self._written.beside(table):
+            if (writes := self._writes.get((id_, EntryKind.WRITE))) is not None and not writes.is_settled:
+                self.settle()
+
     def writer(self, table: TableInfo) -> NodeWriter | None:  # type: ignore[override]  # one `TableWriter` for another
         client = super().writer(table)
         return None if client is None else NodeWriter(table, self._leader, client, self._pending, self._writes)
@@ -211,6 +216,7 @@ class NodeClient(RemoteBackend):
         if found is None:
             with self._lock:
                 self._check_open()
+                self._written.note(table)
                 client = super().write if kind is EntryKind.WRITE else super().delete
                 plain = free_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
                 found = self._writes.setdefault(

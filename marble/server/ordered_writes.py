@@ -96,6 +96,12 @@ class OrderedWrites:
         self._thread: threading.Thread | None = None
         self._stopped = False
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether nothing is under way, or waits to be sent."""
+        with self._lock:
+            return not self._under_way and self._thread is None
+
     def write(self, batch: pa.RecordBatch) -> Future[int]:
         """Send `batch`; the future ends with its index, or an error. Raises UnavailableError if there is no room in time."""
         future: Future[int] = LazyFuture()

@@ -114,6 +114,10 @@ class ServerTables(LeaderTables):
             return None
         return _Writer(functools.partial(self.changes_here, table), here, anywhere)
 
+    def settle_beside(self, table: TableInfo) -> None:
+        if not table.local:
+            self._anywhere.settle_beside(table)
+
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch)
 

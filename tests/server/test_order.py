@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 
+import pyarrow as pa
 import pytest
 from server.cluster import SCHEMA, Cluster, rows
 
@@ -51,6 +52,30 @@ def test_a_deletion_comes_after_writes_that_have_no_answer_yet(
         for each in written:
             each.result(WAIT_S)
         assert table.get(WRITES - 1) is None
+
+
+@pytest.mark.parametrize("partitions", [None, 3])
+@pytest.mark.parametrize("way", ["client", "follower"])
+def test_tables_from_before_and_after_an_alteration_keep_one_order(
+    shared: Cluster, way: str, partitions: int | None
+) -> None:
+    url = "grpc://" + shared.config.endpoints[shared.leader()]
+    with marble.connect(url) if way == "client" else shared.servers[shared.follower()].database as db:
+        old = db.create_table(f"altered_order_{way}_{partitions}", SCHEMA, ["id"], partitions=partitions)
+        new = db.table(old.name)
+        new.alter(add={"note": pa.string()})
+        for first, then in ((old, new), (new, old)):
+            for change, left in (
+                (lambda then=then: then.write(rows(0, 1, "last")), "last0"),
+                (lambda then=then: then.write_async(rows(0, 1, "last")).result(WAIT_S), "last0"),
+                (lambda then=then: then.delete(0), None),
+                (lambda then=then: then.delete_range(prefix=0), None),
+            ):
+                written = [first.write_async(rows(0, 1, str(number))) for number in range(WRITES)]
+                change()
+                for each in written:
+                    each.result(WAIT_S)
+                assert [(table.get(0) or {}).get("name") for table in (old, new)] == [left, left]
 
 
 def test_so_does_a_write_that_wants_no_row_to_be_there(db: marble.Database) -> None:

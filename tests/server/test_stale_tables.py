@@ -15,6 +15,7 @@ from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
 from marble.errors import UsageError
+from marble.node.local import LocalBackend
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.int64())])
 ROWS = [{"k": 1, "v": 2}, {"k": 2, "v": 1}]
@@ -45,6 +46,19 @@ def test_keys_are_not_taken_for_those_of_another_table(db: marble.Database, sche
     for scan in (old.scan(prefix=1), old.scan(filter=pc.field("k") == 1)):
         with pytest.raises(UsageError, match="has been dropped"):
             scan.to_table()
+
+
+def test_a_table_from_before_an_alteration_reads_the_latest_row_in_the_short_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with marble.open(tmp_path / "data") as db:
+        old, new = db.create_table("t", SCHEMA, ["k"]), db.table("t")
+        new.alter(add={"note": pa.string()}, rename={"v": "w"})
+        monkeypatch.delattr(LocalBackend, "get_many")
+        for number in range(200):
+            row = {"k": 1, "w": number, "note": "x"}
+            new.write(row)
+            assert old.get(1) == row
 
 
 def test_a_table_that_was_made_just_so_again_is_read(db: marble.Database) -> None:

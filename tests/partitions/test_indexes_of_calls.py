@@ -1,0 +1,104 @@
+"""Whatever call gave an index, ``unchanged_since`` holds by it for the rows of that call until they are written, in any partition."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from server.cluster import SCHEMA, Cluster, eventually, rows
+
+import marble
+from marble.errors import ConditionError, UsageError
+
+KEYS = 12
+ALL = rows(0, KEYS)
+
+
+@pytest.fixture
+def db(make_cluster: Callable[..., Cluster]) -> Iterator[marble.Database]:
+    with make_cluster(1, range_bytes_max=16 * 1024).servers[1].database as found:
+        yield found
+
+
+@pytest.fixture(params=["hashes", "ranges"])
+def table(request: pytest.FixtureRequest, db: marble.Database) -> marble.Table:
+    """Its partitions have logs of very different lengths."""
+    by = {} if request.param == "hashes" else {"partition_by": marble.ranges}
+    table = db.create_table("t", SCHEMA, ["id"], partitions=2, **by)
+    table.write(rows(0, KEYS, "x" * 3000))
+    if by:
+        eventually(lambda: db.table("t").partition_of(KEYS - 1), "the split")
+        table = db.table("t")
+    for _ in range(60):
+        table.write(rows(0, 1))
+    return table
+
+
+def scanned(table: marble.Table, **bounds: object) -> int | None:
+    scan = table.scan(**bounds)
+    scan.to_table()
+    return scan.index
+
+
+def transacted(db: marble.Database, table: marble.Table, data: pa.RecordBatch) -> int | None:
+    with db.transaction() as together:
+        together.require(table, data["id"][0].as_py())
+        together.write(table, data)
+    return together.index
+
+
+CALLS: dict[str, Callable[[marble.Database, marble.Table, int], int | None]] = {
+    "get": lambda db, table, key: table.get(key, with_index=True)[1],
+    "scan of one": lambda db, table, key: scanned(table, prefix=key),
+    "scan of all": lambda db, table, key: scanned(table),
+    "write of one": lambda db, table, key: table.write(rows(key, key + 1)),
+    "write of all": lambda db, table, key: table.write(ALL),
+    "stream": lambda db, table, key: table.write(pa.Table.from_batches([ALL, rows(0, 1)])),
+    "transaction of one": lambda db, table, key: transacted(db, table, rows(key, key + 1)),
+    "transaction of all": lambda db, table, key: transacted(db, table, ALL),
+}
+
+
+def require(db: marble.Database, table: marble.Table, key: int, index: int | None) -> None:
+    with db.transaction() as together:
+        together.require(table, key, unchanged_since=index)
+
+
+def test_it_holds_until_the_row_is_written(db: marble.Database, table: marble.Table) -> None:
+    assert len({table.partition_of(key) for key in range(KEYS)}) > 1
+    for name, call in CALLS.items():
+        for key in range(KEYS):
+            index = pickle.loads(pickle.dumps(call(db, table, key)))
+            assert isinstance(index, int), name
+            require(db, table, key, index)
+            table.write(rows(key, key + 1))
+            with pytest.raises(ConditionError, match="it was written at index"):
+                require(db, table, key, index)
+
+
+def test_also_for_a_table_without_partitions_that_took_part(db: marble.Database, table: marble.Table) -> None:
+    plain = db.create_table("plain", SCHEMA, ["id"])
+    with db.transaction() as together:
+        together.write(plain, rows(0, 1))
+        together.write(table, rows(0, 1))
+    require(db, plain, 0, together.index)
+    plain.write(rows(0, 1))
+    with pytest.raises(ConditionError):
+        require(db, plain, 0, together.index)
+
+
+def test_that_of_a_write_is_one_of_its_partition(table: marble.Table) -> None:
+    index = table.write(rows(0, 1, "new"))
+    assert table.partition(table.partition_of(0)).get(0, at_index=index) == {"id": 0, "name": "new0"}
+
+
+def test_a_partition_of_a_dropped_table_says_so(tmp_path: Path) -> None:
+    with marble.open(tmp_path / "data") as db:
+        part = db.create_table("t", SCHEMA, ["id"], partitions=1).partition(0)
+        db.drop_table("t")
+        for call in (lambda: part.get(0), lambda: part.write(rows(0, 1)), part.count_rows):
+            with pytest.raises(UsageError, match="has been dropped"):
+                call()
