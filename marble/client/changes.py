@@ -23,6 +23,7 @@ from marble.client.leader_client import Backoff
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
+from marble.runtime import forks
 from marble.runtime.threads import Event
 from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
@@ -111,6 +112,7 @@ class RemoteChanges:
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
         self._begun = False
+        forks.keep_in_children(self)  # Its call would take its leave on the parent's stream.
         # The first message of a stream says where it begins: what is written from now on comes. A call would wait for news.
         self._first: ChangeStep | None = self._take()
         self._begun = True
@@ -119,6 +121,7 @@ class RemoteChanges:
         self._again = 0.0
 
     def __next__(self) -> ChangeStep:
+        forks.check_grpc()
         step, self._first = self._first or self._take(), None
         if step is None:
             raise StopIteration
@@ -150,6 +153,8 @@ class RemoteChanges:
         return step or self._waited(0.0)
 
     def close(self) -> None:
+        if forks.is_grpc_lost():
+            return
         self._closed.set()
         reader, waiting, self._reader = self._reader, self._waiting, None  # It has its socket for as long as it lives.
         if reader is not None:

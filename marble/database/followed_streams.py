@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import queue
 import threading
 import time
@@ -19,6 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from marble.errors import UsageError
 from marble.model.changes import ChangeStep, ChangeStream
 from marble.model.key_ranges import KeyRanges
 from marble.runtime.threads import Thread
@@ -46,6 +48,7 @@ class FollowedStreams:
     def __init__(self, ranges: Callable[[int], KeyRanges] | None) -> None:
         self.closed = False
         self._ranges = ranges
+        self._process = os.getpid()
         self._found: queue.SimpleQueue[Found | int | None] = queue.SimpleQueue()
         """Or the number of a partition that has rested, or None when this is closed."""
         self._resting: dict[int, ChangeStream] = {}
@@ -68,6 +71,8 @@ class FollowedStreams:
 
     def next(self) -> Found | None:
         """What is found next, in any partition; None when this is closed. `go_on` follows a step."""
+        if os.getpid() != self._process:
+            raise UsageError("these changes were begun before a fork and are the parent's: follow them anew")
         while isinstance(found := self._wait(), int):
             stream = self._resting.pop(found, None)
             if stream is None:
@@ -92,6 +97,8 @@ class FollowedStreams:
 
     def close(self) -> None:
         """Idempotent."""
+        if os.getpid() != self._process:
+            return  # The lock and the threads are the parent's.
         self.closed = True
         with self._lock:
             streams = [*self._streams.values()]

@@ -110,7 +110,8 @@ class Lease:
     @property
     def is_held(self) -> bool:
         """Whether it is held, as far as this process can know without asking."""
-        return self._thread is not None and not self.lost.is_set() and time.monotonic() < self._held_until
+        is_own = self._thread is not None and self._process == os.getpid()
+        return is_own and not self.lost.is_set() and time.monotonic() < self._held_until
 
     def _let_go(self) -> None:
         """Somebody was interrupted: it is to end by itself, if it is not given back."""
@@ -137,6 +138,8 @@ class Lease:
 
     def release(self) -> None:
         """Give it back now, so that the next one need not wait for its end. Idempotent."""
+        if self._process != os.getpid():
+            return  # It stays the parent's.
         self._stop.set()
         thread, self._thread = self._thread, None
         if thread is None or thread is threading.current_thread():

@@ -82,6 +82,8 @@ class FollowedPartitions:
     _origin: int
     """What a position names: see `TABLE`."""
     _keys: MovingKeys | None = None
+    _failure: Exception | None = None
+    """What has ended it. Who went on after that must not take the end for that of the changes."""
 
     def begin(self, begun: Mapping[int, ChangeStream], positions: dict[int, int | None]) -> None:
         self._positions = positions
@@ -101,10 +103,13 @@ class FollowedPartitions:
 
     def next_batches(self) -> dict[int, pa.RecordBatch]:
         """What comes next, by id of the table there. Raises StopIteration at the end."""
+        if self._failure is not None:
+            raise self._failure
         while self._left and not self._streams.closed and (found := self._streams.next()) is not None:
             number, step, ranges = found
             if isinstance(step, Exception):
                 self.close()
+                self._failure = step
                 raise step
             if step is None:
                 self._left -= 1
@@ -123,6 +128,7 @@ class FollowedPartitions:
 
     def close(self) -> None:
         """End it; who waits for the next change gets no more. Any thread; idempotent."""
+        self._failure = None
         self._streams.close()
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import weakref
 
 from marble.errors import UsageError
 from marble.runtime.grpc_logs import hide_grpc_logs
@@ -21,7 +22,14 @@ _held: dict[int, tuple[int, int]] = {}
 """By number, what each of them is: somebody may have closed one, and the number means something else by now."""
 
 
+_parents_only: weakref.WeakSet[object] = weakref.WeakSet()
+
 _grpc_used = _grpc_lost = False
+
+
+def is_grpc_lost() -> bool:
+    """Whether this is a child of a process that had used gRPC: all that it has of connections is the parent's."""
+    return _grpc_lost
 
 
 def check_grpc() -> None:
@@ -46,6 +54,11 @@ def keep_for_ever(value: object) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
 
 
+def keep_in_children(value: object) -> None:
+    """Do `keep_for_ever` in every child that is forked while `value` lives."""
+    _parents_only.add(value)
+
+
 def hold(descriptor: int) -> None:
     """No child is to keep `descriptor`, until `release`."""
     _held[descriptor] = _identity(descriptor)
@@ -66,6 +79,7 @@ def leave(descriptor: int) -> None:
 def _after_fork_in_child() -> None:
     global _grpc_lost
     _grpc_lost = _grpc_used
+    keep_for_ever([*_parents_only])
     for descriptor, identity in _held.items():
         with contextlib.suppress(OSError):
             if _identity(descriptor) == identity:

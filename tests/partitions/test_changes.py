@@ -21,6 +21,7 @@ import marble
 import marble.aio
 from marble.commands.cli import main
 from marble.errors import UsageError
+from marble.node.changes import LocalChanges
 from marble.node.local import LocalBackend
 
 PARTITIONS = 4
@@ -160,6 +161,22 @@ def test_a_wrong_position_is_refused(table: marble.Table, since: Any, says: str)
         with pytest.raises(UsageError, match=says):
             table.changes(**words)
     eventually(lambda: not followers(), "no threads")
+
+
+def test_an_error_is_not_followed_by_what_looks_like_the_end(
+    table: marble.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_: LocalChanges) -> None:
+        raise marble.UnavailableError("not now")
+
+    for step in ("__next__", "take_ready"):
+        monkeypatch.setattr(LocalChanges, step, refuse)
+    with table.changes() as changes:
+        table.write(rows(0, 1))
+        for _ in range(2):
+            with pytest.raises(marble.UnavailableError, match="not now"):
+                next(changes)
+    assert next(changes, None) is None
 
 
 def test_a_table_without_partitions_has_one_index(db: marble.Database) -> None:

@@ -129,6 +129,65 @@ def test_a_child_of_a_connected_process_is_told_and_ends(make_cluster: Callable[
     assert (done.stdout, done.stderr) == ("7 1\n", "")
 
 
+FOLLOWING = """
+import asyncio, os, signal, sys, warnings
+import marble, marble.aio
+import pyarrow as pa
+from marble.errors import UsageError
+warnings.simplefilter("ignore", DeprecationWarning)
+db = marble.connect(sys.argv[1])
+schema = pa.schema([("id", pa.int64())])
+tables = [db.create_table("t", schema, ["id"]), db.create_table("p", schema, ["id"], partitions=2)]
+followed = [table.changes() for table in tables]
+loop = asyncio.new_event_loop()
+
+async def follow():
+    other = await marble.aio.connect(sys.argv[1])
+    return other, [await (await other.table(table.name)).changes().__aenter__() for table in tables]
+
+other, awaited = loop.run_until_complete(follow())
+
+def write_and_hear():
+    for table, changes, tasks in zip(tables, followed, awaited):
+        for _ in range(3):
+            table.write({"id": 1})
+            assert next(changes).num_rows == loop.run_until_complete(anext(tasks)).num_rows == 1
+
+def use():
+    assert not lease.is_held
+    while followed:
+        with followed.pop() as changes:
+            try:
+                next(changes)
+            except UsageError as error:
+                assert "before a fork" in str(error)
+            else:
+                os._exit(3)
+
+write_and_hear()
+with db.lease("l") as lease:
+    for does in (list, use):
+        child = os.fork()
+        if child == 0:
+            signal.alarm(20)
+            does()
+            sys.exit(7)
+        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), lease.is_held, flush=True)
+write_and_hear()
+loop.run_until_complete(other.close())
+db.close()
+"""
+
+
+def test_a_child_of_who_follows_changes_ends_and_leaves_them_to_him(make_cluster: Callable[..., Cluster]) -> None:
+    endpoint = make_cluster(1).config.endpoints[1]
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", FOLLOWING, f"grpc://{endpoint}"],
+        capture_output=True, text=True, timeout=DEADLINE_S, check=False, env=os.environ | {"GRPC_VERBOSITY": "NONE"},
+    )  # fmt: skip
+    assert (done.stdout, done.stderr, done.returncode) == ("7 True\n" * 2, "", 0)
+
+
 def test_workers_of_a_dead_process_hold_neither_its_directories_nor_its_ports(tmp_path: Path) -> None:
     endpoints = free_endpoints(2)
     parent = subprocess.Popen(
