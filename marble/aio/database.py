@@ -113,7 +113,7 @@ class Database:
         timeout_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
         table: Table | str | None = None,
-        partition: int = 0,
+        partition: int | None = None,
         wait_s: float | None = None,
     ) -> Lease:
         """The right to be the only one; see `marble.database.Database.lease`. `on_lost` is called on the loop."""

@@ -20,7 +20,7 @@ from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import absence, is_one_key, key_values, row_batch, rows_for, without_uuids
+from marble.database.arguments import absence, is_one_key, key_values, rows_for, without_uuids
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
@@ -103,7 +103,7 @@ class Table:
         batch = _only_batch(data)
         if if_absent and batch is not None and size_of(batch) <= AT_ONCE_BYTES_MAX:
             info = self.info
-            rows = row_batch(info, batch)
+            rows = self._plain._rows(info, batch)
             # Its keys are in the entry once more.
             if fits(rows, self._plain._entry_bytes_max, size_of(rows)):
                 change = TableChange(EntryKind.WRITE, info, rows)

@@ -610,10 +610,11 @@ class RemoteBackend:
             "a checkpoint is made by the process that has the data: use marble.commands.backup.backup for a cluster"
         )
 
-    def _find(self, name: str, consistency: str) -> TableInfo | None:
+    def _find(self, name: str, consistency: str, **more: object) -> TableInfo | None:
         def ask(endpoint: str, left: float) -> bytes:
             try:
-                return self._action(endpoint, "tables", encode_json({"consistency": consistency, "name": name}), left)
+                body = encode_json({"consistency": consistency, "name": name, **more})
+                return self._action(endpoint, "tables", body, left)
             except UsageError:  # An older node knows no names here.
                 return self._action(endpoint, "tables", encode_json({"consistency": consistency}), left)
 
@@ -625,6 +626,11 @@ class RemoteBackend:
         found = self._small_reads.find(name) or self._find(name, "linearizable")
         self._learn_limit()
         return found
+
+    @in_time
+    def history(self, name: str) -> TableInfo | None:
+        """See `marble.database.backend.HistoryBackend`."""
+        return self._find(name, "linearizable", history=True)
 
     def _learn_limit(self) -> None:
         """Who has a table may write next, and is to cut his rows by the size of an entry."""

@@ -280,6 +280,15 @@ class QueueingBackend(Protocol):
         ...
 
 
+@runtime_checkable
+class HistoryBackend(Protocol):
+    """A `Backend` whose tables come with their latest few definitions only."""
+
+    def history(self, name: str) -> TableInfo | None:
+        """As `Backend.find`, with all of them, if the node tells."""
+        ...
+
+
 class TableWriter(Protocol):
     """The short ways of small writes into one table. Thread-safe."""
 

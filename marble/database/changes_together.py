@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import pyarrow as pa
 
 from marble.database.changes import TablesChanges, check_timeout
-from marble.database.partition_changes import TABLE, FollowedPartitions, positions
+from marble.database.partition_changes import FollowedPartitions, is_of_another, positions
 from marble.database.partitions import Partitions
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStream
@@ -51,7 +51,7 @@ def follow_together(
             "tables with partitions are followed together only if they lie together, since other changes have no common order: make them "
             "with create_table(..., together_with=...), or follow each table by itself, with Table.changes()"
         )
-    if isinstance(since, Mapping) and since.get(TABLE, first.home) != first.home:
+    if all(is_of_another(info, since) for info in tables):
         if not snapshot:
             raise UsageError(
                 f"table {first.name!r} lies elsewhere since that position: begin with snapshot=True, which gives the rows that are there "

@@ -21,6 +21,7 @@ from marble.database.backend import Backend, LeadingBackend, PartitionedBackend
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
+from marble.database.history import present_name, with_history
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
 from marble.database.partitions import PartitionPlace, Partitions
@@ -150,7 +151,8 @@ class Database:
         existing = self._backend.find(name)
         if existing is not None and not exist_ok:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
-        indexes = _indexes_of(existing or TableInfo(0, name, stored, key), index)
+        known = TableInfo(0, name, stored, key) if existing is None else existing
+        indexes = _indexes_of(with_history(database_of(self._backend), known), index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
         for columns in indexes:
             try:
@@ -159,7 +161,9 @@ class Database:
                 raise OutcomeUnknownError(
                     f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
                 ) from error
-        return self.table(name) if indexes else table
+        table = self.table(name) if indexes else table
+        table._replay.reached = 0
+        return table
 
     def _made_or_found(
         self,
@@ -353,7 +357,7 @@ class Database:
         timeout_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
         table: Table | str | None = None,
-        partition: int = 0,
+        partition: int | None = None,
         wait_s: float | None = None,
     ) -> Lease:
         """The right to be the only one who does what `name` says, among all who use this database. See `Lease`.
@@ -379,16 +383,21 @@ class Database:
             Called on the lease's own thread when it is lost.
         table, partition
             Let this partition of a table keep it, so that transactions there can require it, and a node that leads it decides alone. Names
-            of leases are its own. None: it is kept with the tables without partitions.
+            of leases are its own. None: it is kept with the tables without partitions. Without `partition` it is the one that
+            `table` is, or the first.
         """
         lease = Lease(self._keeper(table, partition), name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
         self._leases[id(lease)] = lease
         return lease
 
-    def _keeper(self, table: Table | str | None, partition: int) -> LeaseKeeper:
+    def _keeper(self, table: Table | str | None, partition: int | None) -> LeaseKeeper:
         """Who has a lease: the partition that is named, or else group 0."""
+        if table is None and partition:
+            raise UsageError(f"a lease in partition {partition!r} needs the table: pass table=, too")
         if table is None:
             return self._backend
+        if partition is None:
+            partition = table._number if isinstance(table, Table) else 0
         meant = table if isinstance(table, Table) else str(table)
         return PartitionLeases(self._partitions, lambda: self._meant(meant).whole, partition)
 
@@ -539,11 +548,18 @@ def _numbers(table: TableInfo, numbers: Collection[int]) -> list[int]:
 
 def _indexes_of(table: TableInfo, index: Any) -> list[tuple[str, ...]]:
     """The columns of each index that `Database.create_table` is to add. Raises UsageError, before there is a table without them."""
-    if not index:
-        return []
     several = isinstance(index, Sequence) and not isinstance(index[0], str)
-    asked = [check_index(table, columns) for columns in (index if several else [index])]
+    named = [_as_now(table, columns) for columns in (index if several else [index])]
+    asked = [check_index(table, columns) for columns in named if columns is not None]
     return [columns for columns in asked if columns not in table.indexes]
+
+
+def _as_now(table: TableInfo, columns: Any) -> Any:
+    """`columns` under their present names; None if one was dropped, with its indexes."""
+    if table.lineage is None or isinstance(columns, str) or not isinstance(columns, Sequence):
+        return columns
+    names = [present_name(table, name) for name in columns]
+    return None if None in names and None not in columns else names
 
 
 def _options(

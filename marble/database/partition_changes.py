@@ -34,7 +34,7 @@ TABLE: Final = "table"
 
 def is_of_another(table: TableInfo, since: object) -> bool:
     """Whether `since` is a position in a table that had this name before. Of those from earlier versions that is not known."""
-    return isinstance(since, Mapping) and since.get(TABLE, table.origin) != table.origin
+    return isinstance(since, Mapping) and since.get(TABLE, table.origin) not in (table.origin, table.home)
 
 
 def positions(table: TableInfo, given: object, what: str) -> list[int | None]:

@@ -69,7 +69,6 @@ from marble.model.table_options import TableOptions
 from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Event, wait_for_all
-from marble.types import EntryKind
 
 READY_TIMEOUT_S: Final = 60.0
 """How long a partition may take until it is there: a new one elects its first leader."""
@@ -257,7 +256,7 @@ class Partitions:
             codec = self._codecs[table.id] = KeyCodec(pa.schema([table.schema.field(name) for name in columns]))
         return codec
 
-    def _numbers(self, table: TableInfo, batches: Sequence[pa.RecordBatch]) -> Sequence[int | None]:
+    def numbers(self, table: TableInfo, batches: Sequence[pa.RecordBatch]) -> Sequence[int | None]:
         """The partition of each of `batches`, if it is one."""
         by = _division(table)
         if by.ranges is None:
@@ -483,7 +482,7 @@ class Partitions:
         tables = {change.table.id: change.table for change in changes}
         tables |= {each.table.id: each.table for each in conditions if each.table is not LEASES}
         self._settle([*tables.values()])
-        if len(changes) == 1 and not conditions and changes[0].kind is EntryKind.DELETE_RANGE:
+        if len(changes) == 1 and not conditions and changes[0].apart:
             return self._delete_range(changes[0])
         ranged = [table for table in tables.values() if _is_ranged(table)]
 
@@ -563,7 +562,7 @@ class Partitions:
         found: dict[int, dict[int, pa.RecordBatch]] = {}
         for places in by_table.values():
             table, batches = parts[places[0]].table, [batch for at in places if (batch := parts[at].batch) is not None]
-            for at, batch, number in zip(places, batches, self._numbers(table, batches), strict=True):
+            for at, batch, number in zip(places, batches, self.numbers(table, batches), strict=True):
                 found[at] = self._split(table, batch) if number is None else {number: batch}
         return found
 
@@ -818,7 +817,7 @@ class Partitions:
                     keys = codec.decode([lower])
                 except UsageError:
                     continue
-                return [number for number in self._numbers(table, [keys]) if number is not None] or range(by.count)
+                return [number for number in self.numbers(table, [keys]) if number is not None] or range(by.count)
         return range(by.count)
 
     @in_time

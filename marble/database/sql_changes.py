@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend, KeysApartError
-from marble.database.entries import fits
+from marble.database.entries import fits, limit_of
 from marble.database.sql_adjustments import adjustment
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
@@ -76,6 +76,9 @@ def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) ->
     keys = _keys(table, statement.rows.equal or (), f"delete from {table.name}")
     if keys is not None and asking.returned is None:
         begin_change()
+        batch = key_batch(table.info, keys) if table.partitions else None
+        if batch is not None and batch.num_rows > 1 and fits(batch, limit_of(backend)):
+            return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or in none.
         return table.delete(keys)
     change = _Change(backend, table, statement.rows, (), asking)
     return change.of_found() if keys is None else change.of_all(key_batch(table.info, keys))

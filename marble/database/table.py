@@ -25,7 +25,7 @@ from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
-from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
+from marble.database.alteration import Wanted, alteration_of, not_added
 from marble.database.arguments import (
     absence,
     dividing_values,
@@ -51,6 +51,7 @@ from marble.database.backend import (
 )
 from marble.database.changes import Changes, check_timeout
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
+from marble.database.history import Replay, at_entry, with_history
 from marble.database.key_routing import FIRST, index_of
 from marble.database.partition_changes import PartitionChanges, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
@@ -109,6 +110,9 @@ class Table:
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
+        self._whole_backend: Partitions | None = None
+        """Who says which rows are this partition's, if a hash does: its group would take any."""
+        self._replay = Replay(info.id)
         self._know(info)
 
     @property
@@ -149,7 +153,7 @@ class Table:
     def partition(self, number: int) -> Table:
         """One partition as a table of its own, with what only that has: indexes, changes, and transactions.
 
-        Only rows that belong there may be written into it.
+        It refuses rows that belong elsewhere.
         """
         if type(number) is not int or not 0 <= number < self.partitions:
             raise UsageError(
@@ -160,6 +164,8 @@ class Table:
         made = Table(part.backend, part.info)
         made._all, made._number = self.info, number
         made._database, made._limited = self._database, self._limited
+        if self.info.partitioning is not None and self.info.partitioning.ranges is None:
+            made._whole_backend = self._backend
         return made
 
     @property
@@ -226,8 +232,9 @@ class Table:
         default
             What new columns have in rows that are there, and in those written without them. None: null.
         exist_ok
-            Pass over all that is so already, so that several programs may ask for the same whenever they start. Without it only new
-            columns are passed over that somebody has added just so.
+            Pass over all that is so already, so that several programs may ask for the same whenever they start. On a table of
+            ``create_table(exist_ok=True)`` that is also what was so once, in the order of the calls. Without it only new columns are
+            passed over that somebody has added just so.
 
         Returns
         -------
@@ -243,9 +250,16 @@ class Table:
             raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
         Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
-        present = self._present()
-        remaining = left_to_do if exist_ok else not_added
-        while (left := remaining(present, wanted)) is not None:
+        present, made = self._present(), 0
+        while True:
+            if exist_ok:
+                present = present if present.id <= self._replay.reached else with_history(self._database, present)
+                left, made = self._replay.left_to_do(present, wanted)
+            else:
+                left = not_added(present, wanted)
+            is_abreast = max(self._replay.reached, present.origin) == present.id
+            if left is None:
+                break
             change = alteration_of(present, left)
             try:
                 present = self._backend.alter_table(present, change)
@@ -255,6 +269,8 @@ class Table:
                 if present.id == refused.id:
                     raise
                 # Another one was faster, and may have asked for the same.
+        if made or is_abreast:
+            self._replay.reached = made or present.id
         self._know(present)
         return 0 if present.lineage is None else present.lineage.since
 
@@ -308,9 +324,10 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
-        if self._writer is not None and isinstance(data, pa.RecordBatch):
+        writer = self._writer if self._whole_backend is None or self._is_small_and_own(data) else None
+        if writer is not None and isinstance(data, pa.RecordBatch):
             try:
-                index = self._writer.write(data, ANSWER_TIMEOUT_S)
+                index = writer.write(data, ANSWER_TIMEOUT_S)
             except Exception as error:
                 error.add_note(at_batch(1, self.name))
                 raise
@@ -318,7 +335,7 @@ class Table:
                 return index
         bytes_max = self._entry_bytes_max
         if self._waiting is not None and isinstance(data, pa.RecordBatch) and data.num_rows and fits(data, bytes_max):
-            data = row_batch(info, data)
+            data = self._rows(info, data)
             if fits(data, bytes_max):
                 try:
                     return self._waiting.write_now(info, data, ANSWER_TIMEOUT_S)
@@ -326,6 +343,21 @@ class Table:
                     error.add_note(at_batch(1, self.name))
                     raise
         return self._write_stream(data)
+
+    def _rows(self, info: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """`batch` as it is to be written. Raises UsageError if it does not fit, or is for another partition."""
+        rows = row_batch(info, batch)
+        if self._is_stray(rows):
+            raise UsageError(
+                f"table {self.name!r}: some of these rows are not of partition {self._number}: write them into the whole table"
+            )
+        return rows
+
+    def _is_stray(self, rows: pa.RecordBatch) -> bool:
+        return self._whole_backend is not None and self._whole_backend.numbers(self.whole, [rows])[0] != self._number
+
+    def _is_small_and_own(self, data: object) -> bool:
+        return (rows := self.plain[1].rows_of(data)) is not None and not self._is_stray(rows)
 
     def _keep_order(self) -> None:
         """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
@@ -345,7 +377,7 @@ class Table:
                 # Cut first, so that not all of a large one is there twice; then its rows may take more than they did.
                 for part in parts(batch, bytes_max) if batch.num_rows else ():
                     window.is_cut = window.is_cut or part.num_rows < batch.num_rows
-                    for rows in parts(row_batch(info, part), bytes_max):
+                    for rows in parts(self._rows(info, part), bytes_max):
                         self._submit(window, partial(self._backend.write, info), rows)
             return window.finish()
 
@@ -353,11 +385,11 @@ class Table:
         index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
         small = plain.rows_of(data)
         # The keys are in the entry once more.
-        if small is not None and fits(small, bytes_max, bytes_of_buffers(small)):
+        if small is not None and fits(small, bytes_max, bytes_of_buffers(small)) and not self._is_stray(small):
             cut: Iterable[pa.RecordBatch] = [small]
         else:
             batches = (each for each in to_batches(rows_for(info, data)) if each.num_rows)
-            fitting = (row_batch(info, part) for each in batches for part in parts(each, bytes_max))
+            fitting = (self._rows(info, part) for each in batches for part in parts(each, bytes_max))
             cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
         for number, rows in enumerate(cut, 1):
             before_each()
@@ -414,10 +446,11 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
-        if self._writer is not None and (future := self._writer.write_async(data)) is not None:
+        writer = self._writer if self._whole_backend is None or self._is_small_and_own(data) else None
+        if writer is not None and (future := writer.write_async(data)) is not None:
             return future
         batch = one_batch(rows_for(info, data))
-        return self._backend.write(info, row_batch(info, batch)) if batch.num_rows else nothing_done()
+        return self._backend.write(info, self._rows(info, batch)) if batch.num_rows else nothing_done()
 
     def delete(self, keys: object) -> int:
         """Delete the rows with these keys; keys without a row are passed over.
@@ -487,7 +520,7 @@ class Table:
     def _deletion(self, prefix: object, between: object) -> TableChange:
         change = delete_range(self.info, prefix, between)
         lower, upper = self._own_keys(change.lower, change.upper)
-        return replace(change, lower=lower, upper=upper)
+        return replace(change, lower=lower, upper=upper, apart=True)
 
     def _own_keys(self, lower: bytes | None, upper: bytes | None) -> tuple[bytes | None, bytes | None]:
         """Those between these bounds that it answers for, if it is a partition with a range of them: it refuses all others."""
@@ -642,7 +675,7 @@ class Table:
         UsageError
             If a column is unknown, the filter does not fit, or a bound does not fit the key.
         """
-        info = self.info
+        info = self._as_at(check_count(at_index, "at_index"))
         known = key_bounds(filter, info.key_schema) if isinstance(filter, pc.Expression) else None
         if known is not None:
             filter = None  # noqa: A001  (it is a range of keys and nothing else, and so it fits)
@@ -660,11 +693,18 @@ class Table:
             upper,
             bool(reverse),
             check_count(limit, "limit"),
-            check_count(at_index, "at_index"),
+            at_index,
             check_consistency(consistency),
             moment=CHOOSE if check_moment(at, at_index) and info.partitioning is not None else None,
         )
         return Scan(self._backend, info, schema, request)
+
+    def _as_at(self, index: int | None) -> TableInfo:
+        """The table with the columns that a read of that state has."""
+        info = self.info
+        if index is None or info.lineage is None or index >= info.lineage.since or self.whole.partitioning is not None:
+            return info
+        return at_entry(with_history(self._database, info), index)
 
     def changes(
         self,

@@ -88,6 +88,8 @@ class TableChange:
         The range: ``lower <= key < upper``, encoded; None is no bound.
     partition
         The one in which the range is deleted; None: all.
+    apart
+        Each partition may delete its part of the range by itself: it is no transaction.
     """
 
     kind: EntryKind
@@ -96,6 +98,7 @@ class TableChange:
     lower: bytes | None = None
     upper: bytes | None = None
     partition: int | None = None
+    apart: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -9,6 +9,7 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -98,7 +99,8 @@ ACTIONS: Final = {
     "little-endian, and the payload of a WRITE (docs/reference/file-formats.md); answers {}.",
     "snapshot": 'Write snapshots of all that this node has now, partitions too, and forget the log behind them; answers {"index"}.',
     "status": 'This node\'s picture of itself and its cluster. Body empty, or {"brief": true}: without metrics, sizes and partitions.',
-    "tables": 'All tables, or one. Body empty or {"consistency": "linearizable" or "local", "name"}.',
+    "tables": 'All tables, or one. Body empty or {"consistency": "linearizable" or "local", "name", "history": true for all '
+    "definitions that it has had}.",
     "transact_if": 'Body: the payload of a CONDITIONAL (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "transaction": 'Body: the payload of a TRANSACTION (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "transfer_leadership": 'Body {"to"}: let that voter lead; answers {} when it does.',
@@ -407,10 +409,13 @@ class Actions:
     def _tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = {}
         if len(body):
-            asked = json_values.decode_object(body, "tables", wire.TICKET_BYTES_MAX, (), ("consistency", "name"))
+            optional = "consistency", "name", "history"
+            asked = json_values.decode_object(body, "tables", wire.TICKET_BYTES_MAX, (), optional)
         if json_values.check_consistency(asked.get("consistency", "linearizable")) == "linearizable":
             self._confirm()
         tables = [info for info in self._named(asked.get("name")) if may(context, Access.READ, info.name)]
+        if "name" in asked and asked.get("history") is True:
+            return json.dumps([wire.table_to_json(info, None) for info in tables]).encode()
         return wire.encode_tables(tables) if "name" in asked else self._catalog_encoder.encode(tables)
 
     def _named(self, name: object) -> list[TableInfo]:

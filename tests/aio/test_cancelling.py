@@ -156,8 +156,8 @@ def test_a_write_right_after_cancelling_waits_for_what_was_cancelled(
             }
             task = asyncio.create_task(begin[call]())
             await asyncio.to_thread(at_work.wait, WAIT_S)
-            send = table._plain.write_async
-            monkeypatch.setattr(table._plain, "write_async", lambda batch: sent.append(go_on.is_set()) or send(batch))
+            send = table._plain._send_write
+            monkeypatch.setattr(table._plain, "_send_write", lambda batch: sent.append(go_on.is_set()) or send(batch))
             asyncio.get_running_loop().call_soon(go_on.set)
             task.cancel()
             await table.write(rows(0, 1))

@@ -214,6 +214,30 @@ def test_sql_changes_all_partitions_at_one_moment(db: marble.Database, accounts:
     assert money(accounts) == [77] * len(OWNERS)
 
 
+@pytest.mark.parametrize("how", ["range", "sql"])
+def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Callable[..., Cluster], how: str) -> None:
+    cluster = make_cluster(3)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
+        table = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=3, replicas=1)
+        table.write([{"owner": owner, "money": MONEY} for owner in OWNERS])
+        away = next(place for place in db.partitions("accounts") if place.nodes == (cluster.follower(),))
+        left = [owner for owner in OWNERS if table.partition_of(owner) != away.number]
+        cluster.stop_node(away.nodes[0])
+        db._partitions.timeout_s = db._partitions._write_s = 1.0
+
+        def delete() -> None:
+            if how == "sql":
+                db.sql(f"delete from accounts where owner in {tuple(OWNERS)}")
+                return
+            with db.transaction() as together:
+                together.delete_range(table, between=(None, None))
+
+        with pytest.raises((marble.UnavailableError, marble.OutcomeUnknownError)):
+            delete()
+        db._partitions.timeout_s = 30.0
+        assert table.get_many(left)["money"].to_pylist() == [MONEY] * len(left)
+
+
 def test_they_are_made_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
     cluster = make_mixed_cluster(FeatureLevel.FLOATS_IN_PARTITIONS)
     db = cluster.servers[cluster.leader()].database

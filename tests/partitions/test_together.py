@@ -286,6 +286,38 @@ def t_index(table: marble.Table, key: object) -> int:
     return table.get(key, with_index=True)[1]
 
 
+def test_a_partition_refuses_rows_of_others(db: marble.Database, orders: marble.Table) -> None:
+    """They would be found by scans alone, and a second time beside the row with their key."""
+    part = orders.partition(orders.partition_of(7))
+    stray = next(each for each in CUSTOMERS if orders.partition_of(each) != orders.partition_of(7))
+    own, other = ({"customer": each, "id": 1, "city": "x"} for each in (7, stray))
+    wide = {"city": "x" * 200_000}
+    for data in (other, [own, other], pa.Table.from_pylist([own, other]), [own | wide, other | wide]):
+        for write in (part.write, part.write_async, lambda data: part.write(data, if_absent=True)):
+            with pytest.raises(UsageError, match="not of partition"):
+                write(data)
+    part.write(own)
+    assert orders.scan().to_table().to_pylist() == [own]
+
+
+def test_a_lease_of_a_partition_as_a_table_is_that_partitions(db: marble.Database, orders: marble.Table) -> None:
+    with db.lease("w", table=orders, partition=1), db.lease("w", table=orders.partition(2), timeout_s=0):
+        with pytest.raises(marble.UnavailableError), db.lease("w", table=orders.partition(1), timeout_s=0):
+            pass
+        with pytest.raises(UsageError, match="needs the table"):
+            db.lease("w", partition=1)
+
+
+def test_a_position_holds_for_one_table_and_for_several(
+    db: marble.Database, orders: marble.Table, offsets: marble.Table
+) -> None:
+    with db.changes([orders, offsets]) as both, offsets.changes() as alone:
+        fill(orders, offsets)
+        assert sum(batch.num_rows for batch in offsets.changes(both.index, timeout_s=0)) == len(CUSTOMERS)
+        together = db.changes([offsets], alone.index, timeout_s=0)
+        assert sum(batches["offsets"].num_rows for batches in together) == len(CUSTOMERS)
+
+
 def test_on_a_loop(place: Path) -> None:
     async def main() -> None:
         async with marble.aio.open(place) as db:

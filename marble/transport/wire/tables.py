@@ -197,9 +197,9 @@ def _decode_bytes(text: object, what: str) -> pa.Buffer:
         raise UsageError(f"{what} must be base64 of a payload") from None
 
 
-def table_to_json(table: TableInfo) -> dict[str, Any]:
-    """`table` as an object of JSON."""
-    altered = {} if table.lineage is None else {"altered": _encode_bytes(payload.encode_definitions(table, FORMER_MAX))}
+def table_to_json(table: TableInfo, former_max: int | None = FORMER_MAX) -> dict[str, Any]:
+    """`table` as an object of JSON, with so many of its definitions; None: all."""
+    altered = {} if table.lineage is None else {"altered": _encode_bytes(payload.encode_definitions(table, former_max))}
     partitioning = table.partitioning
     ranges: dict[str, Any] = {}
     if partitioning is not None and partitioning.ranges is not None:
