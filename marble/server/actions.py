@@ -65,7 +65,8 @@ ACTIONS: Final = {
     "await_lease": 'Wait until a lease may be free. Body {"name", "free_s", "wait_s"}; answers {"free"}.',
     "begin_backup": 'Make a copy of this node\'s files, by links; answers {"token", "files": {path: bytes}}. Fetch it soon. If tables have '
     'partitions, the body is {"groups": [..], "confirmed": false if no majority is to be asked}, and the answer has "applied": '
-    '{group: index}, those that are in the copy, and "lacking": {group: why}, too.',
+    '{group: index}, those that are in the copy, "lacking": {group: why}, and "snapshots_us", the time of the last entry that their '
+    "snapshots have.",
     "begin_restore": 'Let a table without rows answer for none until "end_restore", while it gets those of a backup. Body {"id"}; '
     "answers {}.",
     "campaign": "Let this node stand for election now. No body.",
