@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 from marble.aio.calls import Calls
 from marble.database import Changes
 from marble.errors import UsageError
-from marble.model.changes import INDEX
+from marble.model.changes import INDEX, NOT_KEPT
 from marble.model.selection import filter_rows
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -269,8 +269,13 @@ class Listener:
             else:
                 step, self._number = found
                 if step is None:
-                    if not await self._news(shared):
-                        break
+                    try:
+                        if not await self._news(shared):
+                            break
+                    except UsageError as error:
+                        if not self._snapshot or NOT_KEPT not in str(error):
+                            raise
+                        shared = await self._join_another()
                     continue
                 batch = step.batch
                 if self._index is not None and self._index > step.before:
@@ -304,6 +309,13 @@ class Listener:
             if not self._snapshot:
                 self._index = now if self._index is None else self._index
             self._begun = True
+
+    async def _join_another(self) -> SharedChanges:
+        """The shared stream has fallen behind what is kept. This takes the rows that are there, and goes on with a new one."""
+        shared, self._shared, self._begun, self._number = self._shared, None, False, 0
+        if shared is not None:
+            shared.leave()
+        return await self._begin()
 
     async def _news(self, shared: SharedChanges) -> bool:
         """Wait for the next step; False if there is none any more."""

@@ -30,6 +30,7 @@ from marble.model.partitioning import Division
 from marble.model.schema import TableInfo
 from marble.node import restoring
 from marble.node.local import LocalBackend
+from marble.replica.backup import locked
 from marble.replica.looking import look_into
 from marble.runtime.env import SystemFiles
 from marble.transport.wire.json_values import encode_json
@@ -66,7 +67,9 @@ def restore_table(
     with contextlib.ExitStack() as stack:
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="marble-restore-")))
         found = stack.enter_context(taken_out(backup, place, name, moment_us))
-        if moment_us is not None and found == backup:
+        if found == backup:
+            if moment_us is None:  # Else it may be the target.
+                stack.enter_context(locked(SystemFiles(found)))
             (place / "then").mkdir()
             look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us)
             found = place / "then"
@@ -76,13 +79,15 @@ def restore_table(
             raise UsageError(f"{target} has a table {called!r}: drop it first, or choose another name with --rename")
         beside = {each.name for each in source.tables() if each.lies_with(old.info)} - {table}
         definitions = [*old.info.definitions][::-1]
-        info = _made(db, replace(definitions[0], local=old.info.local), called, beside)
+        info = _made(
+            db, replace(definitions[0], local=old.info.local, partitioning=old.info.partitioning), called, beside
+        )
         try:
             if info.partitioning is not None:
                 db._partitions.ready(info)
             # So it has its defaults, and takes rows from programs that know former columns.
             for before, after in itertools.pairwise(definitions):
-                info = db._backend.alter_table(info, alteration_to(after, before))
+                info = db._partitions.alter_table(info, alteration_to(after, before))
             for columns in old.info.indexes:
                 db.create_index(called, columns)
             _fill(old, db, info)

@@ -292,12 +292,22 @@ def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
     conditions = [condition for plan in plans for condition in plan.conditions]
     rows = [batch for plan in plans for batch in plan.rows]
     answers = [] if asking.returned is None else [asking.returned.of(each) for each in rows]
+    _check_not_altered(backend, changes, conditions)
     begin_change()
     index = outcome_if(backend.change(changes, conditions), conditions)
     asking.made.append(index)
     if asking.returned is not None:
         asking.returned.add(answers)
     return index
+
+
+def _check_not_altered(backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> None:
+    """Raise AlteredError if rows are written back that may have been read in other columns of the same names and types."""
+    info = changes[0].table
+    if changes[0].kind is EntryKind.WRITE and any(each.kind is ConditionKind.UNCHANGED for each in conditions):
+        present = backend.find(info.name)
+        if present is not None and present.is_same_table(info) and present.id != info.id:
+            raise AlteredError
 
 
 def judged(

@@ -5,6 +5,7 @@ Rule 1: with ``on conflict``, a row is written as a new one only where none is, 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -32,10 +33,12 @@ from marble.database.sql_changes import (
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
-from marble.errors import REFUSALS, OutcomeUnknownError, UsageError
+from marble.errors import REFUSALS, ConditionError, OutcomeUnknownError, UsageError
+from marble.lsm.view import expired_rows
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.selection import filter_rows, take_rows
+from marble.model.table_options import expired_until
 from marble.sql.calls import begin_change
 from marble.sql.parameters import values_for
 from marble.sql.statements import Conflict, Insert
@@ -127,6 +130,8 @@ class _Conflicting:
         elif info.options.merge:
             raise UsageError(f"{self._what}: its rows are merged with what is there: leave out `on conflict`")
         self._asking = asking
+        self._log_was_quiet = True
+        """Whether it may have been: until an attempt of this has moved its time on."""
 
     def of_all(self, rows: pa.Table) -> int | None:
         """Write `rows`: all of them, or none, unless there are many."""
@@ -145,7 +150,17 @@ class _Conflicting:
         return last_of([attempted(partial(self._write, step)) for step in steps])
 
     def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
-        return make(self._backend, planned(self._backend, self._info, parts, self._plan), self._asking)
+        try:
+            return make(self._backend, planned(self._backend, self._info, parts, self._plan), self._asking)
+        except ConditionError:
+            self._log_was_quiet = False
+            raise
+
+    def _living(self, there: pa.RecordBatch) -> pa.BooleanArray:
+        """Which rows are `there` for the next entry. A read goes by the time of the last one, which may be long ago."""
+        info, known = self._info, there.column(self._info.key[0]).is_valid()
+        until = expired_until(info.schema, info.options, time.time_ns() // 1000) if self._log_was_quiet else None
+        return known if until is None else pc.and_not(known, expired_rows(there, info, until))
 
     def _once(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """The first row of each key. Raises UsageError for others if they would be changed, since one statement changes a row once."""
@@ -164,7 +179,7 @@ class _Conflicting:
         """What is to be done with `rows`, which are in one partition; None: nothing."""
         info, keys = self._info, key_batch(self._info, rows.select(list(self._info.key)))
         there, index = read_rows(self._backend, info, keys)
-        known = there.column(info.key[0]).is_valid()
+        known = self._living(there)
         written, conditions = [], []
         if (new := filter_rows(rows, pc.invert(known))).num_rows:
             written.append(new)

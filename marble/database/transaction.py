@@ -6,10 +6,11 @@ nothing is.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import TracebackType
 
+from marble._core.key_codec import KeyCodec
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import begin_alike
 from marble.database.arguments import (
@@ -40,6 +41,11 @@ def _demands_row(condition: TableCondition, change: TableChange) -> bool:
     return condition.batch.num_rows == 1 and begin_alike(condition.batch, change.batch, len(change.table.key))
 
 
+def _encoded_keys(change: TableChange) -> list[bytes]:
+    assert change.batch is not None
+    return KeyCodec(change.table.key_schema).encode(change.batch.select(list(change.table.key))).to_pylist()
+
+
 class Transaction:
     """Collects changes of any tables; leaving the ``with`` block makes them, in order, at one index, or none of them.
 
@@ -63,6 +69,8 @@ class Transaction:
         self._latest: Table | None = None
         """The table that was named last."""
         self._found: dict[tuple[str, int], Table] = {}
+        self._written: dict[int, tuple[int, set[bytes]]] = {}
+        """By tables that are added to: how many changes have been looked at, and the keys that these write."""
 
     def require(
         self,
@@ -167,10 +175,22 @@ class Transaction:
         """
         info, plain = self._table(table)
         change = addition(info, key, numbers, plain)
-        self._check(info)
-        if not self._conditions or not _demands_row(self._conditions[-1], change):
+        before = self._check(info)
+        if not (self._conditions and _demands_row(self._conditions[-1], change)) and not self._has_written(
+            before, change
+        ):
             self._conditions += conditions_of(info, key, plain)
         self._add(change)
+
+    def _has_written(self, before: Sequence[TableChange], change: TableChange) -> bool:
+        """Whether a change `before` makes the row that `change` adds to: a condition would not see it."""
+        table = change.table
+        seen, keys = self._written.get(table.origin) or (0, set())
+        for each in before[seen:]:
+            if each.kind is EntryKind.WRITE and each.table.origin == table.origin:
+                keys.update(_encoded_keys(each))
+        self._written[table.origin] = len(before), keys
+        return bool(keys) and _encoded_keys(change)[0] in keys
 
     def delete(self, table: Table | str, keys: object) -> None:
         """Delete rows by their keys, as `Table.delete` does."""

@@ -88,6 +88,10 @@ class Caller:
     def tables(self) -> Sequence[TableInfo]:
         return self._tables
 
+    def find(self, name: str) -> TableInfo | None:
+        """One of `tables` as it is now."""
+        return self._backend.find(name)
+
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         return self._scan(self._of([table]).scan, table, request)
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
+from server.cluster import eventually
 
 import marble
+from marble.database import sql_inserts
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
@@ -117,3 +121,19 @@ def test_keys_that_are_equal_conflict_with_each_other(db: marble.Database) -> No
     table = db.create_table("zeros", pa.schema([("x", pa.float64()), ("n", pa.int64())]), ["x"])
     found = db.sql("insert into zeros values (?, 1), (?, 2) on conflict do nothing returning n", [0.0, -0.0])
     assert found["n"].to_pylist() == [1] == table.scan().to_table()["n"].to_pylist()
+
+
+@pytest.mark.parametrize("clock_ahead_s", [0, 3600])
+def test_a_row_whose_time_is_over_is_no_conflict_although_nothing_was_written_since(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, clock_ahead_s: int
+) -> None:
+    """The log's clock decides, not that of who asks."""
+    schema = pa.schema({"id": pa.int64(), "n": pa.int64(), "seen": pa.timestamp("us", "UTC")})
+    ttl_s = 60 if clock_ahead_s else 0.05
+    table = db.create_table("once", schema, ["id"], ttl=ttl_s, ttl_column="seen", ttl_stamped=True)
+    table.write({"id": 1, "n": 1})
+    over_ns = time.time_ns() + 50_000_000
+    eventually(lambda: time.time_ns() > over_ns, "the row's end")
+    monkeypatch.setattr(sql_inserts, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + clock_ahead_s * 10**9))
+    db.sql("insert into once (id, n) values (1, 2) on conflict do nothing")
+    assert table.scan(["n"]).to_table()["n"].to_pylist() == [1 if clock_ahead_s else 2]

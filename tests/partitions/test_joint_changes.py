@@ -95,6 +95,24 @@ def test_all_partitions_do_it_or_none(db: marble.Database, accounts: marble.Tabl
     assert log.get(1) == {"n": 1, "what": "all is gone"}
 
 
+def test_a_row_is_added_to_that_the_same_transaction_makes(db: marble.Database, accounts: marble.Table) -> None:
+    plain, new = db.create_table("plain", ACCOUNTS, ["owner"]), range(1000, 1008)
+    for table, owners in ((plain, new), (accounts, new[:1]), (accounts, new[1:])):
+        with db.transaction() as together:
+            for owner in owners:
+                together.write(table, {"owner": owner, "money": 1})
+                together.add(table, owner, {"money": 2})
+        assert table.get_many([*owners])["money"].to_pylist() == [3] * len(owners)
+
+    def add_to_another() -> None:
+        with db.transaction() as together:
+            together.write(plain, {"owner": 1, "money": 1})
+            together.add(plain, 2, {"money": 2})
+
+    with pytest.raises(marble.ConditionError, match="there is no row"):
+        add_to_another()
+
+
 def test_payments_under_way_at_once_lose_nothing(db: marble.Database, accounts: marble.Table) -> None:
     """Whoever reads all accounts at one moment finds all money."""
     done = threading.Event()

@@ -11,7 +11,7 @@ import pytest
 from server.cluster import Cluster
 
 import marble
-from marble.database import Database, Table
+from marble.database import Database, Table, sql_changes
 
 TEXT = pa.string()
 FILLING = [{"add": {f"more{number}": TEXT}} for number in range(6)]
@@ -66,3 +66,20 @@ def test_a_past_state_is_asked_for_by_the_names_of_then(db: Database) -> None:
     scan = table.scan(["a"], pc.field("a") == "y", at_index=index)
     assert (scan.schema.names, scan.to_table().to_pylist()) == (["a"], [{"a": "y"}])
     assert table.dataset(at_index=index).to_table(["a"], pc.field("a") == "x").to_pylist() == [{"a": "x"}]
+
+
+def test_an_update_does_not_empty_a_column_that_took_the_name_of_another_meanwhile(
+    db: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = db.create_table("t", pa.schema({"id": pa.int64(), "n": pa.int64(), "a": TEXT}), ["id"])
+    table.write({"id": 1, "n": 1, "a": "old"})
+
+    def alter_and_read(*given: Any) -> object:
+        monkeypatch.undo()
+        table.alter(drop=["a"], add={"a": TEXT})
+        table.write({"id": 1, "n": 1, "a": "new"})
+        return sql_changes.read_rows(*given)
+
+    monkeypatch.setattr(sql_changes, "read_rows", alter_and_read)
+    db.sql("update t set n = n * 2 where id = 1")
+    assert table.get(1) == {"id": 1, "n": 2, "a": "new"}

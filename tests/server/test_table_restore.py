@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import hashlib
 import signal
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,6 +18,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
+import marble.aio
 from marble.commands import table_restore
 from marble.commands.backup import backup
 from marble.commands.cli import main
@@ -215,6 +218,58 @@ def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name
             "text": [*"abc"],
             "state": ["new"] * 3,
         }
+
+
+@pytest.mark.parametrize("name", ["spread", "ranged"])
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_an_altered_table_comes_back_with_its_partitions_out_of_a_nodes_directory(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, name: str, snapshot: bool
+) -> None:
+    cluster = make_cluster(1)
+    url = f"grpc://{cluster.config.endpoints[1]}"
+    with marble.connect(url) as db:
+        table = db.create_table(name, pa.schema({"k": pa.int64(), "n": pa.int64()}), ["k"], **KINDS[name])
+        table.write({"k": 1, "n": 2})
+        table.alter(widen={"n": pa.float64()})
+    assert not snapshot or main(["snapshot", url]) == 0
+    cluster.stop()
+    marble.open(tmp_path / "db").close()
+    assert main(["restore", str(cluster.directory / "1"), str(tmp_path / "db"), "--table", name]) == 0
+    with marble.open(tmp_path / "db") as db:
+        assert (db.table(name).partitions, db.table(name).get(1)) == (KINDS[name]["partitions"], {"k": 1, "n": 2.0})
+
+
+def test_a_backup_that_is_not_there_is_not_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    marble.open(tmp_path / "db").close()
+    assert main(["restore", str(tmp_path / "typo"), str(tmp_path / "db"), "--table", "t"]) != 0
+    assert "typo" in capsys.readouterr().err
+    assert not (tmp_path / "typo").exists()
+
+
+def test_a_task_that_follows_a_table_while_it_comes_back_gets_its_rows(
+    make_cluster: Callable[..., Cluster], saved: tuple[Path, dict[str, pa.Table]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url, fill = f"grpc://{make_cluster(1).config.endpoints[1]}", table_restore._fill
+    begun, followed = threading.Event(), list[Future[int]]()
+
+    async def written() -> int:
+        count = 0
+        async with marble.aio.connect(url) as db, (await db.table("plain")).changes(snapshot=True) as changes:
+            while count < ROWS:
+                count += operations([await asyncio.wait_for(anext(changes), WAIT_S)])["write"]
+                begun.set()
+        return count
+
+    with ThreadPoolExecutor(1) as threads:
+
+        def follow_and_fill(*given: Any) -> None:
+            followed.append(threads.submit(asyncio.run, written()))
+            assert begun.wait(WAIT_S)
+            fill(*given)
+
+        monkeypatch.setattr(table_restore, "_fill", follow_and_fill)
+        assert main(["restore", str(saved[0]), url, "--table", "plain"]) == 0
+        assert followed[0].result() == ROWS
 
 
 def test_no_partition_answers_before_all_have_their_rows(
