@@ -101,7 +101,7 @@ def backup(
 def _opened(source: str | os.PathLike[str], *, dropped: bool = False) -> Iterator[_Cluster | _Stopped]:
     """`dropped`: with the partitions of tables that were dropped a while ago."""
     url = os.fspath(source)
-    if not _runs(source):
+    if "://" not in url:
         files = SystemFiles(source)
         check_existing(files)
         yield _Stopped(files)

@@ -144,22 +144,23 @@ def _backup(options: argparse.Namespace) -> int:
 def _add_backups(options: argparse.Namespace) -> None:
     """Add a backup to a repository, or one after the other."""
     from marble.commands.backup import backup
-    from marble.commands.repository import Repository, without_secrets
+    from marble.commands.repository import Repository
+    from marble.config.endpoints import without_secrets
 
     pause = threading.Event()
     while True:
-        begun = time.monotonic()
+        begun, failed = time.monotonic(), "no backup this time"
         try:
             found = backup(options.source, options.target)
-        except (UnavailableError, OSError) as error:
-            if options.every is None:
-                raise
-            print(f"marble: no backup this time: {error}", file=sys.stderr, flush=True)
-        else:
-            gone = ""
+            failed, gone = "there is a new backup, but old ones are not removed this time", ""
             if options.keep is not None:
                 removed, _ = Repository(options.target).keep(options.keep)
                 gone = f", {removed} old ones removed" if removed else ""
+        except (UnavailableError, OSError) as error:
+            if options.every is None:
+                raise
+            print(f"marble: {failed}: {error}", file=sys.stderr, flush=True)
+        else:
             where = without_secrets(options.target)
             print(f"{where}: a backup of {found.files} files, {found.nbytes} bytes of them new{gone}", flush=True)
         if options.every is None:

@@ -50,6 +50,8 @@ def add_member_commands(commands: Any) -> None:
     members.add_argument(
         "--drain",
         type=int,
+        action="append",
+        default=[],
         metavar="ID",
         help="let others take over the partitions that a node holds, and its vote; with --remove ID it goes then",
     )
@@ -87,7 +89,7 @@ def _members(options: argparse.Namespace) -> int:
     from marble.client.admin import ClusterAdmin
     from marble.types import Change, ChangeKind, Transition
 
-    emptied = [] if options.drain is None else [options.drain]
+    emptied = [*dict.fromkeys(options.drain)]
     # Whoever is to be emptied goes when that is done.
     later = [Change(ChangeKind.REMOVE, node) for node in emptied if node in options.remove]
     kinds = (
@@ -99,15 +101,16 @@ def _members(options: argparse.Namespace) -> int:
     if changes and options.leave:
         raise UsageError("--leave ends a transition and goes with no other change")
     with ClusterAdmin(options.url) as admin:
-        if options.drain is not None and options.drain in admin.members().members.learners:
-            changes.remove(Change(ChangeKind.ADD_LEARNER, options.drain))  # An earlier command did not see the end.
+        for node in emptied:
+            if node in admin.members().members.learners:
+                changes.remove(Change(ChangeKind.ADD_LEARNER, node))  # An earlier command did not see the end.
         if changes or options.leave:
             places = dict([*options.add, *options.learner])
             admin.change_membership(changes, places, Transition(options.transition), force=options.force)
             for name in admin.given_up:
                 print(f"given up: {name} has no leader any more")
-        if options.drain is not None:
-            _wait_until_empty(options.url, options.drain)
+        for node in emptied:
+            _wait_until_empty(options.url, node)
         if later:
             admin.change_membership(later)
         found = admin.members(consistency="local" if options.local else "linearizable")

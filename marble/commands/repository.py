@@ -19,7 +19,7 @@ import logging
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +28,7 @@ import pyarrow as pa
 import pyarrow.fs as pafs
 
 from marble._core.checksum import Xxh3Name
+from marble.config.endpoints import without_secrets
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore import contents, segment
 from marble.model.partitioning import FIRST_GROUP
@@ -112,15 +113,6 @@ def is_repository(place: str | os.PathLike[str]) -> bool:
     return "://" in text or (Path(text) / BACKUPS).is_dir()
 
 
-def without_secrets(place: str) -> str:
-    """`place` without the keys and options that a URL may have."""
-    scheme, separator, rest = place.partition("://")
-    if not separator:
-        return place
-    host, slash, path = rest.partition("?")[0].partition("/")
-    return f"{scheme}://{host.rpartition('@')[2]}{slash}{path}"
-
-
 class Repository:
     """The backups at a place: a directory, or a URL as `pyarrow.fs` reads it (``s3://``, ``gs://``, ``abfs://``, ``file://``)."""
 
@@ -137,7 +129,9 @@ class Repository:
                 f"the path of {without_secrets(text)!r} is not UTF-8: choose a place whose path is"
             ) from None
         except (pa.ArrowInvalid, OSError) as error:
-            raise UsageError(f"{without_secrets(text)} is no place for backups: {error}") from None
+            why = str(error).replace(text, without_secrets(text))
+            how = "; write a / in a key as %2F" if "@" in text else ""
+            raise UsageError(f"{without_secrets(text)} is no place for backups: {why}{how}") from None
         self._root = root.rstrip("/")
         self.place = without_secrets(text)
 
@@ -229,24 +223,27 @@ class Repository:
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
-    def write(self, path: str, pieces: Sequence[bytes | memoryview] | Iterator[bytes | memoryview]) -> None:
-        """A new file, whole or not at all."""
+    def write(self, path: str, pieces: Iterable[bytes | memoryview], *, shared: bool = False) -> None:
+        """A new file, whole or not at all. `shared`: another backup may be writing one of that name, or have it."""
         local = isinstance(self._system, pafs.LocalFileSystem)
         final = f"{self._root}/{path}"
         if local:
             os.makedirs(os.path.dirname(final), exist_ok=True)
-        # In object storage a file is there when it is closed.
-        place = f"{final}.tmp" if local else final
+        # In object storage a file is there when it is closed, also after an error.
+        place = f"{final}.{secrets.token_hex(8)}.tmp" if local or shared else final
         try:
             with self._system.open_output_stream(place) as file:
                 for piece in pieces:
                     file.write(piece)
+            if local:
+                _make_durable(place, final)
+            elif shared:
+                self._system.copy_file(place, final)  # Not every store can rename.
+                self._system.delete_file(place)
         except BaseException:
             with contextlib.suppress(OSError):
                 self._system.delete_file(place)
             raise
-        if local:
-            _make_durable(place, final)
 
     def read(self, stored: str, offset: int, nbytes: int) -> bytes:
         """Bytes of one of ``files``."""
@@ -361,9 +358,8 @@ class _Taken:
             return known
         self._told(path)
         stored = name if named_by_content else f"{secrets.token_hex(8)}-{name}"
-        self._repository.write(
-            f"{FILES}/{stored}", _pieces(share, path, begin, nbytes, name if named_by_content else None)
-        )
+        pieces = _pieces(share, path, begin, nbytes, name if named_by_content else None)
+        self._repository.write(f"{FILES}/{stored}", pieces, shared=named_by_content)
         self._there[stored] = nbytes - begin
         self.new_bytes += nbytes - begin
         return (*known, (stored, nbytes - begin))

@@ -137,9 +137,20 @@ def parse_url(url: object) -> tuple[str, ...]:
             break
     else:
         raise UsageError(
-            f'{url!r} is not the address of a cluster: write "grpc://host:port,host:port", or grpc+tls:// if its nodes encrypt'
+            f'{without_secrets(url)!r} is not the address of a cluster: write "grpc://host:port,host:port", or grpc+tls:// if its '
+            "nodes encrypt"
         )
     return endpoints_of(rest.rstrip("/").split(","), f"address {url!r}: endpoint")
+
+
+def without_secrets(place: str) -> str:
+    """`place` without the keys and options that a URL may have. Users paste keys as they are, with slashes."""
+    scheme, separator, rest = place.partition("://")
+    if not separator:
+        return place
+    rest = rest.partition("?")[0]
+    keys, _, after = rest.rpartition("@")
+    return f"{scheme}://{after if '/' not in keys or ':' in keys.partition('/')[0] else rest}"
 
 
 def is_tls(url: str) -> bool:

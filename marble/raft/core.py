@@ -139,6 +139,8 @@ class Raft(RaftStatus):
             if voter and state.election_elapsed >= state.randomized_election_timeout:
                 state.election_elapsed = 0
                 candidate.campaign(state, state.config.pre_vote)
+            elif not voter:
+                follower.miss_leader(state)
         self._note()
 
     def pass_tick(self, now_us: int = 0) -> bool:

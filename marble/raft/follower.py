@@ -38,6 +38,16 @@ def step(state: State, message: Message) -> None:
             pass  # An answer to something that this node did in another role.
 
 
+def miss_leader(state: State) -> None:
+    """Who cannot campaign forgets a silent leader, so that its node knows itself cut off, or removed.
+
+    Not in groups that may sleep: their nodes tell others when they know of none, and who comes or goes cannot judge that.
+    """
+    silent = state.leader != NO_NODE and state.election_elapsed >= state.randomized_election_timeout
+    if silent and state.role is Role.FOLLOWER and not state.config.quiesce_ticks:
+        state.forget_leader()
+
+
 def pass_tick(state: State) -> bool:
     """See `Raft.pass_tick`. A leader that is heard from time to time never lets half an election timeout pass."""
     soon = state.election_elapsed + 1 >= state.config.election_ticks // 2

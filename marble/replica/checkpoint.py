@@ -34,7 +34,7 @@ CHECKPOINTS: Final = "checkpoints"
 LAST_BACKUP_FILE: Final = "last-backup.json"
 """When the last backup was made in which this node took part."""
 FORMAT: Final = 1
-KEPT_MAX: Final = 4
+KEPT_MAX: Final = 8
 """Checkpoints that are being fetched at a time, of which a backup with partitions has two. One that is kept keeps its files on the disk."""
 UNREAD_S: Final = 3600.0
 """After so long one is dropped of which nothing was read: who wanted it was killed."""

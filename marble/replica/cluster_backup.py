@@ -8,7 +8,7 @@ Invariants:
   it, whoever leads;
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
 - what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. If that
-  fails for one group, it is made anew, and all stay as they come;
+  fails for one group, it is made anew; in the end all stay as they come;
 - no range of keys has split between the first node's checkpoint and the last (`marble.model.key_ranges`): what left a partition could be in
   neither. Else it is made anew;
 - nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
@@ -71,6 +71,12 @@ ASIDE: Final = "share"
 
 TRIES_MAX: Final = 10
 """How often all nodes are asked for what none has given before that is an error."""
+
+MOMENTS_MAX: Final = 3
+"""So often all is fetched for the sake of one moment."""
+
+SPLIT_LOOKS_MAX: Final = 300
+"""So often it is looked, each `WAIT_MIN_S`, for a moment between two splits."""
 
 PIECES_BETWEEN_TOUCHES: Final = 64
 """After so many pieces a byte is read of each checkpoint that waits for its turn: a node drops one that nobody reads."""
@@ -214,20 +220,24 @@ class _Attempt:
         self.close()
         return identity or _gather_all(self._cluster, self._splits, take, self._done)
 
-    @property
-    def lacks_partitions(self) -> bool:
-        """Whether one of the moment has not been taken. If it was dropped since, it never will."""
-        return self.moment_us is not None and not self._then <= self._done
+    def take_to_cut_later(self, take: Take, share: Share, groups: Sequence[int]) -> bytes:
+        """A `Take` for who keeps what `take` takes as it is. Raises _MomentPassedError if that could not be cut."""
+        identity = take(share, groups)
+        if self.moment_us is not None and (share.snapshots_us > self.moment_us or self._misses_partitions(share)):
+            raise _MomentPassedError
+        return identity
+
+    def _misses_partitions(self, share: Share) -> bool:
+        """Whether group 0 comes, and a partition of the moment has not: it was dropped since."""
+        return 0 in share.applied and not self._then <= self._done
 
     def cut(self, share: Share, files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> None:
         """Let the groups that `share` has given end at the moment. Raises _MomentPassedError."""
         if self.moment_us is None:
             return
-        for group in share.applied:
-            if group == 0 and self.lacks_partitions:
-                raise _MomentPassedError
-            if not end_at(files, log, group, snapshots.get(group, ()), self.moment_us):
-                raise _MomentPassedError
+        ended = (end_at(files, log, group, snapshots.get(group, ()), self.moment_us) for group in share.applied)
+        if self._misses_partitions(share) or not all(ended):
+            raise _MomentPassedError
 
     def close(self) -> None:
         """Have the checkpoints dropped."""
@@ -247,18 +257,27 @@ class _Attempt:
 
 def _attempted(cluster: Cluster, make: Callable[[_Attempt], T], *, cuts: bool) -> T:
     """What `make` makes of the first attempt that it can finish."""
+    passed = 0
     for tries in range(TRIES_MAX):
+        attempt = _Attempt(cluster, cuts=cuts)
         try:
-            with contextlib.closing(_Attempt(cluster, cuts=cuts)) as attempt:
+            with contextlib.closing(attempt):
                 # To begin anew costs little, as long as nothing has been fetched.
                 if attempt.begin() or tries >= TRIES_MAX // 2:
                     return make(attempt)
         except _RangesSplitError:
             pass
         except _MomentPassedError:
-            cuts = False
-            _warn_of_moments()
-    raise UnavailableError("ranges of keys split all the time: try again when less is written")
+            passed += 1
+            # What comes out of a repository has no other moment.
+            if passed >= MOMENTS_MAX or cluster.now_us() == attempt.moment_us:
+                cuts = False
+                _warn_of_moments()
+    raise _splitting()
+
+
+def _splitting() -> UnavailableError:
+    return UnavailableError("ranges of keys split all the time: try again when less is written")
 
 
 def _warn_of_moments() -> None:
@@ -303,12 +322,15 @@ def back_up_cluster(
 
 def _settled(cluster: Cluster) -> Mapping[str, tuple[int, bool]]:
     """How far tables have split, when none does."""
-    for tries in range(TRIES_MAX):
-        found = cluster.splits()
+    first = found = cluster.splits()
+    for _ in range(SPLIT_LOOKS_MAX):
         splitting = [name for name, (_, under_way) in found.items() if under_way]
         if not splitting:
             return found
-        cluster.wait(min(WAIT_MAX_S, WAIT_MIN_S * 2**tries))
+        cluster.wait(WAIT_MIN_S)
+        found = cluster.splits()
+    if found.get(splitting[0]) != first.get(splitting[0]):
+        raise _splitting()
     raise UnavailableError(
         f"a range of table {splitting[0]!r} splits, and that does not end: see whether all its partitions have a leader"
     )
@@ -354,14 +376,11 @@ def _back_up(
 def record_cluster(cluster: Cluster, begin: Callable[[], Take]) -> int | None:
     """Let all groups be taken by what `begin` gives, which is called again if all have to be. Errors are those of `back_up_cluster`.
 
-    Returns the moment at which they are to end: `Cluster.now_us` of then, unless a partition of then has not come.
+    Returns the moment at which they are to end: `Cluster.now_us` of then, if all go back so far.
     """
 
     def record(attempt: _Attempt) -> int | None:
-        attempt.fetch(begin())
-        if attempt.lacks_partitions:
-            _warn_of_moments()
-            return None
+        attempt.fetch(partial(attempt.take_to_cut_later, begin()))
         return attempt.moment_us
 
     return _attempted(cluster, record, cuts=True)

@@ -178,10 +178,37 @@ def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
     assert not list(tmp_path.glob("**/checkpoints/*"))
 
 
-def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
-    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
+def test_a_backup_whose_checkpoints_are_lost_begins_anew(
+    make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture, into: str
 ) -> None:
-    monkeypatch.setattr(cluster_backup, "TRIES_MAX", 3)
+    cluster = make_cluster()
+    url = url_of(cluster)
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
+        table.write(rows(0, 60, "old"))
+        seen: list[str] = []
+
+        def meanwhile(path: str) -> None:
+            if not seen:
+                table.write(rows(0, 60, "new"))
+                assert main(["snapshot", url]) == 0
+                for server in cluster.servers.values():
+                    server._started("read").node.checkpoints.drop("00000001")
+            seen.append(path)
+
+        backup(url, into.format(tmp_path), meanwhile)
+    with restored(tmp_path / "backup", tmp_path, (1,)) as db:
+        assert db.table("t").scan().to_table().to_pylist() == rows(0, 60, "new").to_pylist()
+    assert "it may have a part" not in caplog.text
+
+
+@pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
+def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, into: str
+) -> None:
+    monkeypatch.setattr(cluster_backup, "TRIES_MAX", 4)
+    monkeypatch.setattr(cluster_backup, "MOMENTS_MAX", 1)
     url = url_of(make_cluster())
     with marble.connect(url, timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
@@ -190,8 +217,8 @@ def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
             table.write(rows(0, 60))
             assert main(["snapshot", url]) == 0
 
-        before_checkpoints(monkeypatch, write_and_shorten, 2)
-        assert backup(url, tmp_path / "backup").findings == []
+        before_checkpoints(monkeypatch, write_and_shorten, 3)
+        assert backup(url, into.format(tmp_path)).findings == []
     assert caplog.text.count("it may have a part") == 1
     with restored(tmp_path / "backup", tmp_path, (1,)) as db:
         assert db.table("t").count_rows() == 60

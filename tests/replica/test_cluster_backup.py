@@ -234,6 +234,16 @@ def test_what_may_have_split_meanwhile_is_copied_anew(told: list[dict[str, tuple
     assert cluster.began == times * plain.began
 
 
+@pytest.mark.parametrize(("step", "said"), [(0, "that does not end"), (1, "split all the time")])
+def test_splits_that_go_on_are_told_from_one_that_is_stuck(step: int, said: str) -> None:
+    class Splitting(Cluster):
+        def splits(self) -> dict[str, tuple[int, bool]]:
+            return {"t": (1 + step * self.waits, True)}
+
+    with pytest.raises(UnavailableError, match=said):
+        run(Faulty(0), Splitting())
+
+
 def test_checkpoints_come_first_and_are_not_left_unread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("marble.replica.cluster_backup.PIECES_BETWEEN_TOUCHES", 4)
     steps: list[tuple[str, Share]] = []

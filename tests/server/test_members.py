@@ -163,6 +163,26 @@ def test_a_learner_follows_and_is_promoted(make_cluster: MakeCluster) -> None:
     settled(cluster, [1, 2, 3, 9])
 
 
+def test_who_follows_changes_leaves_a_node_that_was_drained_and_removed(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a vote it never stands for election, which is how others find out that nobody leads them."""
+    monkeypatch.setattr("marble.server.change_streams.LEADERLESS_S", 0.2)
+    cluster = make_cluster(5)
+    leader = cluster.leader()
+    first, second = [node for node in cluster.servers if node != leader][:2]
+    url = f"grpc://{cluster.config.endpoints[leader]}"
+    with marble.connect(url) as db, marble.connect(f"grpc://{cluster.config.endpoints[first]},{url[7:]}") as other:
+        table = db.create_table("t", SCHEMA, ["id"])
+        with other.table("t").changes(until=2**40, timeout_s=WAIT_S) as changes:
+            words = [f"--{what}={node}" for what in ("drain", "remove") for node in (first, second)]
+            assert main(["members", url, *words]) == 0
+            assert not {first, second} & {*cluster.servers[leader].get_members().all}
+            eventually(lambda: cluster.servers[first].get_leader_endpoint() is None, "that it misses its leader")
+            table.write(rows(0, 1))
+            assert next(changes).num_rows == 1
+
+
 def _accepted(change: Callable[[], int]) -> int:
     """The index of the change; 0 while another one is under way."""
     with contextlib.suppress(UnavailableError):

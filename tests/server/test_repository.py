@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +14,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
+from marble.commands import repository
 from marble.commands.backup import backup, restore
 from marble.commands.cli import main
 from marble.commands.repository import BACKUPS, FILES, UNUSED_S, Repository
@@ -197,11 +198,11 @@ def test_a_backup_that_breaks_off_is_none(tmp_path: Path, monkeypatch: pytest.Mo
         db.create_table("t", SCHEMA, ["k"]).write(rows("x" * 500, ROWS))
     real, left = Repository.write, [2]
 
-    def write(self: Repository, path: str, pieces: object) -> None:
+    def write(self: Repository, path: str, pieces: object, *, shared: bool = False) -> None:
         left[0] -= 1
         if left[0] < 0:
             raise OSError(28, "No space left on device")
-        real(self, path, pieces)  # type: ignore[arg-type]
+        real(self, path, pieces, shared=shared)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Repository, "write", write)
     assert main(["backup", str(source), f"file://{place}"]) == 1
@@ -256,3 +257,45 @@ def test_a_node_lets_go_of_a_copy_that_nobody_fetches(
     [copy] = cluster.directory.glob("*/checkpoints/*")
     monkeypatch.setattr("marble.replica.checkpoint.UNREAD_S", 0.1)
     eventually(lambda: not copy.exists(), "its end")
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_a_backup_that_breaks_off_leaves_the_file_that_another_has_brought_meanwhile(
+    tmp_path: Path, store: bool
+) -> None:
+    place = repository.Repository(f"file://{tmp_path}")
+    if store:
+        place._system = pafs.SubTreeFileSystem("/", pafs.LocalFileSystem())
+        (tmp_path / "files").mkdir()
+
+    def overtaken() -> Iterator[bytes]:
+        yield b"wh"
+        place.write("files/shared", [b"whole"], shared=True)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        place.write("files/shared", overtaken(), shared=True)
+    assert {each.name: each.read_bytes() for each in (tmp_path / "files").iterdir()} == {"shared": b"whole"}
+
+
+def test_backups_go_on_when_old_ones_cannot_be_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    marble.open(tmp_path / "db").close()
+    failures = iter([OSError("the store is away"), UsageError("enough")])
+
+    def keep(*_: object) -> None:
+        raise next(failures)
+
+    monkeypatch.setattr(repository.Repository, "keep", keep)
+    assert main(["backup", str(tmp_path / "db"), f"file://{tmp_path}/kept", "--every", "0.01", "--keep", "1"]) != 0
+    assert "old ones are not removed this time: the store is away" in capsys.readouterr().err
+    assert len(repository.Repository(tmp_path / "kept").backups()) == 2
+
+
+@pytest.mark.parametrize("words", [["backups", "{}"], ["tables", "{}"], ["backup", "{}", "nowhere"]])
+def test_a_key_is_not_shown(capsys: pytest.CaptureFixture[str], words: list[str]) -> None:
+    """None of these is a URL that anything could be reached by."""
+    assert main([word.format("nostore://name:TOP/SECRET+x@bucket/a?sig=SECRET") for word in words]) != 0
+    said = capsys.readouterr().err
+    assert ("nostore://bucket/a" in said, "SECRET" in said, "TOP" in said) == (True, False, False)
