@@ -21,6 +21,9 @@ NODE_ID_MAX: Final = 2**32 - 1
 MEMBERS_MAX: Final = 63
 """Nodes of one group, learners included: each costs its leader a window of messages and every commit a comparison."""
 
+RESTORE_GAP: Final = 1 << 40
+"""What a restore adds to indexes: more entries than any cluster writes between a backup and its end, 35 years of a thousand a second."""
+
 INDEX_MAX: Final = 2**63 - 1
 """Indexes and terms travel as uint64 but must fit a signed 64-bit integer, so that any Arrow tool can query them."""
 

@@ -49,7 +49,7 @@ from marble.client.table_writer import RemoteWriter
 from marble.client.watchdog import REFRESH_S, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
-from marble.database.backend import RETRIED, Begun
+from marble.database.backend import RETRIED, Begun, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.write_gathering import size_of
 from marble.errors import (
@@ -753,6 +753,12 @@ class RemoteBackend:
             entries=next(iter(entries_for(request.filter, table, self._shapes_of(table))), None),
         )
         source, cancel = self._unfiltered(table, asked)
+        if source.schema.types != _types_of(table, chosen) or source.schema.names != [*(chosen or table.schema.names)]:
+            try:  # It was altered.
+                check_scan(dataclasses.replace(table, schema=source.schema), None, request.filter)
+            except UsageError:
+                cancel()
+                raise
         # What comes in a message begins anywhere in memory, and kernels need it aligned.
         aligned = (decode_payload(encode_payload(batch), source.schema) for batch in source)
         kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
@@ -1085,6 +1091,10 @@ class RemotePartition(RemoteBackend):
 
 def _tables_of(changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Iterable[TableInfo]:
     return {part.table.id: part.table for parts in (changes, conditions) for part in parts}.values()
+
+
+def _types_of(table: TableInfo, columns: Sequence[str] | None) -> list[pa.DataType]:
+    return [table.schema.field(name).type for name in columns or table.schema.names]
 
 
 def _is_alike(one: TableInfo, other: TableInfo) -> bool:

@@ -21,7 +21,7 @@ from marble.database.backend import Backend, LeadingBackend, PartitionedBackend
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
-from marble.database.history import present_name, with_history
+from marble.database.history import Replay, present_name, with_history
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
 from marble.database.partitions import PartitionPlace, Partitions
@@ -162,7 +162,9 @@ class Database:
                     f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
                 ) from error
         table = self.table(name) if indexes else table
-        table._replay.reached = 0
+        if table.info.lineage is not None and not any(each.schema.equals(stored) for each in table.info.definitions):
+            table._know(with_history(database_of(self._backend), table.info))  # Its caller may write these columns.
+        table._replay = Replay(0)
         return table
 
     def _made_or_found(

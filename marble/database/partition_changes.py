@@ -107,14 +107,17 @@ class FollowedPartitions:
             raise self._failure
         while self._left and not self._streams.closed and (found := self._streams.next()) is not None:
             number, step, ranges = found
-            if isinstance(step, Exception):
-                self.close()
-                self._failure = step
-                raise step
             if step is None:
                 self._left -= 1
                 continue
-            batches = self._take(number, step, ranges)
+            try:
+                if isinstance(step, Exception):
+                    raise step
+                batches = self._take(number, step, ranges)
+            except Exception as error:
+                self.close()
+                self._failure = error
+                raise
             self._streams.go_on(number)
             if batches:
                 return {id_: _with_partition(batch, number) for id_, batch in batches.items()}

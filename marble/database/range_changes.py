@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from marble.database.partition_changes import PartitionChanges
 from marble.database.partitions import Partitions
 from marble.model.changes import ChangesRequest, ChangeStream
-from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, unfollowed
+from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
 from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.schema import TableInfo
 
@@ -81,6 +81,8 @@ def follow_ranges(
 ) -> PartitionChanges:
     """See `marble.database.Table.changes`; `since` and `until` have an index, or None, for each partition."""
     keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, before)
+    if snapshot and since[0] and is_restored(since[0], partitions.part(table, 0).backend.status()["applied_index"]):
+        since = [None] * len(since)
     positions = {number: index or NOT_YET for number, index in enumerate(since)}
     if since[0] is None and not snapshot:
         begun = keys.begin_now()

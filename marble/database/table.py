@@ -112,7 +112,7 @@ class Table:
         self._number = 0
         self._whole_backend: Partitions | None = None
         """Who says which rows are this partition's, if a hash does: its group would take any."""
-        self._replay = Replay(info.id)
+        self._replay: Replay | None = None
         self._know(info)
 
     @property
@@ -251,13 +251,14 @@ class Table:
         Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
         present, made = self._present(), 0
+        replay = self._replay = self._replay or Replay(self.info.id)
         while True:
             if exist_ok:
-                present = present if present.id <= self._replay.reached else with_history(self._database, present)
-                left, made = self._replay.left_to_do(present, wanted)
+                present = present if present.id <= replay.reached else with_history(self._database, present)
+                left, made = replay.left_to_do(present, wanted)
             else:
                 left = not_added(present, wanted)
-            is_abreast = max(self._replay.reached, present.origin) == present.id
+            is_abreast = max(replay.reached, present.origin) == present.id
             if left is None:
                 break
             change = alteration_of(present, left)
@@ -270,7 +271,7 @@ class Table:
                     raise
                 # Another one was faster, and may have asked for the same.
         if made or is_abreast:
-            self._replay.reached = made or present.id
+            replay.reached = made or present.id
         self._know(present)
         return 0 if present.lineage is None else present.lineage.since
 

@@ -20,9 +20,11 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble.model.changes import DELETE_RANGE, END, KEY, OPERATION, ChangeStep
+from marble.errors import UsageError
+from marble.model.changes import DELETE_RANGE, END, INDEX, KEY, OPERATION, ChangeStep
 from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.selection import filter_rows
+from marble.types import RESTORE_GAP
 
 NOT_YET: Final = 0
 """The position of a partition whose source has not said its last word."""
@@ -51,6 +53,8 @@ class FollowedRanges:
         self.positions = dict(positions)
         self._ends: dict[int, bytes] = {}
         """Up to which key a state counts that is on its way, where it has keys that others have given since."""
+        self._last = {number: index for number, index in positions.items() if index and index > HANDED_OVER}
+        """Some index of each partition that has given one."""
 
     def first(self) -> list[Begin]:
         """Whom to follow at first."""
@@ -62,8 +66,11 @@ class FollowedRanges:
         """What to give out of the next `step` of a partition, and whom to follow from then on.
 
         `ranges`: as the catalog has them when it knows of the split that made the state of which this is the first step.
+        Raises UsageError if the cluster was restored meanwhile.
         """
         begun: list[Begin] = []
+        batch = next(iter(step.batches.values()), None)
+        self._check_not_restored(number, step.index if step.index or batch is None else batch[INDEX][0].as_py())
         self.positions[number] = step.index
         if step.index is None and step.span is not None:
             assert ranges is not None
@@ -71,9 +78,14 @@ class FollowedRanges:
         elif step.span is not None and not self._is_followed(target := step.span.step // 2):
             self.positions[target] = HANDED_OVER
             begun = [Begin(target, HANDED_OVER)]
-        batch = next(iter(step.batches.values()), None)
         end = self._ends.get(number) if step.index is None else self._ends.pop(number, None)
         return batch if batch is None or end is None else _before(batch, end), begun
+
+    def _check_not_restored(self, number: int, index: int | None) -> None:
+        if index and index > HANDED_OVER and is_restored(self._last.setdefault(number, index), index):
+            raise UsageError(
+                "the cluster was restored, and its ranges of keys split anew: follow the table again, with snapshot=True"
+            )
 
     def _begin_state(self, number: int, span: KeySpan, ranges: KeyRanges) -> list[Begin]:
         starts = starts_of(ranges)
@@ -95,6 +107,11 @@ class FollowedRanges:
 
     def _is_followed(self, number: int) -> bool:
         return number == 0 or self.positions[number] != NOT_YET
+
+
+def is_restored(then: int, now: int) -> bool:
+    """Whether a restore lies between these two indexes of a partition. A position of then says nothing about who has which keys now."""
+    return now // RESTORE_GAP > then // RESTORE_GAP
 
 
 def starts_of(ranges: KeyRanges) -> dict[bytes, int]:

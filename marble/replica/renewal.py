@@ -17,13 +17,10 @@ from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.runtime.env import Files
-from marble.types import EntryKind, Members, SnapshotMeta
-
-GAP: Final = 1 << 40
-"""More entries than any cluster writes between a backup and its end: 35 years of a thousand a second."""
+from marble.types import RESTORE_GAP, EntryKind, Members, SnapshotMeta
 
 ID_GAP: Final = 4096
-"""The same for ids of tables, by which clients that live on name them. Ids of tables with partitions last for a thousand restores."""
+"""As `RESTORE_GAP`, for ids of tables, by which clients that live on name them. Those with partitions last for a thousand restores."""
 
 
 def has_commands(rows: Iterable[pa.RecordBatch], entries: Iterable[pa.RecordBatch]) -> bool:
@@ -54,7 +51,7 @@ def renew(
         machine.restore(*state)
     for batch in entries:
         machine.apply(batch)
-    index = machine.applied_index + GAP
+    index = machine.applied_index + RESTORE_GAP
     machine.jump(index, ID_GAP if group == 0 else 0)
     store = SnapshotStore(files, group)
     store.write(SnapshotMeta(index, term, members), places, machine.capture().batches())

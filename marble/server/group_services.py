@@ -19,13 +19,13 @@ from marble.model.partitioning import partition_of
 from marble.model.refusals import table_dropped
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
-from marble.replica.renewal import GAP
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.service import TablesService
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
 from marble.transport.wire.calls import CallHeaders
 from marble.transport.wire.errors import to_flight_error
+from marble.types import RESTORE_GAP
 from marble.web.monitoring import Monitoring
 
 
@@ -136,7 +136,7 @@ class GroupServices:
         node, applied = self._backend.node, self._backend.machine.applied_index
         own = node.options.node_id
         # A restored cluster gives out no number again.
-        if headers.incarnation(own) in (None, node.incarnations.text) or applied >= GAP:
+        if headers.incarnation(own) in (None, node.incarnations.text) or applied >= RESTORE_GAP:
             return
         if not applied:
             raise UnavailableError(f"the data directory of node {own} was replaced by an empty one: ask another node")

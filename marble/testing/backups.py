@@ -25,14 +25,13 @@ from marble.replica.backup import UNFINISHED, back_up_node, restore_directory
 from marble.replica.checkpoint import Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.recovery import recover
-from marble.replica.renewal import GAP
 from marble.replica.verify import Verified, verify
 from marble.runtime.env import Files
 from marble.testing.context import SimulationContext
 from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.testing.ledger import Ledger, Violation
 from marble.testing.node import SimulatedNode
-from marble.types import HardState, Members
+from marble.types import RESTORE_GAP, HardState, Members
 
 PIECE_BYTES_MAX: Final = 6000
 """Small, so that a backup is fetched in many pieces."""
@@ -108,7 +107,7 @@ class Backups:
         state = log.groups.get(group)
         machine = TableMachine(files=TableFiles(files, group))
         first = recover(group, state, SnapshotStore(files, group), Members((1,)), machine).state.applied_index + 1
-        if first > GAP:
+        if first > RESTORE_GAP:
             log.close()
             self._check_renewed(machine, group, applied, who)
             return
@@ -140,12 +139,12 @@ class Backups:
     def _check_renewed(self, machine: TableMachine, group: int, applied: int, who: str) -> None:
         """What was restored has a state alone, behind all indexes of the old cluster."""
         ended, committed = self._ends[group]
-        if machine.applied_index != ended + GAP or ended < applied:
+        if machine.applied_index != ended + RESTORE_GAP or ended < applied:
             raise Violation(
                 f"{who} goes on from entry {machine.applied_index} of group {group}, and the backup ended with {ended}"
             )
         if committed:  # Else nobody else has that state.
-            self._context.models[group].check(machine, who, ahead=GAP)
+            self._context.models[group].check(machine, who, ahead=RESTORE_GAP)
 
 
 def _check_cluster(found: Verified, members: Members) -> None:

@@ -13,13 +13,16 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from aio.running import run
-from server.cluster import Cluster, eventually
+from server.cluster import Cluster, eventually, free_endpoints
 from server.ranged import PARTITIONS, SCHEMA, WAIT_S, ranges, some_rows
 
 import marble
 import marble.aio
+from marble.commands.backup import backup, restore
 from marble.commands.cli import main
 from marble.errors import UsageError
+from marble.model.changes import ChangeStep
+from marble.model.followed_ranges import FollowedRanges
 from marble.node.range_splits import RangeSplits
 from marble.server import service
 from marble.transport.wire import changes as wire
@@ -293,3 +296,34 @@ def test_the_command_goes_on_from_a_file(tmp_path: Path, capfd: pytest.CaptureFi
         return [line["id"] for line in lines if line["_marble_operation"] == "write"]
 
     assert [printed(key) for key in range(3)] == [[0], [1], [2]]
+
+
+def test_a_position_from_before_a_restore_says_nothing_of_the_ranges_after_it(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    url, copy = f"grpc://{make_cluster(1, range_bytes_max=16 * 1024).config.endpoints[1]}", Copy()
+
+    def split_and_follow(db: marble.Database, keys: range, n: int, since: Any) -> Any:
+        db.table("events").write(some_rows([*keys], n))
+        eventually(lambda: len(ranges(db).starts) == 2 and ranges(db).split is None, "a split", WAIT_S)
+        with db.table("events").changes(since, snapshot=True, timeout_s=0) as changes:
+            for batch in changes:
+                copy.take(batch)
+            return changes.index
+
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
+        backup(url, tmp_path / "backup")
+        position = split_and_follow(db, range(400), 1, None)
+    [endpoint] = free_endpoints(1)
+    restore(tmp_path / "backup", tmp_path / "new", "new", {1: endpoint})
+    transport = marble.create_arrow_flight_transport(endpoint)
+    with marble.create_raft_server(transport, data_dir=tmp_path / "new", node_id=1) as server:
+        server.initialize(marble.RaftClusterConfig("new", [endpoint], range_bytes_max=16 * 1024))
+        server.start()
+        with marble.connect(f"grpc://{endpoint}", timeout_s=WAIT_S) as db:
+            later = split_and_follow(db, range(0, 800, 2), 2, position)
+    assert copy.table() == dict.fromkeys(range(0, 800, 2), 2)
+    # Who lives through it is told.
+    with pytest.raises(UsageError, match="was restored"):
+        FollowedRanges({0: position[0], 1: position[1]}).take(1, ChangeStep({}, later[1]))

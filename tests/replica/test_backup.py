@@ -22,9 +22,8 @@ from marble.logstore.log import Log
 from marble.node.local import LocalBackend
 from marble.replica.checkpoint import CHECKPOINTS, KEPT_MAX, MANIFEST, Checkpoints
 from marble.replica.identity import IDENTITY_FILE
-from marble.replica.renewal import GAP
 from marble.runtime.env import SystemFiles
-from marble.types import EntryKind, HardState, Members
+from marble.types import RESTORE_GAP, EntryKind, HardState, Members
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.string())])
 
@@ -268,11 +267,11 @@ def test_no_entry_of_the_old_cluster_changes_the_members_of_the_new_one(tmp_path
     restore(tmp_path / "old", tmp_path / "new", "new", {4: "d:1"})
     log = Log.open(SystemFiles(tmp_path / "new"), writable=False)
     state = log.groups[0]
-    assert state.hard_state == HardState(3, 0, 4 + GAP)
+    assert state.hard_state == HardState(3, 0, 4 + RESTORE_GAP)
     assert state.changes == []
     log.close()
     (info,) = verify_directory(tmp_path / "new").snapshots[0]
-    assert (info.index, info.term, info.members) == (4 + GAP, 3, Members((4,)))
+    assert (info.index, info.term, info.members) == (4 + RESTORE_GAP, 3, Members((4,)))
 
 
 # -- commands ------------------------------------------------------------------------------------------------------------

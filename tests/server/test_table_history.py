@@ -83,3 +83,24 @@ def test_an_update_does_not_empty_a_column_that_took_the_name_of_another_meanwhi
     monkeypatch.setattr(sql_changes, "read_rows", alter_and_read)
     db.sql("update t set n = n * 2 where id = 1")
     assert table.get(1) == {"id": 1, "n": 2, "a": "new"}
+
+
+def test_the_first_release_writes_its_columns_however_often_the_table_was_altered(db: Database) -> None:
+    first = pa.schema({"id": pa.int64(), "a": TEXT})
+    old = db.create_table("t", first, ["id"])
+    table = db.table("t")
+    for line in ({"rename": {"a": "c"}}, *FILLING):
+        table.alter(**line)
+    db.create_table("t", first, ["id"], exist_ok=True).write({"id": 1, "a": "x"})
+    assert table.scan(["c"]).to_table().to_pylist() == [{"c": "x"}]
+    with pytest.raises(marble.UsageError, match="the filter does not fit"):
+        old.scan(filter=pc.field("a") == "x").to_table()
+
+
+def test_a_table_that_was_looked_up_judges_by_the_present_names(db: Database) -> None:
+    first = pa.schema({"id": pa.int64(), "a": TEXT, "b": TEXT})
+    db.create_table("t", first, ["id"]).alter(drop=["a"])
+    db.table("t").alter(add={"a": TEXT})
+    db.create_table("t", first, ["id"], exist_ok=True, index=["b"])
+    db.table("t").alter(drop=["a"], exist_ok=True)
+    assert db.table("t").schema.names == ["id", "b"]
