@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import pyarrow as pa
 
@@ -36,7 +35,7 @@ def alteration_of(table: TableInfo, wanted: Wanted) -> Alteration:
     where = f"table {table.name!r}"
     drop, names = _dropped(wanted, where), _renamed(wanted, where)
     there = set(table.schema.names) - {*drop, *names}
-    if again := [name for name in fields_of(wanted.add, where) if name in there]:
+    if again := [name for name in _fields(wanted.add, where) if name in there]:
         raise UsageError(f"{where} has a column {again[0]!r} already: pass exist_ok=True if that is the one you mean")
     change = Alteration(
         _new_columns(table, wanted.add, _mapping("default", wanted.default, where), where),
@@ -58,7 +57,7 @@ def not_added(table: TableInfo, wanted: Wanted) -> Wanted | None:
     if table.lineage is None:
         return wanted
     where, defaults = f"table {table.name!r}", table.lineage.defaults
-    add, given = fields_of(wanted.add, where), _mapping("default", wanted.default, where)
+    add, given = _fields(wanted.add, where), _mapping("default", wanted.default, where)
     gone = {*_dropped(wanted, where), *_renamed(wanted, where)}
     there = set()
     for name in {*add} & {*defaults.schema.names} - gone:
@@ -81,7 +80,7 @@ def left_to_do(table: TableInfo, wanted: Wanted) -> Wanted | None:
     Raises UsageError if that cannot be told, or if a column is there that is another one.
     """
     where, schema = f"table {table.name!r}", table.schema
-    added, names, drop = fields_of(wanted.add, where), _renamed(wanted, where), _dropped(wanted, where)
+    added, names, drop = _fields(wanted.add, where), _renamed(wanted, where), _dropped(wanted, where)
     again = sorted({*added, *names.values()} & {*drop, *names})
     if again:
         raise UsageError(f"{where}: with exist_ok, the names {again} cannot go and come at once: alter it in two calls")
@@ -154,8 +153,7 @@ def _renamed(wanted: Wanted, where: str) -> dict[str, str]:
     return {str(old): str(new) for old, new in names.items()}
 
 
-def fields_of(add: Mapping[str, pa.DataType | pa.Field] | pa.Schema | None, where: str) -> Mapping[str, Any]:
-    """Types or fields of new columns, by their names."""
+def _fields(add: Mapping[str, pa.DataType | pa.Field] | pa.Schema | None, where: str) -> Mapping[str, object]:
     return {field.name: field for field in add} if isinstance(add, pa.Schema) else _mapping("add", add, where)
 
 
@@ -191,7 +189,7 @@ def _new_columns(
     where: str,
 ) -> pa.RecordBatch:
     """One row of them, with what rows have that are there."""
-    wanted = fields_of(add, where)
+    wanted = _fields(add, where)
     schema = pa.schema([_field(name, type_, where) for name, type_ in wanted.items()])
     schema = check_columns(schema, where) if wanted else schema
     for name in default:

@@ -14,7 +14,7 @@ import pyarrow.types as pt
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of, column_of
-from marble.database.indexes import GroupIndexes, is_whole
+from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.rows import conform_column, conform_keys, conform_rows
 from marble.database.values import is_text
 from marble.errors import UsageError
@@ -330,7 +330,7 @@ def absence(table: TableInfo, rows: pa.RecordBatch) -> TableCondition:
 
 def check_index(index: object) -> int:
     """Return `index` if it is one of the log, else raise UsageError."""
-    if not is_whole(index) or not 0 <= index <= INDEX_MAX:
+    if not is_integer(index) or not 0 <= index <= INDEX_MAX:
         raise UsageError(f"unchanged_since must be an index of the log, as a read or a write returns it, not {index!r}")
     return index
 

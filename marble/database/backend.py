@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import expression_type
-from marble.database.indexes import is_whole
+from marble.database.indexes import is_integer
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.batches import Batches
@@ -433,7 +433,7 @@ def check_scan(
 
 def check_count(value: object, what: str, least: int = 0) -> int | None:
     """Return `value` if it is None or a whole number from `least` on, else raise UsageError."""
-    if value is not None and (not is_whole(value) or not least <= value <= INDEX_MAX):
+    if value is not None and (not is_integer(value) or not least <= value <= INDEX_MAX):
         raise UsageError(f"{what} must be a whole number from {least}, or None, not {value!r}")
     return value
 

@@ -164,7 +164,7 @@ class Database:
         table = self.table(name) if indexes else table
         if table.info.lineage is not None and not any(each.schema.equals(stored) for each in table.info.definitions):
             table._know(with_history(database_of(self._backend), table.info))  # Its caller may write these columns.
-        table._replay = Replay(0)
+        table._replay = Replay(database_of(self._backend), stored)
         return table
 
     def _made_or_found(

@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 
-from marble.database.alteration import Wanted, fields_of, left_to_do
+import pyarrow as pa
+
+from marble.database.alteration import Wanted, left_to_do
 from marble.database.backend import HistoryBackend
 from marble.errors import UsageError
 from marble.model.alteration import column_numbers
@@ -38,43 +40,55 @@ def present_name(table: TableInfo, name: str) -> str | None:
 
 
 class Replay:
-    """How far the calls of ``alter(exist_ok=True)`` of one `Table` have come through the definitions of its table.
+    """How far the calls of ``alter(exist_ok=True)`` of a `Table` of ``create_table`` have come through its definitions.
 
     Names alone cannot tell that a call was made before: a column that it dropped may have given its name to another one since.
 
-    Attributes
+    Parameters
     ----------
-    reached
-        The id of the definition that the last call has made; 0 before the first.
+    database
+        Tells former definitions.
+    columns
+        What ``create_table`` was asked for: the calls begin with the first definition that had these.
     """
 
-    def __init__(self, reached: int) -> None:
-        self.reached = reached
-        self._added: set[str] = set()
-        """Columns that a call has added once more, and that a later one may drop once more."""
+    def __init__(self, database: object, columns: pa.Schema) -> None:
+        self._database = database
+        self._columns = columns
+        self._known: TableInfo | None = None
+        self._reached = 0
+        """The id of the definition that the last call has made."""
 
-    def left_to_do(self, table: TableInfo, wanted: Wanted) -> tuple[Wanted | None, int]:
-        """As `marble.database.alteration.left_to_do`, and the id of the definition that `wanted` has made before; 0: none.
+    def complete(self, table: TableInfo) -> TableInfo:
+        """`table` with the definitions that the calls have yet to go through."""
+        if self._reached == table.id:
+            return table
+        if self._known is None or self._known.id != table.id:
+            self._known = with_history(self._database, table)
+        if not self._reached:
+            alike = [each.id for each in self._known.definitions if each.schema.equals(self._columns)]
+            self._reached = min(alike, default=table.origin)
+        return self._known
 
-        Of what was made before, only columns that were dropped since are added again.
-        """
-        later = [each for each in table.definitions if each.id >= self.reached]
-        for before, made in itertools.pairwise(reversed(later)):
+    def take(self, table: TableInfo, wanted: Wanted) -> Wanted | None:
+        """What is left of the next call for `table`, which is `complete`; None: nothing."""
+        ahead = [each for each in table.definitions if each.id >= self._reached][::-1]
+        for before, made in itertools.pairwise(ahead):
             if _has(made, wanted) and not _has(before, wanted):
-                return self._again(table, made, wanted), made.id
-        return left_to_do(table, wanted), 0
+                self._reached = made.id
+                return None
+        left = left_to_do(table, wanted)
+        if left is None:
+            return None
+        # A column that got its name after the last call is not the one that this call knows.
+        renamed = {present_name(table, name) for name in ahead[0].schema.names} - {*ahead[0].schema.names}
+        left = replace(left, drop=[name for name in left.drop if name not in renamed]) if renamed else left
+        return None if wanted.drop and not (left.add or left.drop or left.rename or left.widen) else left
 
-    def _again(self, table: TableInfo, made: TableInfo, wanted: Wanted) -> Wanted | None:
-        numbers = dict(zip(made.schema.names, column_numbers(made), strict=True))
-        add = {
-            name: type_
-            for name, type_ in fields_of(wanted.add, table.name).items()
-            if numbers[name] not in column_numbers(table) and name not in table.schema.names
-        }
-        drop = [name for name in wanted.drop if name in self._added and name in table.schema.names]
-        self._added |= add.keys()
-        default = {name: value for name, value in (wanted.default or {}).items() if name in add}
-        return Wanted(add, drop, default=default) if add or drop else None
+    def note(self, before: TableInfo, made: TableInfo) -> None:
+        """A call has altered the table."""
+        if self._reached == before.id:
+            self._reached = made.id
 
 
 def _has(table: TableInfo, wanted: Wanted) -> bool:

@@ -32,6 +32,6 @@ def following(before: int, index: int) -> int:
     return index
 
 
-def is_whole(value: object) -> TypeGuard[int]:
-    """Whether `value` is a whole number, as users or marble make them."""
+def is_integer(value: object) -> TypeGuard[int]:
+    """Whether `value` is one, as users or marble make them."""
     return type(value) in (int, GroupIndexes)

@@ -25,7 +25,7 @@ from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
-from marble.database.alteration import Wanted, alteration_of, not_added
+from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
     dividing_values,
@@ -43,6 +43,7 @@ from marble.database.backend import (
     CountingBackend,
     InProcessBackend,
     QueueingBackend,
+    TableWriter,
     WaitingBackend,
     WritingBackend,
     check_consistency,
@@ -51,7 +52,8 @@ from marble.database.backend import (
 )
 from marble.database.changes import Changes, check_timeout
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
-from marble.database.history import Replay, at_entry, with_history
+from marble.database.history import Replay, at_entry
+from marble.database.indexes import GroupIndexes, following
 from marble.database.key_routing import FIRST, index_of
 from marble.database.partition_changes import PartitionChanges, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
@@ -110,9 +112,10 @@ class Table:
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
-        self._whole_backend: Partitions | None = None
+        self._divider: Partitions | None = None
         """Who says which rows are this partition's, if a hash does: its group would take any."""
         self._replay: Replay | None = None
+        """Only one of ``create_table`` has it."""
         self._know(info)
 
     @property
@@ -165,7 +168,7 @@ class Table:
         made._all, made._number = self.info, number
         made._database, made._limited = self._database, self._limited
         if self.info.partitioning is not None and self.info.partitioning.ranges is None:
-            made._whole_backend = self._backend
+            made._divider = self._backend
         return made
 
     @property
@@ -185,6 +188,12 @@ class Table:
             self._all is not None and self._all.partitioning is not None and self._all.partitioning.ranges is not None
         )
         return index_of(self._number, index) if ranged and type(index) is int and index >= 0 else index
+
+    def _own_index(self, index: int | None, what: str) -> int | None:
+        """`index`, checked. Of one that a call about the whole table gave, a partition takes its own."""
+        if isinstance(index, GroupIndexes) and self._all is not None:
+            return index.at(self._all.group(self._number))
+        return check_count(index, what)
 
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values in the columns by which the table is divided.
@@ -233,7 +242,7 @@ class Table:
             What new columns have in rows that are there, and in those written without them. None: null.
         exist_ok
             Pass over all that is so already, so that several programs may ask for the same whenever they start. On a table of
-            ``create_table(exist_ok=True)`` that is also what was so once, in the order of the calls. Without it only new columns are
+            ``create_table(exist_ok=True)`` that is also what was done once, in the order of the calls. Without it only new columns are
             passed over that somebody has added just so.
 
         Returns
@@ -250,28 +259,20 @@ class Table:
             raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
         Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
-        present, made = self._present(), 0
-        replay = self._replay = self._replay or Replay(self.info.id)
-        while True:
-            if exist_ok:
-                present = present if present.id <= replay.reached else with_history(self._database, present)
-                left, made = replay.left_to_do(present, wanted)
-            else:
-                left = not_added(present, wanted)
-            is_abreast = max(replay.reached, present.origin) == present.id
-            if left is None:
-                break
+        present, replay = self._present(), self._replay
+        remaining = not_added if not exist_ok else left_to_do if replay is None else replay.take
+        while (left := remaining(present, wanted)) is not None:
             change = alteration_of(present, left)
             try:
-                present = self._backend.alter_table(present, change)
+                before, present = present, self._backend.alter_table(present, change)
+                if replay is not None:
+                    replay.note(before, present)
                 break
             except UsageError:
                 refused, present = present, self._present()
                 if present.id == refused.id:
                     raise
                 # Another one was faster, and may have asked for the same.
-        if made or is_abreast:
-            replay.reached = made or present.id
         self._know(present)
         return 0 if present.lineage is None else present.lineage.since
 
@@ -280,7 +281,7 @@ class Table:
         present = self._backend.find(self.name)
         if present is None or not present.is_same_table(self.info):
             raise table_dropped(self.name)
-        return present
+        return present if self._replay is None else self._replay.complete(present)
 
     def write(self, data: object, *, if_absent: bool = False) -> int:
         """Upsert rows: a row replaces the one with the same key; of equal keys in a batch the last counts.
@@ -325,7 +326,7 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
-        writer = self._writer if self._whole_backend is None or self._is_small_and_own(data) else None
+        writer = self._writer_of(data)
         if writer is not None and isinstance(data, pa.RecordBatch):
             try:
                 index = writer.write(data, ANSWER_TIMEOUT_S)
@@ -355,10 +356,14 @@ class Table:
         return rows
 
     def _is_stray(self, rows: pa.RecordBatch) -> bool:
-        return self._whole_backend is not None and self._whole_backend.numbers(self.whole, [rows])[0] != self._number
+        return self._divider is not None and self._divider.numbers(self.whole, [rows])[0] != self._number
 
-    def _is_small_and_own(self, data: object) -> bool:
-        return (rows := self.plain[1].rows_of(data)) is not None and not self._is_stray(rows)
+    def _writer_of(self, data: object) -> TableWriter | None:
+        """The short ways, unless nobody has seen that `data` is this partition's."""
+        if self._divider is None:
+            return self._writer
+        rows = self.plain[1].rows_of(data)
+        return None if rows is None or self._is_stray(rows) else self._writer
 
     def _keep_order(self) -> None:
         """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
@@ -397,7 +402,7 @@ class Table:
             conditions = [absence(info, rows)]
             try:
                 written = self._backend.change([TableChange(EntryKind.WRITE, info, rows)], conditions)
-                index = outcome_if(written, conditions)
+                index = following(index, outcome_if(written, conditions))
             except Exception as error:
                 error.add_note(at_batch(number, self.name))
                 raise
@@ -419,7 +424,8 @@ class Table:
     def write_async(self, data: object) -> Future[int]:
         """Upsert the rows of `data`, all of them at one index, without waiting for it.
 
-        Small writes to a table without merge operators that are under way together may share an entry and its index.
+        Small writes to a table without merge operators that are under way together may share an entry and its index. It waits for
+        those under way through a `Table` from before or after an `alter`, to keep their order.
 
         Parameters
         ----------
@@ -447,7 +453,7 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
-        writer = self._writer if self._whole_backend is None or self._is_small_and_own(data) else None
+        writer = self._writer_of(data)
         if writer is not None and (future := writer.write_async(data)) is not None:
             return future
         batch = one_batch(rows_for(info, data))
@@ -588,7 +594,7 @@ class Table:
                     row = self._near.get_row(info, names, spelled, known)
                 if row is not False:
                     return row
-        check_count(at_index, "at_index")
+        at_index = self._own_index(at_index, "at_index")
         keys, index = self._keys([key]), 0
         if with_index:
             rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
@@ -625,7 +631,7 @@ class Table:
             the key columns too, which a row that exists never has.
         """
         check_consistency(consistency)
-        check_count(at_index, "at_index")
+        at_index = self._own_index(at_index, "at_index")
         wanted = self._many_keys(keys)
         if wanted.num_rows == 0:
             return pa.RecordBatch.from_pylist([], self.info.lookup_schema)
@@ -676,7 +682,8 @@ class Table:
         UsageError
             If a column is unknown, the filter does not fit, or a bound does not fit the key.
         """
-        info = self._as_at(check_count(at_index, "at_index"))
+        at_index = self._own_index(at_index, "at_index")
+        info = self._as_at(at_index)
         known = key_bounds(filter, info.key_schema) if isinstance(filter, pc.Expression) else None
         if known is not None:
             filter = None  # noqa: A001  (it is a range of keys and nothing else, and so it fits)
@@ -705,7 +712,7 @@ class Table:
         info = self.info
         if index is None or info.lineage is None or index >= info.lineage.since or self.whole.partitioning is not None:
             return info
-        return at_entry(with_history(self._database, info), index)
+        return at_entry(info, index)
 
     def changes(
         self,
@@ -790,7 +797,7 @@ class Table:
         for index, what in ((since, "since"), (until, "until")):
             if isinstance(index, Mapping):
                 raise UsageError(f"table {info.name!r} has no partitions: {what} is one index, not {index!r:.200}")
-        bounds = cast(int | None, since), cast(int | None, until)
+        bounds = self._own_index(cast(int | None, since), "since"), self._own_index(cast(int | None, until), "until")
         request = ChangesRequest((info,), *bounds, timeout_s, bool(snapshot), before=bool(before))
         return Changes(self._backend, info, request)
 
@@ -815,7 +822,7 @@ class Table:
         """
         from marble.database.dataset import TableDataset  # pyarrow.dataset takes a while to load
 
-        check_count(at_index, "at_index")
+        at_index = self._own_index(at_index, "at_index")
         check_consistency(consistency)
 
         def scan(columns: Sequence[str] | None, filter: pc.Expression | None) -> Scan:  # noqa: A002

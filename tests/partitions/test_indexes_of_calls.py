@@ -95,6 +95,17 @@ def test_that_of_a_write_is_one_of_its_partition(table: marble.Table) -> None:
     assert table.partition(table.partition_of(0)).get(0, at_index=index) == {"id": 0, "name": "new0"}
 
 
+def test_a_partition_takes_its_own_of_those_of_a_write(db: marble.Database, table: marble.Table) -> None:
+    part, index = table.partition(table.partition_of(KEYS - 1)), table.write(ALL)
+    table.write(rows(KEYS - 1, KEYS, "later"))
+    assert [batch.num_rows for batch in part.changes(index, timeout_s=0)] == [1]
+    assert part.get(KEYS - 1, at_index=index) == ALL.to_pylist()[-1]
+    keys = [*range(-4, 0), *range(100, 104)]
+    index = table.write(pa.Table.from_batches(rows(key, key + 1) for key in keys), if_absent=True)
+    for key in keys:
+        require(db, table, key, index)
+
+
 def test_a_partition_of_a_dropped_table_says_so(tmp_path: Path) -> None:
     with marble.open(tmp_path / "data") as db:
         part = db.create_table("t", SCHEMA, ["id"], partitions=1).partition(0)

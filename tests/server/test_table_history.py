@@ -37,6 +37,8 @@ def db(request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster]) -> 
         [{"rename": {"a": "b"}}, {"rename": {"b": "c"}}, *FILLING],
         [{"widen": {"a": pa.large_string()}}, {"rename": {"a": "c"}}],
         [{"add": {"b": TEXT}}, {"drop": ["b"]}, {"drop": ["a"]}, {"add": {"a": TEXT}}],
+        [{"add": {"b": TEXT}}, {"rename": {"b": "c"}}, {"drop": ["c"]}],
+        [{"add": {"b": TEXT}}, {"drop": ["b"]}, {"add": {"b": pa.large_string()}}],
     ],
 )
 def test_lines_that_stay_in_a_program_leave_the_table_as_it_is(db: Database, lines: list[dict[str, Any]]) -> None:
@@ -53,15 +55,25 @@ def test_lines_that_stay_in_a_program_leave_the_table_as_it_is(db: Database, lin
         once.alter(**line)
         row = dict.fromkeys(once.schema.names, "kept") | {"id": 1}
         start("released", known, index=["a"]).write(row)
+        start("released", known - 1)  # A worker of the release before starts again.
         again = start("released", known, index=["a"])
         assert (again.schema, again.get(1)) == (once.schema, row)
     assert start("at_once", len(lines)).schema == once.schema
 
 
+def test_a_drop_that_found_nothing_spares_the_column_that_got_the_name_later(db: Database) -> None:
+    for start in range(2):
+        table = db.create_table("t", pa.schema({"id": pa.int64(), "a": TEXT}), ["id"], exist_ok=True)
+        table.alter(drop=["b"], exist_ok=True)
+        table.alter(rename={"a": "b"}, exist_ok=True)
+        table.write({"id": start, "b": "kept"})
+    assert table.get(0) == {"id": 0, "b": "kept"}
+
+
 def test_a_past_state_is_asked_for_by_the_names_of_then(db: Database) -> None:
     table = db.create_table("past", pa.schema([("id", pa.int64()), ("a", TEXT)]), ["id"])
     index = table.write([{"id": 1, "a": "x"}, {"id": 2, "a": "y"}])
-    for line in ({"rename": {"a": "c"}}, *FILLING):
+    for line in ({"rename": {"a": "c"}}, *FILLING[:2]):
         table.alter(**line)
     scan = table.scan(["a"], pc.field("a") == "y", at_index=index)
     assert (scan.schema.names, scan.to_table().to_pylist()) == (["a"], [{"a": "y"}])
