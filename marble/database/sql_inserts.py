@@ -34,9 +34,9 @@ from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
 from marble.errors import REFUSALS, ConditionError, OutcomeUnknownError, UsageError
-from marble.lsm.view import expired_rows
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
+from marble.model.schema import expired_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import expired_until
 from marble.sql.calls import begin_change

@@ -25,8 +25,7 @@ import pyarrow.compute as pc
 from marble._core.lsm import Reader
 from marble.lsm.files import Compression, TableFile, Versions
 from marble.lsm.levels import Levels
-from marble.lsm.view import expired_rows
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
 
 _MIB: Final = 1024 * 1024

@@ -38,10 +38,10 @@ from marble.lsm.files import TableFile, Versions
 from marble.lsm.indexes import IndexShape, MemoryIndex, entries_for, keys_in, shapes_of
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.levels import Levels
-from marble.lsm.view import TableView, expired_rows
+from marble.lsm.view import TableView
 from marble.model.alteration import mapping
 from marble.model.requests import EntryRanges
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, expired_rows
 from marble.model.table_options import expired_until
 
 _log = logging.getLogger("marble.lsm")

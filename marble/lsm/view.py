@@ -24,7 +24,7 @@ from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
 from marble.model.batches import Batches, first_rows
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.requests import EntryRanges
-from marble.model.schema import TableInfo, with_dictionaries
+from marble.model.schema import TableInfo, expired_rows, with_dictionaries
 from marble.model.selection import filter_rows, take_rows
 from marble.model.whole_numbers import is_float_of, unfit, whole_max
 
@@ -314,13 +314,6 @@ def here(name: str, span: KeySpan, keys: KeyRange) -> KeyRange:
         return NOTHING if span.closed else keys
     span.check_read(name, keys.lower, keys.upper)
     return keys
-
-
-def expired_rows(batch: pa.RecordBatch, info: TableInfo, until: int) -> pa.BooleanArray:
-    """Which rows' time to live is over. A row without a time stays."""
-    times = batch.column(info.options.ttl_column)
-    plain = times.view(pa.int32() if times.type.bit_width == 32 else pa.int64())
-    return pc.fill_null(pc.less_equal(plain, pa.scalar(until, pa.int64())), False)
 
 
 def living_filter(info: TableInfo, until: int) -> pc.Expression:

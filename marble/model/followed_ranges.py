@@ -70,7 +70,7 @@ class FollowedRanges:
         """
         begun: list[Begin] = []
         batch = next(iter(step.batches.values()), None)
-        self._check_not_restored(number, step.index if step.index or batch is None else batch[INDEX][0].as_py())
+        self._check_not_restored(number, step.index or (None if batch is None else pc.max(batch[INDEX]).as_py()))
         self.positions[number] = step.index
         if step.index is None and step.span is not None:
             assert ranges is not None

@@ -224,6 +224,13 @@ class TableInfo:
         return (self.key, self.options) == (tuple(key), options) and bool(self.schema.equals(schema))
 
 
+def expired_rows(batch: pa.RecordBatch, info: TableInfo, until: int) -> pa.BooleanArray:
+    """Which rows' time to live is over. A row without a time stays."""
+    times = batch.column(info.options.ttl_column)
+    plain = times.view(pa.int32() if times.type.bit_width == 32 else pa.int64())
+    return pc.fill_null(pc.less_equal(plain, pa.scalar(until, pa.int64())), False)
+
+
 def with_dictionaries(schema: pa.Schema, columns: Iterable[str]) -> pa.Schema:
     """`schema` with dictionaries in place of the texts of these columns."""
     for name in columns:

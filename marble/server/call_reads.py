@@ -24,9 +24,9 @@ from marble.fast_path._replicator import Replicator
 from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
-from marble.lsm.view import TableView, expired_rows, here
+from marble.lsm.view import TableView, here
 from marble.model.requests import ScanRequest
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
 from marble.node.held_reads import holding
 from marble.node.local import LocalBackend
