@@ -20,9 +20,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.aio.calls import Calls
+from marble.client.changes import is_too_old
 from marble.database import Changes
 from marble.errors import UsageError
-from marble.model.changes import INDEX, NOT_KEPT
+from marble.model.changes import INDEX
 from marble.model.selection import filter_rows
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -273,7 +274,7 @@ class Listener:
                         if not await self._news(shared):
                             break
                     except UsageError as error:
-                        if not self._snapshot or NOT_KEPT not in str(error):
+                        if not self._snapshot or not is_too_old(error):
                             raise
                         shared = await self._join_another()
                     continue

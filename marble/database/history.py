@@ -82,7 +82,7 @@ class Replay:
             return None
         # A column that got its name after the last call is not the one that this call knows.
         renamed = {present_name(table, name) for name in ahead[0].schema.names} - {*ahead[0].schema.names}
-        left = replace(left, drop=[name for name in left.drop if name not in renamed]) if renamed else left
+        left = replace(left, drop=[name for name in left.drop if name not in renamed])
         return None if wanted.drop and not (left.add or left.drop or left.rename or left.widen) else left
 
     def note(self, before: TableInfo, made: TableInfo) -> None:

@@ -176,9 +176,8 @@ class Transaction:
         info, plain = self._table(table)
         change = addition(info, key, numbers, plain)
         before = self._check(info)
-        if not (self._conditions and _demands_row(self._conditions[-1], change)) and not self._has_written(
-            before, change
-        ):
+        is_demanded = bool(self._conditions) and _demands_row(self._conditions[-1], change)
+        if not is_demanded and not self._has_written(before, change):
             self._conditions += conditions_of(info, key, plain)
         self._add(change)
 

@@ -53,8 +53,8 @@ class FollowedRanges:
         self.positions = dict(positions)
         self._ends: dict[int, bytes] = {}
         """Up to which key a state counts that is on its way, where it has keys that others have given since."""
-        self._last = {number: index for number, index in positions.items() if index and index > HANDED_OVER}
-        """Some index of each partition that has given one."""
+        self._first_seen = {number: index for number, index in positions.items() if index and index > HANDED_OVER}
+        """The first index of each partition that has given one."""
 
     def first(self) -> list[Begin]:
         """Whom to follow at first."""
@@ -82,7 +82,7 @@ class FollowedRanges:
         return batch if batch is None or end is None else _before(batch, end), begun
 
     def _check_not_restored(self, number: int, index: int | None) -> None:
-        if index and index > HANDED_OVER and is_restored(self._last.setdefault(number, index), index):
+        if index and index > HANDED_OVER and is_restored(self._first_seen.setdefault(number, index), index):
             raise UsageError(
                 "the cluster was restored, and its ranges of keys split anew: follow the table again, with snapshot=True"
             )

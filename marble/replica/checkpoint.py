@@ -142,8 +142,12 @@ class Checkpoints:
 
     def snapshots_us(self, name: str, groups: Collection[int]) -> int:
         """`marble.replica.past.latest_snapshot_us` of the checkpoint `name`; 0 if it is gone."""
-        with self._lock:
-            return latest_snapshot_us(self._files.below(f"{CHECKPOINTS}/{name}"), groups) if name in self._kept else 0
+        try:
+            return latest_snapshot_us(self._files.below(f"{CHECKPOINTS}/{name}"), groups)
+        except FileNotFoundError:
+            if name in self._kept:
+                raise
+            return 0  # Who reads it will hear of that.
 
     def drop(self, name: str) -> None:
         """The checkpoint is needed no longer. Idempotent."""

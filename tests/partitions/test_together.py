@@ -318,6 +318,18 @@ def test_a_position_holds_for_one_table_and_for_several(
         assert sum(batches["offsets"].num_rows for batches in together) == len(CUSTOMERS)
 
 
+def test_a_table_that_is_made_anew_in_the_same_partitions_leaves_no_follower_its_former_rows(
+    db: marble.Database, orders: marble.Table, offsets: marble.Table
+) -> None:
+    fill(orders, offsets)
+    with orders.changes() as changes:
+        position = changes.index
+    db.drop_table("orders")
+    anew = db.create_table("orders", ORDERS, ["customer", "id"], together_with=offsets)
+    kinds = [kind for batch in anew.changes(position, timeout_s=0) for kind in batch["_marble_operation"].to_pylist()]
+    assert kinds == ["delete_range"] * anew.partitions
+
+
 def test_on_a_loop(place: Path) -> None:
     async def main() -> None:
         async with marble.aio.open(place) as db:
