@@ -8,6 +8,7 @@ A repository has, below its place:
   the last backup has of it from the same data directory is not brought again. All others, which are small, come with each backup.
 
 Rule 1: a backup that is taken out becomes the directory that `marble backup` would have made of the same nodes then, verified as that is.
+Rule 2: what backups share is read again once in `SCRUB_S`, or damage of one file would spoil all that come.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import logging
 import os
 import re
 import secrets
+import time
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,6 +59,9 @@ FILES: Final = "files"
 
 UNUSED_S: Final = 86_400.0
 """A file that no backup has is removed when it is older: a backup that is being made may have brought it."""
+
+SCRUB_S: Final = 7 * 86_400
+"""Each file has a moment of its own in this time, so that no backup reads all of them."""
 
 CONTENT: Final = re.compile(rf"{contents.DIRECTORY}/[0-9a-f]{{8}}-[0-9a-f]{{32}}\.arrow")
 SEGMENT: Final = re.compile(rf"{segment.DIRECTORY}/\d{{16}}\.arrows")
@@ -162,7 +168,7 @@ class Repository:
         Errors are those of `marble.commands.backup.backup`.
         """
         known = self.backups()
-        taken = _Taken(self, self._sizes(FILES), known[-1].given if known else (), told)
+        taken = _Taken(self, self._sizes(FILES), known[-1] if known else None, told)
         moment_us = record_cluster(cluster, taken.begin)
         now = datetime.datetime.now(datetime.UTC)
         made = Backup(f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6), tuple(taken.given), moment_us)
@@ -315,12 +321,14 @@ def _decode(name: str, found: Mapping[str, Any]) -> Backup:
 class _Taken:
     """Takes what nodes give into a repository, as far as that has it not; see `marble.replica.cluster_backup.Take`."""
 
-    def __init__(self, repository: Repository, there: dict[str, int], before: Sequence[Given], told: Progress) -> None:
+    def __init__(self, repository: Repository, there: dict[str, int], last: Backup | None, told: Progress) -> None:
         self.given: list[Given] = []
         self.new_bytes = 0
         self._repository = repository
         self._there = there
-        self._before = {each.owner: each.files for each in before if each.owner}
+        self._before = {} if last is None else {each.owner: each.files for each in last.given if each.owner}
+        now_s = time.time()
+        self._due = {name for name in there if last is not None and _is_due(name, last.made_us / 1e6, now_s)}
         self._told = told
 
     def begin(self) -> Take:
@@ -349,10 +357,10 @@ class _Taken:
         """A file of a node, of which the parts `known` are there already."""
         name = path.rpartition("/")[2]
         named_by_content = CONTENT.fullmatch(path) is not None
-        if named_by_content and self._there.get(name) == nbytes:
-            return ((name, nbytes),)
+        if named_by_content:
+            known = ((name, nbytes),)
         begin = sum(length for _, length in known)
-        if begin > nbytes or any(self._there.get(stored) != length for stored, length in known):
+        if begin > nbytes or not self._has(share, path, known):
             known, begin = (), 0
         if begin == nbytes:
             return known
@@ -363,6 +371,36 @@ class _Taken:
         self._there[stored] = nbytes - begin
         self.new_bytes += nbytes - begin
         return (*known, (stored, nbytes - begin))
+
+    def _has(self, share: Share, path: str, parts: Parts) -> bool:
+        """Whether `parts`, with which a file of a node begins, are there, and sound if it is their turn (Rule 2)."""
+        begin = 0
+        for stored, nbytes in parts:
+            if self._there.get(stored) != nbytes:
+                return False
+            if stored in self._due:
+                offsets = range(0, nbytes, PIECE_BYTES)
+                found = _hash(self._repository.read(stored, at, min(PIECE_BYTES, nbytes - at)) for at in offsets)
+                self._due.remove(stored)
+                if found not in stored and found != _hash(_pieces(share, path, begin, begin + nbytes, None)):
+                    logger.warning("%s/%s/%s is damaged, and is brought anew", self._repository.place, FILES, stored)
+                    del self._there[stored]
+                    return False
+            begin += nbytes
+        return True
+
+
+def _is_due(stored: str, last_s: float, now_s: float) -> bool:
+    """Whether the moment of this file has come since the last backup."""
+    own_s = zlib.crc32(stored.encode())
+    return (last_s + own_s) // SCRUB_S != (now_s + own_s) // SCRUB_S
+
+
+def _hash(pieces: Iterable[bytes | memoryview]) -> str:
+    hashed = Xxh3Name()
+    for piece in pieces:
+        hashed.update(piece)
+    return hashed.name()
 
 
 def _pieces(share: Share, path: str, begin: int, end: int, name: str | None) -> Iterator[bytes | memoryview]:

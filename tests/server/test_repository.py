@@ -187,6 +187,35 @@ def test_damage_in_a_repository_is_found_and_spoils_no_other_backup(
     assert "back up into a new place" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("snapshot_distance", [1, 10_000], ids=["a table's file", "the log"])
+def test_a_damaged_file_that_backups_share_is_brought_anew_when_its_turn_comes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, snapshot_distance: int
+) -> None:
+    place, source = tmp_path / "kept", tmp_path / "db"
+    for value in "ab":
+        with marble.open(source, snapshot_distance=snapshot_distance) as db:
+            db.create_table(value, SCHEMA, ["k"]).write(rows(value * 300, ROWS))
+        backup(source, f"file://{place}")
+    monkeypatch.setattr(repository, "SCRUB_S", 0.001)
+    backup(source, f"file://{place}")
+    assert "damaged" not in caplog.text
+    largest = max(Repository(place).backups()[-1].stored, key=stored(place).get)
+    with (place / FILES / largest).open("r+b") as file:
+        file.seek(100_000)
+        file.write(b"damage")
+    assert main(["verify", str(place)]) == 1
+    backup(source, f"file://{place}")
+    assert f"{largest} is damaged" in caplog.text
+    assert main(["verify", str(place)]) == 0
+
+
+def test_each_file_has_one_turn_a_week_and_no_backup_has_many() -> None:
+    names, hours = [f"{number:032x}.arrow" for number in range(1000)], range(1_700_000_000, 1_700_604_800, 3600)
+    due = [[name for name in names if repository._is_due(name, last_s, last_s + 3600)] for last_s in hours]
+    assert sorted(name for each in due for name in each) == names
+    assert max(map(len, due)) < 25
+
+
 def test_survivors_go_into_no_repository(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["backup", "grpc://127.0.0.1:1", f"file://{tmp_path}/kept", "--survivors"]) == 2
     assert "not into a repository" in capsys.readouterr().err
