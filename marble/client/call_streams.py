@@ -12,12 +12,14 @@ import contextlib
 import logging
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from typing import Final
 
 import pyarrow.flight as fl
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.runtime import forks
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
@@ -44,7 +46,7 @@ _log = logging.getLogger("marble.client")
 
 
 class CallStreams:
-    """Those of one client. Thread-safe.
+    """Those of one client. They end when it is closed or collected. Thread-safe.
 
     Parameters
     ----------
@@ -61,6 +63,9 @@ class CallStreams:
         self._places: dict[str, _Place] = {}
         self._threads: list[threading.Thread] = []
         self._closed = False
+        self.forsaken = False
+        """Whether the `Database` is gone that could close them. Its tables may be in use still."""
+        weakref.finalize(self, _cancel, self._places).atexit = False
 
     def at(self, endpoint: str, connected: bool = False) -> CallStream | None:
         """The stream to the node at `endpoint`; None if it takes none, or not in time. `connected`: only if there is one already."""
@@ -149,6 +154,12 @@ class _Place:
         self.lock = threading.Lock()
         self.stream: CallStream | None = None
         self.without_until = 0.0
+
+
+def _cancel(places: dict[str, _Place]) -> None:
+    for place in () if forks.is_grpc_lost() else places.values():
+        if place.stream is not None:
+            place.stream.cancel()
 
 
 def _hear(stream: CallStream, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> None:

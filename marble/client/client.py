@@ -219,7 +219,13 @@ class RemoteBackend:
             self._own_calls.close()  # Small calls name their group, which it knows by `share` alone.
             refresh = None  # It looks around only when none of its nodes can help.
         self._watchdog = StreamWatchdog(
-            self._tracker, self._clients, self._closed, self._open_puts, refresh, self._own_calls.silent
+            self._tracker,
+            self._clients,
+            self._closed,
+            self._open_puts,
+            refresh,
+            self._own_calls.silent,
+            lambda: self._call_streams.forsaken,
         )
 
     def _call_on(self, streams: CallStreams) -> None:
@@ -1149,7 +1155,10 @@ def connect(
         If `url` is not of that form, or a file is not what it should be.
     """
     options = ClientOptions(timeout_s, credentials_for(url, token, token_file, tls_ca, tls_cert, tls_key))
-    return Database(RemoteBackend(parse_url(url), options))
+    backend = RemoteBackend(parse_url(url), options)
+    database = Database(backend)
+    weakref.finalize(database, setattr, backend._own_calls, "forsaken", True)
+    return database
 
 
 _live: weakref.WeakSet[RemoteBackend] = weakref.WeakSet()

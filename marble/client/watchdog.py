@@ -4,8 +4,8 @@ Rule 1: a node that is slow is waited for; one that does not even say that it is
 what it is sent and answers nothing, which no deadline of a call that may take its time notices soon.
 Rule 2: writes wait for who leads. One that does no longer passes them on, perhaps to somebody who is gone: who leads is looked up anew.
 
-One thread ("marble-client-watch") looks after all clients of a process, and their partitions, from the first `start` to the last `join`. It
-waits for nobody: nodes are asked by a thread that ends with the answers ("marble-client-probe").
+One thread ("marble-client-watch") looks after all clients of a process, and their partitions, from the first `start` until the last has
+been closed or collected. It waits for nobody: nodes are asked by a thread that ends with the answers ("marble-client-probe").
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import math
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -68,6 +69,8 @@ class StreamWatchdog:
         Called every `REFRESH_S`: asks which nodes there are. None: somebody else does.
     silent
         Gives the streams of calls on which answers are owed for long, and to which nodes they lead.
+    is_forsaken
+        Whether nobody can close the client any more. Idle writes then leave their streams, which would keep it from being collected.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class StreamWatchdog:
         puts: Callable[[], Sequence[WriteStream]],
         refresh: Callable[[], None] | None,
         silent: Callable[[], Sequence[tuple[str, CallStream]]],
+        is_forsaken: Callable[[], bool],
     ) -> None:
         self._tracker = tracker
         self._clients = clients
@@ -85,6 +89,7 @@ class StreamWatchdog:
         self._puts = puts
         self._refresh = refresh
         self._silent = silent
+        self._is_forsaken = is_forsaken
         self._lock = threading.Lock()
         self._waits: dict[fl.FlightStreamReader, _Wait] = {}
         self._failures = CurrentFailures()
@@ -149,6 +154,8 @@ class StreamWatchdog:
             if wait.deadline <= now:
                 reader.cancel()
         puts = self._puts()
+        for put in puts if self._is_forsaken() else ():
+            put.rest()
         self._due = min([self._due, *(put.expire(now) for put in puts)])
         if self._probe is None and (questions := self._questions(now, waits, puts)):
             with self._lock:
@@ -227,7 +234,7 @@ class _Rounds:
     def forget(self) -> None:
         """Begin without any, as a forked child does."""
         self._lock = threading.Lock()
-        self._watchdogs: set[StreamWatchdog] = set()
+        self._watchdogs: weakref.WeakSet[StreamWatchdog] = weakref.WeakSet()
         self._running: tuple[threading.Thread, threading.Event] | None = None
 
     def add(self, watchdog: StreamWatchdog) -> None:
@@ -262,6 +269,9 @@ class _Rounds:
         """For how long nothing is due after that."""
         with self._lock:
             watchdogs = [*self._watchdogs]
+            if not watchdogs and self._running is not None:
+                self._running[1].set()
+                self._running = None
         now, used_s = time.monotonic(), time.thread_time()
         due = min((watchdog.look(now) for watchdog in watchdogs), default=math.inf)
         pause_s = (time.thread_time() - used_s) / SHARE_MAX

@@ -37,7 +37,8 @@ def connect(
     Returns
     -------
     Database
-        To be closed, or used with ``with``. To a cluster nothing is sent before the first call.
+        To be closed, or used with ``with``; else it ends when it and its tables have been collected. To a cluster nothing is sent before
+        the first call.
 
     Raises
     ------

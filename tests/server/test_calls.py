@@ -565,3 +565,40 @@ def test_nothing_is_left_of_a_connection_that_was_closed(shared: Cluster) -> Non
     command = [sys.executable, "-P", "-c", CLOSED, "grpc://" + shared.config.endpoints[shared.leader()]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout == "0\n", done.stderr
+
+
+FORGOTTEN = """
+import gc, os, sys, threading, marble, pyarrow as pa
+def used():
+    gc.collect()
+    return len(os.listdir("/proc/self/fd")), threading.active_count()
+def wait_until(holds):
+    for _ in range(400):
+        if holds() or threading.Event().wait(0.05):
+            return
+    sys.exit(f"{used()} are in use: {threading.enumerate()}")
+url, name, partitions = sys.argv[1], sys.argv[2], int(sys.argv[3]) or None
+with marble.connect(url) as db:
+    db.create_table(name, pa.schema([("k", pa.int64())]), ["k"], partitions=partitions).write({"k": 0})
+before = used()
+kept = marble.connect(url).table(name)
+kept.write({"k": 0})
+with_one = used()
+for k in range(1, 9):
+    marble.connect(url).table(name).write_async({"k": k})
+    assert marble.connect(url).table(name).get(0)
+    gc.collect()
+wait_until(lambda: used()[1] <= with_one[1] + 4 and kept.count_rows() == 9)
+kept.write({"k": 9})
+print(kept.count_rows())
+del kept
+wait_until(lambda: used() <= (before[0], 1) and threading.active_count() == 1)
+"""
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+def test_a_connection_that_nobody_closes_ends_with_its_last_table_and_write(shared: Cluster, partitions: int) -> None:
+    url = "grpc://" + shared.config.endpoints[shared.leader()]
+    command = [sys.executable, "-P", "-c", FORGOTTEN, url, f"forgotten_{partitions}", str(partitions)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    assert (done.stdout, done.stderr) == ("10\n", "")

@@ -193,6 +193,11 @@ class WriteStream:
             self._client = None
         return True
 
+    def rest(self) -> None:
+        """Leave the stream of calls until the next write, if nothing is under way."""
+        with self._lock:
+            self._sleep(leave_line=True)
+
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""
         if now >= self._alone_until:
