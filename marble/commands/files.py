@@ -161,19 +161,27 @@ def _without_nan(value: object) -> object:
 
 def as_python(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """The values of `column`; times that Python's own types cannot hold, such as those of nanoseconds, as text."""
-    spoken = with_leaves(column.type, lambda type_: pa.string() if _is_finer(type_) else type_)
     try:
-        return (column.cast(loosened(spoken)) if spoken != column.type else column).to_pylist()  # type: ignore[no-any-return]
+        return _with_texts(column, _is_finer).to_pylist()  # type: ignore[no-any-return]
     except (ValueError, OverflowError):
-        return column.cast(loosened(with_leaves(column.type, _without_times))).to_pylist()  # type: ignore[no-any-return]
+        return _with_texts(column, pt.is_temporal).to_pylist()  # type: ignore[no-any-return]
+
+
+def _with_texts(column: pa.Array, is_meant: Callable[[pa.DataType], bool]) -> pa.Array:
+    """`column` with text in place of some kinds of times. Moments within lists and structs are written in UTC."""
+
+    def is_local(type_: pa.DataType) -> bool:
+        return is_meant(type_) and getattr(type_, "tz", None) not in (None, "UTC")
+
+    if is_local(column.type):
+        return _local_times(column)
+    in_utc = with_leaves(column.type, lambda type_: pa.timestamp(type_.unit, "UTC") if is_local(type_) else type_)
+    spoken = with_leaves(in_utc, lambda type_: pa.string() if is_meant(type_) else type_)
+    return column if spoken == column.type else column.cast(loosened(in_utc)).cast(loosened(spoken))
 
 
 def _is_finer(type_: pa.DataType) -> bool:
     return getattr(type_, "unit", None) == "ns" and not pt.is_duration(type_)
-
-
-def _without_times(type_: pa.DataType) -> pa.DataType:
-    return pa.string() if pt.is_temporal(type_) else type_
 
 
 def _plain_value(value: Any) -> object:

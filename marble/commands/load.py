@@ -6,6 +6,7 @@ nobody could say which were added already.
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -54,6 +55,8 @@ def load(
         raise UsageError(f"table {name!r} adds rows up, so that a load run again would count twice: use Table.write")
     if table is not None:
         _check_types(table, hints)
+    if table is not None and table.info.lineage is not None:
+        hints = dataclasses.replace(hints, defaults=table.info.lineage.defaults)
     progress = _Progress(name)
     untyped: Sequence[str] = ()
     try:

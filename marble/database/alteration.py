@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
+from marble.database.python_values import array_of
 from marble.errors import UsageError
 from marble.model.alteration import Alteration, altered, is_wider
 from marble.model.schema import TableInfo, check_columns, nearest, shown
@@ -211,6 +212,4 @@ def _default(value: object, type_: pa.DataType) -> pa.Array:
     if isinstance(value, pa.Scalar):
         # Python has no values for nanoseconds.
         value = value if value.type == type_ else value.as_py()
-    if isinstance(value, float) and pa.types.is_integer(type_):
-        return pa.array([value]).cast(type_)  # Else 1.5 would be cut to 1 without a word.
-    return pa.array([value], type_)
+    return array_of([value], type_)

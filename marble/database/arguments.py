@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, time
 from typing import Any, Final
 from uuid import UUID
 
 import pyarrow as pa
-import pyarrow.types as pt
 
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
-from marble._core.small_batches import batch_of, column_of
+from marble._core.small_batches import batch_of
+from marble.database.frames import has_objects, of_frame
 from marble.database.indexes import GroupIndexes, is_integer
+from marble.database.python_values import array_of
 from marble.database.rows import conform_column, conform_keys, conform_rows
 from marble.database.values import is_text
 from marble.errors import UsageError
@@ -50,8 +50,6 @@ def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) ->
     pandas = sys.modules.get("pandas")
     if pandas is None or isinstance(data, pa.RecordBatch) or not isinstance(data, pandas.DataFrame):
         return data
-    from marble.database.frames import of_frame
-
     return of_frame(data, table)
 
 
@@ -77,11 +75,11 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
     for field in fields:
         name = field.name
         column = _column_of(table, field, [row.get(name) for row in rows])
-        columns.append(column if table.lineage is None else _with_default(column, name, rows, table.lineage.defaults))
+        columns.append(column if table.lineage is None else with_default(column, name, rows, table.lineage.defaults))
     return batch_of(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
 
 
-def _with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.RecordBatch) -> pa.Array:
+def with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.RecordBatch) -> pa.Array:
     """`column` with its default in the rows that do not name it. By Arrow: Python has no values for nanoseconds."""
     if not column.null_count or name not in defaults.schema.names:
         return column
@@ -138,6 +136,8 @@ def keys_for(table: TableInfo, plain: PlainTable, keys: object) -> pa.RecordBatc
 
 def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
     """`keys`, as `Table.get_many` takes them, as a batch of the table's key schema, which has no rows if there are none."""
+    if has_objects(keys):
+        keys = of_frame(keys.to_frame(table.key[0]).reset_index(drop=True) if keys.ndim == 1 else keys, table)
     if len(table.key) == 1 and (isinstance(keys, pa.Array | pa.ChunkedArray) or type(keys).__name__ == "Series"):
         column = pa.chunked_array([keys] if isinstance(keys, pa.Array) else keys)
         keys = pa.table([column], names=list(table.key))
@@ -183,35 +183,10 @@ def key_columns(table: TableInfo, rows: Sequence[tuple[object, ...]]) -> list[pa
 def _checked_column(table: TableInfo, field: pa.Field, values: Sequence[object]) -> pa.Array:
     """`values` of one column."""
     try:
-        return _key_column(values, field.type)
+        return array_of(values, field.type)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         noun = "key column" if field.name in table.key else "column"
         raise UsageError(f"table {table.name!r}: {noun} {field.name!r} must be {field.type}: {error}") from error
-
-
-def _key_column(values: Sequence[object], type_: pa.DataType) -> pa.Array:
-    """`values` as an array of `type_`. Raises `pyarrow.ArrowInvalid` for a value that `type_` cannot hold as it is."""
-    column = column_of(values, type_)
-    if column is not None:
-        return column
-    # PyArrow cuts 1.5 to 1 and a moment to its day without a word, and would so find, or delete, the row of another key.
-    if pt.is_date(type_):
-        for value in values:
-            if isinstance(value, datetime) and value.time() != time(0):
-                raise pa.ArrowInvalid(f"{value!r} is a moment and not a day")
-    elif pt.is_timestamp(type_):
-        for value in values:
-            if isinstance(value, datetime) and (value.tzinfo is None) != (type_.tz is None):
-                raise pa.ArrowInvalid(
-                    f"{value!r} has a time zone, and the column has none: give it without, value.replace(tzinfo=None)"
-                    if type_.tz is None
-                    else f"{value!r} has no time zone: say which moment it is, e.g. value.replace(tzinfo=datetime.timezone.utc)"
-                )
-        if _type_of(values) is not int:
-            pa.array(values).cast(type_)
-    elif (pt.is_integer(type_) or pt.is_temporal(type_)) and _type_of(values) is not int:
-        pa.array(values).cast(type_)
-    return pa.array(values, type_)
 
 
 def _key_row(table: TableInfo, key: object) -> tuple[object, ...]:

@@ -1,15 +1,19 @@
 """Rows of pandas DataFrames, whose types were mostly chosen by pandas: it has no integers beside missing values, and few that are narrow.
 
-Rule 1: a number stays the number that it is, or is refused.
+Rule 1: a number or a time stays what it is, or is refused.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+import sys
+from typing import Any, TypeGuard
 
 import pyarrow as pa
+import pyarrow.types as pt
 
-from marble.database.values import as_column, is_text
+from marble.database.python_values import array_of, check_held
+from marble.database.values import as_column, is_text, with_leaves
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 
@@ -21,13 +25,39 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     """
     where = f"table {table.name!r}"
     named = [name for name in frame.index.names if name in table.schema.names and name not in frame.columns]
+    frame = frame.reset_index(named) if named else frame
     try:
-        rows = pa.Table.from_pandas(frame.reset_index(named) if named else frame, preserve_index=False)
+        rows = pa.Table.from_pandas(frame, preserve_index=False)
     except (pa.ArrowException, TypeError) as error:
         raise UsageError(f"{where}: the DataFrame is no Arrow data: {'; '.join(map(str, error.args))}") from error
     fields = {field.name: field for field in table.schema}
-    columns = [
-        column if name not in fields or is_text(column.type) else as_column(column, fields[name], where)
-        for name, column in zip(rows.column_names, rows.columns, strict=True)
-    ]
+    columns = []
+    for place, (name, column) in enumerate(zip(rows.column_names, rows.columns, strict=True)):
+        if name in fields and _has_times(column.type) and has_objects(series := frame.iloc[:, place]):
+            column = _of_times(series, column, fields[name], where)
+        columns.append(column if name not in fields or is_text(column.type) else as_column(column, fields[name], where))
     return pa.table(columns, names=rows.column_names)
+
+
+def has_objects(data: object) -> TypeGuard[Any]:
+    """Whether `data` is a Series or a DataFrame of pandas with Python's objects in it, whose type PyArrow would guess."""
+    pandas = sys.modules.get("pandas")
+    if pandas is None or not isinstance(data, pandas.Series | pandas.DataFrame):
+        return False
+    return any(str(dtype) == "object" for dtype in ([data.dtype] if data.ndim == 1 else data.dtypes))
+
+
+def _has_times(type_: pa.DataType) -> bool:
+    return bool(with_leaves(type_, lambda leaf: pa.null() if pt.is_temporal(leaf) else leaf) != type_)
+
+
+def _of_times(series: Any, guessed: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:
+    """`guessed`, unless it has cut values of `series`: its type is that of the first, and never has nanoseconds."""
+    values = [None if missing else value for value, missing in zip(series, series.isna(), strict=True)]
+    with contextlib.suppress(pa.ArrowException):
+        check_held(values, guessed.type)
+        return guessed
+    try:
+        return pa.chunked_array([array_of(values, field.type)])
+    except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
+        raise UsageError(f"{where}: column {field.name!r} must be {field.type}: {error}") from error

@@ -145,6 +145,5 @@ def with_durations(found: pa.Table) -> pa.Table:
     for place, field in enumerate(found.schema):
         if pt.is_interval(field.type):
             with contextlib.suppress(OverflowError):
-                chunks = [durations(chunk) for chunk in found.column(place).chunks]
-                found = found.set_column(place, field.name, pa.chunked_array(chunks, pa.duration("us")))
+                found = found.set_column(place, field.name, durations(found.column(place).combine_chunks()))
     return found

@@ -109,14 +109,22 @@ def is_binary(type_: pa.DataType) -> bool:
 
 
 def durations(intervals: pa.Array) -> pa.Array:
-    """Intervals of days and nanoseconds as microseconds. Raises OverflowError for months, which have no length."""
+    """Intervals of days and nanoseconds as microseconds, or nanoseconds if they need these.
+
+    Raises OverflowError for months, which have no length, and for what is too long.
+    """
     parts = np.frombuffer(intervals.buffers()[1], [("months", "i4"), ("days", "i4"), ("ns", "i8")])
     parts = parts[intervals.offset : intervals.offset + len(intervals)]
     missing = intervals.is_null().to_numpy(zero_copy_only=False)
     if parts["months"][~missing].any():
         raise OverflowError("a month has no fixed length: give days")
-    lengths = parts["days"].astype("i8") * 86_400_000_000 + parts["ns"] // 1000
-    return pa.array(lengths, pa.int64(), mask=missing).cast(pa.duration("us"))
+    unit = "ns" if (parts["ns"][~missing] % 1000).any() else "us"
+    days = pa.array(parts["days"], pa.int64(), mask=missing)
+    ticks = parts["ns"] // (TICKS_PER_S["ns"] // TICKS_PER_S[unit])
+    try:
+        return pc.add_checked(pc.multiply_checked(days, 86_400 * TICKS_PER_S[unit]), ticks).cast(pa.duration(unit))
+    except pa.ArrowInvalid:
+        raise OverflowError("it is longer than a duration can be") from None
 
 
 def with_leaves(type_: pa.DataType, change: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:

@@ -178,3 +178,14 @@ def test_a_clients_key_in_the_environment_is_no_column(
     monkeypatch.setenv("MARBLE_KEY", "/somewhere/key.pem")
     (tmp_path / "a.csv").write_text("id,n\n1,1\n")
     assert run(capfd, "load", tmp_path / "db", "t", tmp_path / "a.csv", "--key", "id")[0] == 0
+
+
+def test_what_json_leaves_out_has_its_default(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with marble.open(tmp_path / "db") as db:
+        db.create_table("t", pa.schema([("id", pa.int64())]), ["id"]).alter(
+            add={"state": pa.string()}, default={"state": "new"}
+        )
+    (tmp_path / "a.json").write_text('{"id": 1}\n{"id": 2, "state": null}\n{"id": 3, "state": "old"}\n')
+    (tmp_path / "b.json").write_text('{"id": 4}\n')
+    assert run(capfd, "load", tmp_path / "db", "t", tmp_path / "a.json", tmp_path / "b.json")[0] == 0
+    assert [row["state"] for row in rows(tmp_path / "db")] == ["new", None, "old", "new"]

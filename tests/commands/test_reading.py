@@ -278,6 +278,39 @@ def test_quotes_that_a_backslash_marks(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize("block_chars", [3, 1 << 20])
+def test_a_file_with_doubled_quotes_keeps_its_backslashes_wherever_they_stand(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block_chars: int
+) -> None:
+    monkeypatch.setattr("marble.commands.reading.escapes.BLOCK_CHARS", block_chars)
+    rng = random.Random(1)
+    texts = [json.dumps({"dir": "C:\\tmp\\", "said": 'so "it", is'})]
+    texts += ["x" + "".join(rng.choices('\\\\"",;a \n', k=rng.randrange(8))) + "x" for _ in range(300)]
+    for some in (texts[at : at + 3] for at in range(0, len(texts), 3)):
+        out = io.StringIO()
+        csv.writer(out).writerows([("id", "text"), *enumerate(some)])
+        assert read(tmp_path, out.getvalue(), Hints(delimiter=","))["text"].to_pylist() == some
+
+
+@pytest.mark.parametrize(
+    ("type_", "last", "value"),
+    [
+        (pa.int64(), "1234567890123456789", 1234567890123456789),
+        (pa.uint64(), str(2**64 - 1), 2**64 - 1),
+        (pa.int64(), "007", 7),
+        (pa.binary(), "1a", b"\x1a"),
+    ],
+)
+def test_what_the_column_of_a_table_holds_is_no_slip(
+    tmp_path: Path, type_: pa.DataType, last: str, value: object
+) -> None:
+    data = "id,v\n" + "".join(f"{at},{each}\n" for at, each in enumerate([*range(10, 16), last]))
+    wanted = pa.schema([("id", pa.int64()), ("v", type_)])
+    assert read(tmp_path, data, wanted=wanted)["v"][-1].as_py() == value
+    with pytest.raises(UsageError, match="line 8, column 'v': 'total' is neither"):
+        read(tmp_path, data.replace(last, "total"), wanted=wanted)
+
+
 @pytest.mark.parametrize(
     ("data", "names"),
     [

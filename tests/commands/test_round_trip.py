@@ -124,3 +124,11 @@ def test_every_value_comes_back(tmp_path: Path, ending: str, table: pa.Table) ->
     found.validate(full=True)
     # NaN is unequal to itself, and written alike.
     assert found.equals(table) or repr(found.to_pylist()) == repr(table.to_pylist())
+
+
+@pytest.mark.parametrize("ending", ["csv", "json"])
+def test_nanoseconds_come_back_where_the_clocks_were_off_by_seconds(tmp_path: Path, ending: str) -> None:
+    moments = pa.array([1, 10**18 + 1], pa.timestamp("ns", "Africa/Monrovia"))
+    table = pa.table({"alone": moments, "listed": pa.ListArray.from_arrays([0, 1, 2], moments)})
+    write_file(tmp_path / f"t.{ending}", table.schema, iter(table.to_batches()))
+    assert read_file(tmp_path / f"t.{ending}", wanted=table.schema).to_table().equals(table)

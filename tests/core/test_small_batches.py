@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from marble._core.small_batches import batch_of, column_of
-from marble.database import arguments
+from marble.database import python_values
 from marble.errors import UsageError
 
 WHOLE = [pa.int8(), pa.int16(), pa.int32(), pa.int64(), pa.uint8(), pa.uint16(), pa.uint32(), pa.uint64()]
@@ -96,8 +96,8 @@ def test_nothing_is_taken_that_is_else_refused_or_another_value(type_: pa.DataTy
     if column is not None:
         column.validate(full=True)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(arguments, "column_of", lambda *_: None)
-            assert column.equals(arguments._key_column(given_, type_))
+            patch.setattr(python_values, "column_of", lambda *_: None)
+            assert column.equals(python_values.array_of(given_, type_))
 
 
 @pytest.mark.parametrize(

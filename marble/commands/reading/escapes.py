@@ -1,14 +1,15 @@
 """Quotes within quoted text that a backslash marks, as Spark writes them, made the doubled ones of everybody else.
 
 A backslash may as well be the end of a text, as of a directory's path. So a file has such marks only if what follows the quote could not
-follow the end of a text.
+follow the end of a text, and if it makes no sense without them: in ``"a\\"",b"`` a backslash, a quote and a comma are text.
 """
 
 from __future__ import annotations
 
+import contextlib
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from marble.commands.reading.encoding import Blocks
@@ -18,11 +19,32 @@ BLOCK_CHARS: Final = 1 << 20
 _ENDS: Final = r"[,;\t|\r\n]"
 """What follows a cell."""
 
+_BETWEEN: Final = re.compile(rf"|(?={_ENDS}).*{_ENDS} ?", re.DOTALL)
+"""What may stand between a quote that closes and one that opens."""
 
-def has_escaped_quotes(text: io.TextIOBase, quote: str) -> bool:
-    """Whether a backslash marks quotes in `text`."""
-    if not quote:
-        return False
+
+def has_escaped_quotes(open_: Callable[[], contextlib.AbstractContextManager[io.TextIOBase]], quote: str) -> bool:
+    """Whether a backslash marks quotes in the text that `open_` opens."""
+    with open_() as text:
+        if not quote or not _seems_escaped(text, quote):
+            return False
+    with open_() as text:
+        return not _is_well_formed(text, quote)
+
+
+def _is_well_formed(text: io.TextIOBase, quote: str) -> bool:
+    """Whether each quote of `text` begins or ends a cell, or is doubled within one."""
+    inside, rest = 0, "\n"
+    while block := text.read(BLOCK_CHARS):
+        *parts, rest = (rest + block).split(quote)
+        if not all(map(_BETWEEN.fullmatch, {*parts[inside::2]})):
+            return False
+        inside = (inside + len(parts)) % 2
+        rest = rest[:1] + rest[1:][-2:]
+    return not inside and _BETWEEN.fullmatch(rest + "\n") is not None
+
+
+def _seems_escaped(text: io.TextIOBase, quote: str) -> bool:
     mark = re.escape(quote)
     quoted = rf"(?:\A|{_ENDS} ?){mark}(?:[^{mark}]|{mark}{mark})*?"
     evidence = re.compile(rf"{quoted}\\(?:{mark}(?!{_ENDS}|\Z|{mark})|{mark}{mark}(?={_ENDS}|\Z))")

@@ -120,6 +120,11 @@ class Column:
         fewest = min(self.misfits.values(), key=lambda misfits: misfits.count)
         return fewest.first if fewest.count <= _allowed(self.seen) and self.seen - fewest.count >= FITS_MIN else None
 
+    def forgive(self) -> None:
+        """The `outlier` is a value like the others."""
+        fewest = min(misfits.count for misfits in self.misfits.values())
+        self.misfits = {name: Misfits() for name, misfits in self.misfits.items() if misfits.count == fewest}
+
     def look(self, values: pa.Array, row: int) -> None:
         """Take in more of its values, of which the first is in `row`."""
         if not self.misfits:

@@ -19,6 +19,7 @@ import pyarrow as pa
 from marble.commands.reading.converting import WrongValue, converted
 from marble.commands.reading.json_types import MixedKinds, Values
 from marble.commands.reading.json_values import DECODER, as_array, as_text
+from marble.database.arguments import with_default
 from marble.errors import UsageError
 from marble.model.schema import NESTING_LEVELS_MAX
 
@@ -88,7 +89,7 @@ class JsonRows:
         return pa.schema(list(self._types.items()))
 
     def batches(
-        self, schema: pa.Schema, complain: Callable[[int, pa.Field, Any], UsageError]
+        self, schema: pa.Schema, complain: Callable[[int, pa.Field, Any], UsageError], defaults: pa.RecordBatch | None
     ) -> Iterator[pa.RecordBatch]:
         """All rows with the columns of `schema`. `complain` makes the error about a value that its column does not hold."""
         row = 0
@@ -97,10 +98,11 @@ class JsonRows:
             for field in schema:
                 values = [each.get(field.name) for each in rows]
                 try:
-                    columns.append(converted(values, partial(as_array, type_=field.type)))
+                    column = converted(values, partial(as_array, type_=field.type))
                 except WrongValue as wrong:
                     with self._nesting(field.name):
                         raise complain(row + wrong.place, field, values[wrong.place]) from None
+                columns.append(column if defaults is None else with_default(column, field.name, rows, defaults))
             yield pa.RecordBatch.from_arrays(columns, schema=schema)
             row += len(rows)
 

@@ -65,6 +65,7 @@ class Hints:
     - ``texts``: columns that are text, whatever is in them.
     - ``types``: of columns, by name; ``texts`` are short for some.
     - ``plain``: an apostrophe before ``=``, ``+``, ``-`` or ``@`` belongs to the text.
+    - ``defaults``: a row of what the table has for columns that an object of JSON leaves out.
     """
 
     encoding: str | None = None
@@ -76,6 +77,7 @@ class Hints:
     plain: bool = False
     quote: str = QUOTE
     types: tuple[tuple[str, pa.DataType], ...] = ()
+    defaults: pa.RecordBatch | None = None
 
     def types_by_name(self) -> dict[str, pa.DataType]:
         """The types of all columns of which the user says them."""
@@ -136,8 +138,7 @@ def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema 
         sample = text.read(SAMPLE_BYTES)
     if JSON_BEGINNING.match(sample):
         return _json(name, open_, hints, wanted)
-    with opened_text(name, open_, hints.encoding) as whole:
-        escaped = has_escaped_quotes(whole, hints.quote)
+    escaped = has_escaped_quotes(lambda: opened_text(name, open_, hints.encoding), hints.quote)
     if escaped:
         sample = doubled(sample.decode("utf-8", "ignore"), hints.quote).encode()
     layout = find_layout(sample, name, hints.delimiter, hints.quote, whole=len(sample) < SAMPLE_BYTES)
@@ -190,6 +191,9 @@ class _Delimited:
             types |= {field.name: field.type for field in wanted}
             self._wanted = wanted
         columns = self._look({name for name, type_ in types.items() if is_text(type_)})
+        for name, column in zip(names, columns, strict=True):
+            if name in types and column.outlier is not None and _holds(types[name], column.outlier[1]):
+                column.forgive()
         likely = "point" if self._layout.delimiter == "," else None
         try:
             spellings = decide(columns, self._hints.decimal, self._hints.dates, likely)
@@ -314,6 +318,14 @@ class _Delimited:
             yield io.TextIOWrapper(text, "utf-8", newline="")
 
 
+def _holds(type_: pa.DataType, text: str) -> bool:
+    try:
+        converted(pa.array([text]), lambda texts: values_of(texts, Spelling("text", type_)))
+    except WrongValue:
+        return False
+    return True
+
+
 def _without(batch: pa.RecordBatch, nulls: pa.Array) -> pa.RecordBatch:
     none = pa.scalar(None, pa.string())
     columns = [pc.if_else(pc.is_in(column, nulls), none, column) for column in batch.columns]
@@ -335,7 +347,7 @@ def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Row
         return _no_such_value(found.where(row, field.name), as_text(value), field, wanted)
 
     untyped = tuple(field.name for field in schema if pt.is_null(field.type))
-    return Rows(schema, lambda: found.batches(schema, complain), found.where, untyped)
+    return Rows(schema, lambda: found.batches(schema, complain, hints.defaults), found.where, untyped)
 
 
 def _no_such_value(where: str, value: str, field: pa.Field, wanted: pa.Schema | None) -> UsageError:
