@@ -33,6 +33,8 @@ from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options
 
+DAY_US: Final = 86_400_000_000
+
 TABLES_KEPT_MAX: Final = 1024
 """Of so many a `Table` is kept ready."""
 
@@ -151,6 +153,8 @@ class Database:
         existing = self._backend.find(name)
         if existing is not None and not exist_ok:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
+        if existing is None:
+            _check_stamp(name, stored, options)
         known = TableInfo(0, name, stored, key) if existing is None else existing
         indexes = _indexes_of(with_history(database_of(self._backend), known), index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
@@ -562,6 +566,15 @@ def _as_now(table: TableInfo, columns: Any) -> Any:
         return columns
     names = [present_name(table, name) for name in columns]
     return None if None in names and None not in columns else names
+
+
+def _check_stamp(name: str, schema: pa.Schema, options: TableOptions) -> None:
+    """Refuse a ttl that may be over when a row is written. Replicas cannot: they have taken such tables."""
+    if options.ttl_stamped and pa.types.is_date(schema.field(options.ttl_column).type) and options.ttl_us < DAY_US:
+        raise UsageError(
+            f"table {name!r}: a date is stamped with its midnight, so that rows with a ttl below a day would be gone at once: make "
+            f"{options.ttl_column!r} a timestamp"
+        )
 
 
 def _options(

@@ -36,13 +36,17 @@ def alter_all(
     floats = Alteration(widen=to_promise(table, change))
     for _ in range(TRIES_MAX):
         number = catalog.alter_jointly(table, 0, None)
+        if (present := catalog.find(table.name)) is None or present.id != table.id:
+            # A partition that lags would give up its promise for that alteration to make this one.
+            raise UsageError(f"table {table.name!r} was altered or dropped meanwhile: look it up again")
         try:
             ask_all(number, floats)
             altered = catalog.alter_jointly(table, number, change)
         except BaseException as error:
             with contextlib.suppress(MarbleError):  # Then the partitions see to it, a while later.
                 catalog.alter_jointly(table, number, None)
-                if isinstance(error, UsageError):  # They are there, and need not wait.
+                # They are there, and need not wait, unless somebody else has altered the table on the same promises.
+                if isinstance(error, UsageError) and (present := catalog.find(table.name)) and present.id == table.id:
                     ask_all(number, Alteration())
             raise
         if altered:

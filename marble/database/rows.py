@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble._core.validity import fault_of, mended
-from marble.database.values import cast, durations, is_midnight, is_number, is_text, loosened
+from marble.database.values import cast, comes_back, durations, is_midnight, is_number, is_text, loosened
 from marble.errors import UsageError
 from marble.model.alteration import carried, with_added
 from marble.model.schema import TableInfo, check_keys, check_rows, nearest, shown
@@ -241,7 +241,7 @@ def _exactly(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
     """`column` as one of the field's type, if every value stays what it is."""
     try:
         found = cast(column, field.type)
-        if found.cast(column.type).equals(column):
+        if comes_back(found, column):
             return found
         problem = "a value has more than this type holds"
     except pa.ArrowException as error:

@@ -11,7 +11,6 @@ import dataclasses
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.types as pt
@@ -25,12 +24,10 @@ from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.sql.engine import type_name
+from marble.sql.parameters import DIGITS_MAX
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
-
-DIGITS_MAX: Final = 38
-"""Of DuckDB's decimals."""
 
 
 def alike(names: Sequence[str]) -> list[str]:

@@ -6,6 +6,7 @@ Rule 1: a number stays the number that it is, or is refused. Text becomes what i
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -72,7 +73,7 @@ def as_column(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.Chunke
         return column
     try:
         found = cast(column, wanted)
-        if not (numbers or day) or _same(cast(found, type_), column):
+        if not (numbers or day) or comes_back(found, column):
             return found
         problem = f"a value has more than {wanted} holds: round it, or cast it yourself"
     except pa.ArrowException as error:
@@ -91,11 +92,44 @@ def cast(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | 
     if pt.is_integer(type_) and pt.is_decimal(wanted):
         # Else they are judged by their type, and not by their values.
         column = column.cast(pa.decimal256(76, wanted.scale))
-    elif (pt.is_decimal(type_) and pt.is_float16(wanted)) or (pt.is_float16(type_) and pt.is_decimal(wanted)):
+    elif pt.is_decimal(type_) and pt.is_floating(wanted):
+        # Arrow's own way misses the nearest float: 19.99 would become 19.990000000000002.
+        column = column.cast(pa.string()).cast(pa.float64() if pt.is_float16(wanted) else wanted)
+    elif pt.is_float16(type_) and pt.is_decimal(wanted):
         column = column.cast(pa.float64())
+    elif is_text(type_) and is_number(wanted):
+        return _numbers(column, wanted)
     elif is_text(type_) and pt.is_time(wanted):
         column = pc.binary_join_element_wise("1970-01-01", column.cast(pa.string()), " ").cast(pa.timestamp("ns"))
     return column.cast(wanted)
+
+
+def _numbers(texts: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
+    """Arrow lets some that are too large wrap around, or makes them infinite."""
+    found = texts.cast(wanted)
+    texts = texts.cast(pa.large_string()) if pt.is_string_view(texts.type) else texts
+    if pt.is_floating(wanted):
+        wrong = pc.and_(pc.is_inf(found), pc.match_substring_regex(texts, r"\d"))
+    elif pt.is_decimal(wanted):
+        about = texts.cast(pa.float64())
+        wrong = pc.greater_equal(
+            pc.abs(pc.subtract(found.cast(pa.float64()), about)), pc.add(pc.multiply(pc.abs(about), 1e-9), 1e-300)
+        )
+    else:
+        wrong = pc.and_(pc.starts_with(texts, "0x", ignore_case=True), pc.less(found, pa.scalar(0, wanted)))
+    if pc.any(wrong).as_py():
+        raise pa.ArrowInvalid(f"{texts.filter(wrong)[0].as_py():.100} is more than {wanted} holds")
+    return found
+
+
+def comes_back(found: pa.Array | pa.ChunkedArray, column: pa.Array | pa.ChunkedArray) -> bool:
+    """Whether `column` is what `found` was cast from, and nothing else is. Raises as `cast`."""
+    if pt.is_decimal(column.type) and pt.is_float64(found.type):
+        # A float stands for the shortest number that gives it, too, however many zeros follow.
+        with contextlib.suppress(pa.ArrowInvalid):
+            if cast(found.cast(pa.string()), column.type).equals(column):
+                return True
+    return _same(cast(found, column.type), column)
 
 
 def is_text(type_: pa.DataType) -> bool:

@@ -170,6 +170,9 @@ def _extreme(operator: str, column: pa.Array, ends: _Places) -> pa.Array:
         column = pc.add(column, pa.scalar(0.0, type_))
     elif pt.is_duration(type_):
         column = column.view(pa.int64())
+    elif pt.is_decimal(type_) and type_.bit_width < 128:
+        # Arrow has no kernel for these.
+        return _aggregated(operator, column.cast(pa.decimal128(type_.precision, type_.scale)), ends).cast(type_)
     merged = _aggregated(operator, column, ends)
     return merged.view(type_) if pt.is_duration(type_) else merged
 

@@ -296,8 +296,8 @@ class LocalBackend:
         of_replicated, of_own, tables = self._listed
         if of_replicated is not replicated or of_own is not own:
             placed = {} if own is None else {name: _placed(info, True) for name, info in own.by_name.items()}
-            # A name that both have, because it was given to both at once, means the replicated table.
-            known = placed | replicated.by_name
+            # Others cannot see which names this node's tables have, and may give them, too. Here they mean what they did.
+            known = {**replicated.by_name, **placed}
             tables = [known[name] for name in sorted(known)]
             self._listed = replicated, own, tables
         return [*tables]
@@ -306,9 +306,10 @@ class LocalBackend:
         # A table of this node is found without asking others, who may not be there.
         self._check_open()
         mine = None if self.own is None else self.own.catalog.by_name.get(name)
-        if mine is None or name in self.machine.catalog.by_name:
-            self.confirm()
-        return self.machine.catalog.by_name.get(name) or (mine and _placed(mine, True))
+        if mine is not None:
+            return _placed(mine, True)
+        self.confirm()
+        return self.machine.catalog.by_name.get(name)
 
     def view(
         self, table: TableInfo, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None

@@ -242,7 +242,7 @@ def found_again(
             if (
                 take is None
                 and (after or (state is not None and state.last_index))
-                and not has_commands(rows(), entries())
+                and (group >= FIRST_GROUP or not has_commands(rows(), entries()))
             ):
                 term = info.term if state is None and info is not None else state.last_term  # type: ignore[union-attr]
                 closed = refounding is not None and refounding.begins_closed(group)

@@ -24,7 +24,10 @@ ID_GAP: Final = 4096
 
 
 def has_commands(rows: Iterable[pa.RecordBatch], entries: Iterable[pa.RecordBatch]) -> bool:
-    """Whether a program has operations of its own in a group: only its own machine can apply these, so they must stay as they are."""
+    """Whether a program has operations of its own in a group: only its own machine can apply these, so they must stay as they are.
+
+    Not for partitions: their commands are empty ones, which move the time on.
+    """
     return any("commands" in batch.column("section").to_pylist() for batch in rows) or any(
         int(EntryKind.COMMAND) in batch.column("kind").to_pylist() for batch in entries
     )

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
+from decimal import MAX_PREC, Context, Decimal
 from typing import Any, Final
 
 import numpy as np
@@ -16,6 +17,12 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
 from marble.sql.statements import Insert, Select, Update, read_statement, readable, remembered, syntax_tree
+
+DIGITS_MAX: Final = 38
+"""Of DuckDB's decimals."""
+
+_ANY_DIGITS: Final = Context(prec=MAX_PREC)
+_AS_THEY_ARE: Final = frozenset({int, float, str, bytes})
 
 _COMPARING: Final = ("COMPARISON", "BETWEEN", "OPERATOR")
 
@@ -50,16 +57,54 @@ def _exact(value: Any) -> object:
     elif isinstance(value, datetime) and getattr(value, "nanosecond", 0) > 0:
         value = pa.scalar(value, pa.timestamp("ns", value.tzinfo and "UTC"))
     if not isinstance(value, pa.Scalar):
-        return value
+        return _held(value)
     if isinstance(value, pa.TimestampScalar) and value.type.unit == "ns" and (value.value or 0) % 1000:
         duckdb, text = load_duckdb(), str(np.datetime64(value.value, "ns"))
         return duckdb.Value(text, duckdb.sqltype("timestamptz_ns" if value.type.tz else "timestamp_ns"))
     try:
-        return value.as_py()
+        return _held(_python(value))
     except (ValueError, OverflowError):
         raise UsageError(
             f"a parameter of type {value.type} has a value that SQL cannot take: pass it as text"
         ) from None
+
+
+def _python(value: pa.Scalar) -> object:
+    """Raises ValueError for nanoseconds in a time of day, which `as_py` drops."""
+    if "time64[ns]" in str(value.type):
+        pending = [value]
+        while pending:
+            each = pending.pop()
+            if each.is_valid and pa.types.is_nested(each.type):
+                pending += each.values() if pa.types.is_struct(each.type) else each.values
+            elif each.type == pa.time64("ns"):
+                each.cast(pa.time64("us"))
+    return value.as_py()
+
+
+def _held(value: Any) -> object:
+    """`value` so that DuckDB has all of it, at any depth. It would cut nanoseconds, and make a float of a long decimal."""
+    if type(value) in (list, tuple):
+        return value if {*map(type, value)} <= _AS_THEY_ARE else type(value)(map(_held, value))
+    if type(value) is dict:
+        return {name: _held(each) for name, each in value.items()}
+    if isinstance(value, Decimal) and value.is_finite() and _digits(value) > DIGITS_MAX:
+        short = Decimal(f"{value.normalize(_ANY_DIGITS):f}") if abs(value.adjusted()) <= DIGITS_MAX else value
+        if _digits(short) > DIGITS_MAX and value not in (Decimal(float(value)), Decimal(repr(float(value)))):
+            raise UsageError(
+                f"a parameter has more than the {DIGITS_MAX} digits of SQL's decimals: round it, or pass it as text"
+            )
+        return short
+    if getattr(value, "nanosecond", 0) > 0 or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
+        raise UsageError(
+            f"SQL would drop the nanoseconds of the parameter {value!r}: round it, or use the methods of Table"
+        )
+    return value
+
+
+def _digits(value: Decimal) -> int:
+    """Before and behind its point."""
+    return max(value.adjusted() + 1, 0) + max(-int(value.as_tuple().exponent), 0)
 
 
 def places_in_row(statement: Insert, count: int) -> list[int] | None:

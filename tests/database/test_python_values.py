@@ -134,3 +134,12 @@ def test_an_interval_becomes_the_same_duration_or_none(db: marble.Database) -> N
     for wrong in (row(0, 999), row(2**31 - 1, 0)):
         with pytest.raises(UsageError, match="column 'v' must be"):
             coarse.write(wrong)
+
+
+def test_a_stamp_that_would_be_over_at_once_is_refused(db: marble.Database) -> None:
+    schema = pa.schema([("k", pa.int64()), ("day", pa.date32())])
+    with pytest.raises(UsageError, match="make 'day' a timestamp"):
+        db.create_table("stamped", schema, ["k"], ttl=3600, ttl_column="day", ttl_stamped=True)
+    table = db.create_table("stamped", schema, ["k"], ttl=2 * 86_400, ttl_column="day", ttl_stamped=True)
+    table.write({"k": 1})
+    assert table.count_rows() == 1

@@ -158,3 +158,51 @@ def test_columns_that_are_not_named_get_their_default(db: marble.Database, endin
     assert table.get(2) == {"id": 2, "v": "x", "n": None, "status": "new", "count": 7, "note": None}
     db.sql(f"insert into t (id, status) values (3, null) {ending}")
     assert table.get(3)["status"] is None
+
+
+@pytest.mark.parametrize("scale", [2, 18])
+def test_every_price_is_the_float_that_python_has_for_it(db: marble.Database, scale: int) -> None:
+    table, cents = table_of(db, pa.float64()), range(10_000)
+    prices = pa.array([Decimal(each).scaleb(-2) for each in cents], pa.decimal128(38, scale))
+    table.write(pa.table({"id": cents, "v": prices, "n": cents}))
+    assert table.scan().to_table()["v"].to_pylist() == [each / 100 for each in cents]
+    db.sql("insert into t values (1, 19.99, 0)")
+    assert db.sql("select id from t where v = 19.99 order by id")["id"].to_pylist() == [1, 1999]
+
+
+def test_a_price_that_is_a_float_fits_its_decimal(db: marble.Database) -> None:
+    table = table_of(db, pa.decimal128(10, 2))
+    table.write(pa.table({"id": [1], "v": [19.99], "n": [0]}))
+    with pytest.raises(UsageError, match="would lose something"):
+        table.write(pa.table({"id": [1], "v": [19.990000000000002], "n": [0]}))
+    assert table.get(1)["v"] == Decimal("19.99")
+
+
+@pytest.mark.parametrize(
+    ("type_", "value"),
+    [
+        (pa.decimal128(38, 18), "4" + "0" * 20),
+        (pa.decimal128(38, 0), "9" * 45),
+        (pa.decimal64(18, 2), str(2**64 + 5)),
+        (pa.int8(), "0xFF"),
+        (pa.float64(), "1e400"),
+        (pa.decimal256(76, 50), Decimal("1." + "1" * 45)),
+        (pa.time64("ns"), pa.scalar(1999, pa.time64("ns"))),
+        (pa.duration("ns"), pd.Timedelta(1999)),
+        (pa.list_(pa.timestamp("ns")), [pd.Timestamp(1999)]),
+        (pa.list_(pa.time64("ns")), pa.scalar([1999], pa.list_(pa.time64("ns")))),
+    ],
+)
+def test_a_parameter_that_would_become_another_value_is_refused(
+    db: marble.Database, type_: pa.DataType, value: object
+) -> None:
+    table = table_of(db, type_)
+    with pytest.raises(UsageError, match=r"is more than|parameter"):
+        db.sql("update t set v = ?", [value])
+    assert table.get(1)["v"] is None
+
+
+def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None:
+    table = table_of(db, pa.decimal128(38, 18))
+    db.sql("update t set v = ?", [Decimal("1.123456789012345678" + "0" * 25)])
+    assert table.get(1)["v"] == Decimal("1.123456789012345678")

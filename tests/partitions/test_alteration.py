@@ -6,6 +6,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
@@ -16,6 +17,7 @@ from server.cluster import WAIT_S, Cluster, eventually
 import marble
 from marble.database import Table
 from marble.database import partitions as partitions_module
+from marble.database.joint_alteration import alter_all
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.changes import OPERATION
@@ -171,6 +173,38 @@ def test_partitions_wait_for_no_alteration_whose_caller_is_gone(
         # It comes too late now.
         assert catalog.alter_jointly(table.info, number, Alteration(widen=pa.schema([("n", pa.float64())]))) == 0
         assert table.count_rows() == 20
+
+
+@pytest.mark.parametrize("comes", ["with the same number", "with the next number"])
+def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep(
+    db: marble.Database, comes: str
+) -> None:
+    table = db.create_table(
+        comes.replace(" ", "_"),
+        pa.schema([("k", pa.int64()), ("n", pa.int64()), ("m", pa.int64())]),
+        ["k"],
+        partitions=2,
+    )
+    partitions, before = db._partitions, table.info
+    first, second = (Alteration(widen=pa.schema([(name, pa.float64())])) for name in "nm")
+    asked: list[Alteration] = []
+
+    def be_first() -> None:
+        alter_all(partitions.catalog, before, first, partial(partitions._promise, before))
+
+    def ask_all(number: int, floats: Alteration) -> None:
+        asked.append(floats)
+        if floats.widen:
+            be_first()
+            raise UsageError("it is altered by others at this moment")
+
+    if comes == "with the next number":
+        be_first()
+    with pytest.raises(UsageError, match="altered"):
+        alter_all(partitions.catalog, before, second, ask_all)
+    assert [each.widen.names if each.widen else [] for each in asked] == (
+        [["m"]] if comes == "with the same number" else []
+    )
 
 
 @pytest.mark.long(sample=1)

@@ -391,3 +391,15 @@ def test_a_backup_begins_anew_when_integers_have_become_floats_meanwhile(
         backup(url, tmp_path / "backup")
     with marble.open(tmp_path / "backup") as saved:
         assert saved.table("numbers").get(1) == {"k": 1, "n": 5.0}
+
+
+def test_indexes_go_on_behind_the_old_ones_after_a_read_at_one_moment(tmp_path: Path) -> None:
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2)
+        table.write(rows(0, 6))
+        table.scan(at="now").to_table()
+        db.checkpoint(tmp_path / "backup")
+        given = [table.write(rows(0, 6)) for _ in range(10)][-1]
+    restore(tmp_path / "backup", tmp_path / "restored")
+    with marble.open(tmp_path / "restored") as db:
+        assert min(db.table("t").get(key, with_index=True)[1] for key in range(6)) > given

@@ -267,6 +267,22 @@ def test_a_node_has_tables_of_its_own_whoever_leads(shared: Cluster, node: int, 
             own.table(name)
 
 
+def test_a_table_of_a_node_keeps_its_name_when_a_client_gives_that_too(
+    shared: Cluster, node: int, database: Database
+) -> None:
+    with shared.servers[node].database as own:
+        name = f"both{node}_{shared.last_index()}"
+        own.create_table(name, SCHEMA, ["id"], replicated=False).write(rows(0, 2))
+        theirs = database.create_table(name, SCHEMA, ["id"])
+        theirs.write(rows(5, 7))
+        assert [each.local for each in own.tables() if each.name == name] == [True]
+        assert ids(own.create_table(name, SCHEMA, ["id"], replicated=False, exist_ok=True).scan()) == [0, 1]
+        before = ids(theirs.scan())
+        own.sql(f"delete from {name} where id >= 0")
+        own.drop_table(name)
+        assert ids(own.table(name).scan()) == ids(theirs.scan()) == before != []
+
+
 def test_tables_of_a_node_need_nobody_else(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     node = cluster.follower()

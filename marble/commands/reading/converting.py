@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble.commands.reading.inference import DATE, Spelling, is_no_value, plain_numbers, trimmed
-from marble.database.values import TICKS_PER_S, is_binary, is_number, is_text
+from marble.database.values import TICKS_PER_S, cast, is_binary, is_number, is_text
 
 _ZONE: Final = r"(Z|[+-]\d{2}:?\d{2})"
 
@@ -88,17 +88,14 @@ def _from_hex(texts: pa.Array, type_: pa.DataType) -> pa.Array:
 
 def _numbers(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     if pt.is_floating(type_):
-        found = texts.cast(type_)
-        if pc.any(pc.and_(pc.is_inf(found), pc.match_substring_regex(texts, r"\d"))).as_py():
-            raise pa.ArrowInvalid(f"a number is larger than {type_} holds")
-        return found
+        return cast(texts, type_)
     if pt.is_integer(type_):
         texts = pc.replace_substring_regex(texts, r"^([+-]?\d+)\.0*$", r"\1")
     try:
-        return texts.cast(type_)
+        return cast(texts, type_)
     except pa.ArrowInvalid:
         # With an exponent, or zeros behind the last digit that counts.
-        exact = texts.cast(_ANY_DIGITS)
+        exact = cast(texts, _ANY_DIGITS)
         return (exact.cast(pa.decimal256(38, 0)) if pt.is_integer(type_) else exact).cast(type_)
 
 
