@@ -180,7 +180,7 @@ def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep
     db: marble.Database, comes: str
 ) -> None:
     table = db.create_table(
-        comes.replace(" ", "_"),
+        f"raced{len(db.tables())}",
         pa.schema([("k", pa.int64()), ("n", pa.int64()), ("m", pa.int64())]),
         ["k"],
         partitions=2,
