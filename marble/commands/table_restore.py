@@ -85,12 +85,15 @@ def restore_table(
         try:
             if info.partitioning is not None:
                 db._partitions.ready(info)
+            _close(old, db, info)
             # So it has its defaults, and takes rows from programs that know former columns.
             for before, after in itertools.pairwise(definitions):
                 info = db._partitions.alter_table(info, alteration_to(after, before))
             for columns in old.info.indexes:
                 db.create_index(called, columns)
-            _fill(old, db, info)
+            _take_steps(old, db, info, _Target.fill, _Target.open)
+        except _WrittenError:
+            raise
         except BaseException:
             # A part would look like the whole. If somebody has dropped it, the name may be another table's by now.
             if any(map(info.is_same_table, db.tables())):
@@ -117,8 +120,26 @@ def _made(db: marble.Database, old: TableInfo, name: str, beside: Collection[str
     return backend.create_partitioned(name, old.schema, old.key, old.options, division)
 
 
-def _fill(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
-    """All partitions are closed before one gets rows, and opened when all have them."""
+class _WrittenError(UsageError):
+    """The new table has rows of somebody else, which stay."""
+
+
+def _close(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
+    """Let the new table take no writes, unless it has taken some."""
+    try:
+        _take_steps(table, db, info, _Target.close)
+    except UsageError as error:
+        if restoring.HAS_ROWS not in str(error):
+            raise
+        _take_steps(table, db, info, _Target.open)
+        raise _WrittenError(
+            f"a program wrote into the new table {info.name!r} before the restore began, and it stays with only those rows: choose another "
+            "name with --rename, or stop that program and drop the table"
+        ) from None
+
+
+def _take_steps(table: marble.Table, db: marble.Database, info: TableInfo, *steps: Callable[[_Target], None]) -> None:
+    """All partitions take one before any takes the next."""
     plan = info.partitioning
     if plan is None:
         parts = [(Part(db._backend, info, 0), table)]
@@ -131,7 +152,7 @@ def _fill(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
     targets = [_Target(part, source, limit_of(db._backend)) for part, source in parts]
     threads = ThreadPoolExecutor(WAITING_MAX, "marble-restore")
     try:
-        for step in (_Target.close, _Target.fill, _Target.open):
+        for step in steps:
             list(threads.map(step, targets))
     finally:
         for target in targets:

@@ -11,7 +11,7 @@ and is opened. Each step may be asked for again.
 from __future__ import annotations
 
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, Final
 
 import pyarrow as pa
 
@@ -24,12 +24,14 @@ from marble.node.local import LocalBackend
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
 
+HAS_ROWS: Final = "has rows already"
+
 
 def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
     """Close the table with this id. Raises UsageError if it has rows, or gets its keys from other partitions."""
     info = _table(backend, table, local)
     if info.span is None and _machine(backend, local).read(info.id).row_count:
-        raise UsageError(f"table {info.name!r} has rows already: restore into a new table")
+        raise UsageError(f"table {info.name!r} {HAS_ROWS}: restore into a new table")
     if backend.machine.begins_closed:
         raise UsageError(f"a range of table {info.name!r} gets its rows from another one: restore into the first")
     span = payload.encode_span(KeySpan(0, closed=True))

@@ -175,7 +175,7 @@ def test_who_follows_a_table_while_it_comes_back_gets_its_rows(
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:
-    url, fill = "grpc://" + ",".join(make_cluster().config.endpoints.values()), table_restore._fill
+    url, close = "grpc://" + ",".join(make_cluster().config.endpoints.values()), table_restore._close
 
     def written(changes: marble.Changes) -> int:
         count = 0
@@ -186,11 +186,11 @@ def test_who_follows_a_table_while_it_comes_back_gets_its_rows(
     with marble.connect(url, timeout_s=WAIT_S) as db, ThreadPoolExecutor(1) as threads:
         followed: list[Future[int]] = []
 
-        def follow_and_fill(*given: Any) -> None:
+        def follow_and_close(*given: Any) -> None:
             followed.append(threads.submit(written, db.table(name).changes(snapshot=True, timeout_s=WAIT_S)))
-            fill(*given)
+            close(*given)
 
-        monkeypatch.setattr(table_restore, "_fill", follow_and_fill)
+        monkeypatch.setattr(table_restore, "_close", follow_and_close)
         assert main(["restore", str(saved[0]), url, "--table", name]) == 0
         assert followed[0].result() == ROWS
 
@@ -249,7 +249,7 @@ def test_a_backup_that_is_not_there_is_not_made(tmp_path: Path, capsys: pytest.C
 def test_a_task_that_follows_a_table_while_it_comes_back_gets_its_rows(
     make_cluster: Callable[..., Cluster], saved: tuple[Path, dict[str, pa.Table]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, fill = f"grpc://{make_cluster(1).config.endpoints[1]}", table_restore._fill
+    url, close = f"grpc://{make_cluster(1).config.endpoints[1]}", table_restore._close
     begun, followed = threading.Event(), list[Future[int]]()
 
     async def written() -> int:
@@ -262,12 +262,12 @@ def test_a_task_that_follows_a_table_while_it_comes_back_gets_its_rows(
 
     with ThreadPoolExecutor(1) as threads:
 
-        def follow_and_fill(*given: Any) -> None:
+        def follow_and_close(*given: Any) -> None:
             followed.append(threads.submit(asyncio.run, written()))
             assert begun.wait(WAIT_S)
-            fill(*given)
+            close(*given)
 
-        monkeypatch.setattr(table_restore, "_fill", follow_and_fill)
+        monkeypatch.setattr(table_restore, "_close", follow_and_close)
         assert main(["restore", str(saved[0]), url, "--table", "plain"]) == 0
         assert followed[0].result() == ROWS
 
@@ -304,7 +304,7 @@ def test_a_table_whose_restore_was_killed_counts_no_rows_and_says_why(
 def test_a_restore_that_is_stopped_takes_its_own_table_away(
     saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: bool
 ) -> None:
-    def stopped(_: marble.Table, db: marble.Database, info: object) -> None:
+    def stopped(_: marble.Table, db: marble.Database, *others: object) -> None:
         if replaced:
             db.drop_table("plain")
             db.create_table("plain", SCHEMA, ["k"])
@@ -312,10 +312,33 @@ def test_a_restore_that_is_stopped_takes_its_own_table_away(
         signal.raise_signal(signal.SIGTERM)
 
     marble.open(tmp_path / "db").close()
-    monkeypatch.setattr(table_restore, "_fill", stopped)
+    monkeypatch.setattr(table_restore, "_take_steps", stopped)
     assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", "plain"]) == 128 + signal.SIGTERM
     with marble.open(tmp_path / "db") as db:
         assert [info.name for info in db.tables()] == ["plain"] * replaced
+
+
+@pytest.mark.parametrize("name", ["plain", "spread", "ranged"])
+def test_what_a_program_has_written_before_the_restore_began_stays(
+    saved: tuple[Path, dict[str, pa.Table]],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+) -> None:
+    close = table_restore._close
+
+    def late(old: marble.Table, db: marble.Database, info: Any) -> None:
+        db.table(name).write({"k": -1, "text": "theirs"})
+        close(old, db, info)
+
+    marble.open(tmp_path / "db").close()
+    monkeypatch.setattr(table_restore, "_close", late)
+    assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", name]) == 2
+    assert "a program wrote into the new table" in capsys.readouterr().err
+    with marble.open(tmp_path / "db") as db:
+        db.table(name).write([{"k": k, "text": "more"} for k in range(20)])
+        assert db.table(name).scan().to_table()["text"].to_pylist() == ["theirs", *["more"] * 20]
 
 
 def test_a_drop_is_taken_back(make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]) -> None:
