@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from marble.logstore.log import Log
 from marble.lsm.machine import TableMachine
-from marble.model.machine import HealingMachine, StateMachine
+from marble.model.machine import StateMachine
 from marble.node.options import NodeOptions
 from marble.raft.progress import Progress
 from marble.replica.driver import Driver
@@ -34,7 +34,6 @@ def status_of(
     """
     raft, machine, members = driver.raft, driver.machine, driver.raft.members
     endpoints = {node: places.get(node, endpoint) for node, endpoint in driver.endpoints.items()}
-    snapshots = driver.snapshots
     return {
         **versions(),
         "cluster_id": options.cluster_id,
@@ -62,15 +61,24 @@ def status_of(
         "log_bytes": log.nbytes,
         "lacks_space": log.lacks_space,
         "memory_bytes": getattr(machine, "memory_bytes", 0),
-        "backlog_bytes": getattr(machine, "backlog_bytes", 0),
-        "damaged_files": len(machine.damaged()) if isinstance(machine, HealingMachine) else 0,
         "scrubbed_files": driver.compactor.scrubbed,
-        "stalled": snapshots is not None and snapshots.repair.stalled is not None,
+        **files_of([driver]),
         "wall_us": wall_us,
         "entry_time_us": getattr(machine, "time_us", 0),
         "peers": {str(peer): _progress(progress) for peer, progress in sorted(raft.progress.items())},
         "nodes": {str(node): endpoint for node, endpoint in sorted(endpoints.items())},
     }
+
+
+def files_of(drivers: Iterable[Driver]) -> dict[str, Any]:
+    """How the files of these groups' tables are: the longest backlog, since that refuses writes, and all damage."""
+    backlog, damaged, stalled = 0, 0, False
+    for driver in drivers:
+        machine, snapshots = driver.machine, driver.snapshots
+        backlog = max(backlog, getattr(machine, "backlog_bytes", 0))
+        damaged += len(machine.damaged()) if isinstance(machine, TableMachine) else 0
+        stalled |= snapshots is not None and snapshots.repair.stalled is not None
+    return {"backlog_bytes": backlog, "damaged_files": damaged, "stalled": stalled}
 
 
 def sizes_of(machine: StateMachine) -> dict[str, int]:

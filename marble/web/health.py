@@ -268,8 +268,10 @@ def _pace(seen: Observation, limits: Limits) -> Check:
 def _storage(seen: Observation, limits: Limits) -> Check:
     damaged = seen.status.get("damaged_files", 0)
     if damaged:
+        waiting = ", and writes wait," if seen.status.get("stalled") else ""
         return Check(
-            False, f"{damaged} files of tables are damaged: reads that need them fail until they are fetched anew"
+            False,
+            f"{damaged} files of tables are damaged: reads that need them fail{waiting} until they are fetched anew",
         )
     backlog = seen.status.get("backlog_bytes", 0)
     if backlog > limits.backlog_bytes:
@@ -288,6 +290,10 @@ def _disk(seen: Observation, limits: Limits) -> Check:
     least = min(limits.disk_free_bytes, int(size * limits.disk_free_share))
     if free < least:
         return Check(False, f"{free:,} of {size:,} bytes are free (limit {least:,}): make room", ready=True)
+    if seen.status.get("lacks_space"):
+        return Check(
+            False, f"the log cannot be written, though {free:,} bytes are free: is a quota used up?", ready=True
+        )
     return Check(True, f"{free:,} of {size:,} bytes are free", ready=True)
 
 

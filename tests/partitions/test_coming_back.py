@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,3 +95,19 @@ def test_writes_go_on_while_a_node_that_was_removed_fetches_its_files(
         fetches.set()
         eventually(lambda: first in members().voters, "its vote")
         assert table.scan().count_rows() == ROWS + 1
+
+
+def test_a_node_tells_of_the_files_that_a_partition_lacks(tmp_path: Path) -> None:
+    with marble.open(tmp_path, snapshot_distance=1) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1)
+        table.write(rows(0, ROWS))
+        db._backend.node.snapshot(table.info.group(0)).result(WAIT_S)
+        assert db.status()["damaged_files"] == 0
+    file = max((tmp_path / "tables").glob("*.arrow"), key=lambda each: each.stat().st_size)
+    with file.open("r+b") as opened:
+        opened.seek(file.stat().st_size // 2)
+        opened.write(b"damage" * 100)
+    with marble.open(tmp_path) as db:
+        with pytest.raises(marble.CorruptionError):
+            db.table("t").scan().to_table()
+        assert db.status()["damaged_files"] == 1
