@@ -130,7 +130,7 @@ class Database:
         ------
         UsageError
             If the definition is not allowed (see `marble.model.schema.check_table` and `marble.model.table_options.check_options`), or
-            the name is taken.
+            the name is taken. Callers who ask for the same definition at the same time all get the table.
         """
         if not isinstance(schema, pa.Schema) and hasattr(schema, "__arrow_c_schema__"):
             schema = pa.schema(schema)
@@ -309,7 +309,7 @@ class Database:
         Parameters
         ----------
         exist_ok
-            Accept an index of these columns that is there.
+            Accept an index of these columns that is there, also if they were renamed since; and that one of them was dropped.
         unique
             Refused: a write looks at no other rows. The error says what to do instead.
 
@@ -324,6 +324,8 @@ class Database:
                 "with these columns as its key, and write both in one transaction, the second with if_absent=True"
             )
         info = self.table(table).info
+        if exist_ok and (columns := _as_now(with_history(database_of(self._backend), info), columns)) is None:
+            return
         if not self._index(info, columns, dropped=False) and not exist_ok:
             raise UsageError(f"table {table!r} has an index of {list(columns)} already: pass exist_ok=True")
 

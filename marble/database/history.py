@@ -57,7 +57,9 @@ class Replay:
         self._columns = columns
         self._known: TableInfo | None = None
         self._reached = 0
-        """The id of the definition that the last call has made."""
+        """The id of the definition up to which the calls have come."""
+        self._made: set[int] = set()
+        """Those that calls have made behind it, where somebody else's stands in between."""
 
     def complete(self, table: TableInfo) -> TableInfo:
         """`table` with the definitions that the calls have yet to go through."""
@@ -74,14 +76,15 @@ class Replay:
         """What is left of the next call for `table`, which is `complete`; None: nothing."""
         ahead = [each for each in table.definitions if each.id >= self._reached][::-1]
         for before, made in itertools.pairwise(ahead):
-            if _has(made, wanted) and not _has(before, wanted):
+            if made.id not in self._made and _has(made, wanted) and not _has(before, wanted):
                 self._reached = made.id
                 return None
         left = left_to_do(table, wanted)
         if left is None:
             return None
         # A column that got its name after the last call is not the one that this call knows.
-        renamed = {present_name(table, name) for name in ahead[0].schema.names} - {*ahead[0].schema.names}
+        known = next((each for each in reversed(ahead) if each.id in self._made), ahead[0]).schema.names
+        renamed = {present_name(table, name) for name in known} - {*known}
         left = replace(left, drop=[name for name in left.drop if name not in renamed])
         return None if wanted.drop and not (left.add or left.drop or left.rename or left.widen) else left
 
@@ -89,6 +92,8 @@ class Replay:
         """A call has altered the table."""
         if self._reached == before.id:
             self._reached = made.id
+        else:
+            self._made.add(made.id)
 
 
 def _has(table: TableInfo, wanted: Wanted) -> bool:

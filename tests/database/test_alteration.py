@@ -367,3 +367,35 @@ def test_a_program_that_starts_again_writes_dicts_of_former_columns(db: marble.D
     for wrong in ({"k": 1, "a": 2}, {"k": 1, "a": 2, "c": 3}):
         with pytest.raises(UsageError, match="'a'"):
             table.write(wrong)
+
+
+@pytest.mark.parametrize(
+    ("lines", "left"),
+    [
+        ([{"rename": {"a": "old"}}, {"drop": ["old"]}], []),
+        ([{"add": {"b": pa.int8()}}, {"rename": {"b": "c"}}, {"add": {"b": pa.int8()}}], ["a", "b", "c"]),
+        ([{"rename": {"a": "b"}}, {"rename": {"b": "a"}}, {"rename": {"a": "b"}}], ["b"]),
+    ],
+)
+def test_the_lines_of_a_program_are_made_behind_what_somebody_else_has_altered(
+    db: Database, lines: list[Any], left: list[str]
+) -> None:
+    schema = pa.schema([("k", pa.int64()), ("a", pa.int64())])
+    db.create_table("shared", schema, ["k"]).alter(add={"theirs": pa.int64()})
+    indexes = set()
+    for _ in range(2):
+        table = db.create_table("shared", schema, ["k"], exist_ok=True)
+        indexes.add([table.alter(**line, exist_ok=True) for line in lines][-1])
+        assert {*db.table("shared").schema.names} == {"k", "theirs", *left}
+    assert len(indexes) == 1
+
+
+def test_an_index_of_a_first_release_may_be_asked_for_at_each_start(db: Database) -> None:
+    for _ in range(2):
+        table = db.create_table(
+            "people", pa.schema([(name, pa.int64()) for name in ("k", "city", "age")]), ["k"], exist_ok=True
+        )
+        db.create_index("people", ["city"], exist_ok=True)
+        db.create_index("people", ["age"], exist_ok=True)
+        table.alter(rename={"city": "town"}, drop=["age"], exist_ok=True)
+        assert db.table("people").info.indexes == (("town",),)
