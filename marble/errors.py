@@ -69,7 +69,7 @@ class ConditionError(MarbleError):
         Which it is, in the order in which they were required, from 0; the first of those that do not hold.
     row
         The row as it is at the transaction's index, as `Table.get` gives it; None if there is none. Values after the first 500
-        characters of it are left out.
+        characters of it are left out, and so are those that Python has none for.
     """
 
     code = "condition"

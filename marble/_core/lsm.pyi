@@ -89,6 +89,8 @@ class Reader:
         ------
         UsageError
             Wrong columns, or a null or NaN.
+        OverflowError
+            A column would have more than its offsets reach.
         CorruptionError
             Naming file and offset.
         """

@@ -136,6 +136,8 @@ cdef class Reader:
         column_numbers(self.schema, columns, &numbers)
         with nogil:
             status = self.reader.get().GetMany(c_keys.get()[0], numbers, &rows, &found)
+        if status.IsCapacityError():
+            raise OverflowError(status.message().decode())
         raise_read_status(status)
         return wrap_batch(rows), wrap_array(found)
 
@@ -159,6 +161,8 @@ cdef class Reader:
                 status = readers[at].get().GetMany(keys[at].get()[0], columns[at], &rows[at], &found[at])
                 if not status.ok():
                     break
+        if status.IsCapacityError():
+            raise OverflowError(status.message().decode())
         raise_read_status(status)
         return [(wrap_batch(rows[at]), wrap_array(found[at])) for at in range(keys.size())]
 

@@ -176,6 +176,8 @@ cdef class Snapshot:
         batch_of(keys, &c_keys)
         with nogil:
             status = self.state.get().GetMany(c_keys.get()[0], &rows, &found)
+        if status.IsCapacityError():
+            raise OverflowError(status.message().decode())
         raise_status(status)
         return wrap_batch(rows), wrap_array(found)
 

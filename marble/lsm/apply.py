@@ -27,7 +27,7 @@ from marble.lsm.keyrange import KeyRange
 from marble.lsm.merge import first_places, merge
 from marble.lsm.replaced import before_delete, before_merge, before_range, before_write
 from marble.lsm.tree import RANGE_ROWS, Tree
-from marble.lsm.view import TableView
+from marble.lsm.view import TableView, in_one_batch
 from marble.model.additions import added, addend_type
 from marble.model.alteration import carried, renamed
 from marble.model.key_ranges import KeySpan, moved
@@ -115,7 +115,9 @@ def _plan_each(operations: Sequence[payload.Operation], table: Callable[[int], T
             overlays[tree.info.id] = _TransactionOverlay(tree.view(0, time_us))
     for number, operation in enumerate(operations):
         try:
-            steps.append(_plan(operation, table(operation.table), overlays, time_us, several))
+            tree = table(operation.table)
+            with in_one_batch(tree.info):
+                steps.append(_plan(operation, tree, overlays, time_us, several))
         except UsageError as error:
             if not several:
                 raise

@@ -44,11 +44,9 @@ class KeptRows:
     def add_run(self, indexes: pa.Buffer | array[int], rows: pa.RecordBatch) -> None:
         """The same of several entries: `indexes` has that of each row."""
         if self._loose and (self._loose_rows >= PACKED_ROWS or not rows.schema.equals(self._loose[0].schema)):
-            part = self._loose[0]
-            if len(self._loose) > 1:
-                part = pa.concat_batches(self._loose)
-                self.nbytes += part.nbytes - sum(each.nbytes for each in self._loose)
-            self._parts.append(part)
+            parts = _packed(self._loose)
+            self.nbytes += _nbytes(parts) - _nbytes(self._loose)
+            self._parts += parts
             self._loose, self._loose_rows = [], 0
         if rows.num_rows:
             self._indexes.frombytes(memoryview(indexes).cast("B"))
@@ -95,9 +93,8 @@ class KeptRows:
     def encode(self) -> tuple[npt.NDArray[np.uint64], bytes]:
         """The entry of each row, and all rows as streams of Arrow, one for each part."""
         sink = pa.BufferOutputStream()
-        loose = [pa.concat_batches(self._loose)] if self._loose else []
         passed = self._passed
-        for part in (*self._parts, *loose):
+        for part in (*self._parts, *_packed(self._loose)):
             with pa.ipc.new_stream(sink, part.schema) as stream:
                 stream.write_batch(part.slice(passed))
             passed = 0
@@ -117,6 +114,18 @@ class KeptRows:
                 made.nbytes += part.nbytes
                 left -= part.num_rows
         return made
+
+
+def _packed(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """One in place of many, unless a column could not hold that."""
+    try:
+        return [pa.concat_batches(batches)] if len(batches) > 1 else batches
+    except (pa.ArrowInvalid, pa.ArrowCapacityError):
+        return batches
+
+
+def _nbytes(batches: list[pa.RecordBatch]) -> int:
+    return sum(each.nbytes for each in batches)
 
 
 class RowsInOrder:

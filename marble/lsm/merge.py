@@ -31,6 +31,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble.errors import UsageError
+from marble.model.decimals import unscaled
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 
@@ -170,11 +171,10 @@ def _extreme(operator: str, column: pa.Array, ends: _Places) -> pa.Array:
         column = pc.add(column, pa.scalar(0.0, type_))
     elif pt.is_duration(type_):
         column = column.view(pa.int64())
-    elif pt.is_decimal(type_) and type_.bit_width < 128:
-        # Arrow has no kernel for these.
-        return _aggregated(operator, column.cast(pa.decimal128(type_.precision, type_.scale)), ends).cast(type_)
+    else:
+        column = unscaled(column)  # Arrow has no kernel for narrow decimals.
     merged = _aggregated(operator, column, ends)
-    return merged.view(type_) if pt.is_duration(type_) else merged
+    return merged if column.type == type_ else merged.view(type_)
 
 
 def _sum(column: pa.Array, ends: _Places, where: str) -> pa.Array:

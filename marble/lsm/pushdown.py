@@ -117,6 +117,8 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
     if schema.get_field_index(column) < 0:
         return None
     type_ = schema.field(column).type
+    if pa.types.is_decimal(type_) and type_.scale < 0:
+        return None  # Arrow does not compare these.
     if op == "in":
         exact = _exact(value, type_) if len(value) and _has_order(type_) else None
         if exact is None:

@@ -5,6 +5,7 @@ Thread safety: immutable; any number of threads.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
@@ -22,6 +23,7 @@ from marble.lsm.keyrange import NOTHING, KeyRange
 from marble.lsm.pushdown import living_blocks, push_down
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
 from marble.model.batches import Batches, first_rows
+from marble.model.decimals import unscaled
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, expired_rows, with_dictionaries
@@ -33,6 +35,19 @@ KEYS_AT_ONCE: Final = 4096
 
 ROWS_BYTES: Final = 16 * 1024 * 1024
 """Of their rows in one batch, if nobody says otherwise."""
+
+
+@contextlib.contextmanager
+def in_one_batch(info: TableInfo) -> Iterator[None]:
+    """Rows of `info` are put together here. Raises UsageError if they are too much for that, which follows from their values alone."""
+    try:
+        yield
+    except (pa.ArrowInvalid, pa.ArrowCapacityError, OverflowError) as error:
+        if isinstance(error, pa.ArrowInvalid) and "overflow" not in str(error):
+            raise
+        raise UsageError(
+            f"table {info.name!r}: the rows of these keys have more than 2 GiB in one column: take fewer keys at a time"
+        ) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +92,7 @@ class TableView:
         Raises
         ------
         UsageError
-            If `keys` are not of the key schema, or hold a null or NaN.
+            If `keys` are not of the key schema, or hold a null or NaN; or their rows do not fit one batch.
         CorruptionError
             A file is damaged; it is named.
         """
@@ -87,6 +102,11 @@ class TableView:
         except CorruptionError as error:
             self._tell(error)
             raise
+        except OverflowError:
+            # Rows that have expired are not to count: not all replicas have them still.
+            half = keys.num_rows // 2
+            with in_one_batch(self.info):
+                return pa.concat_batches([self.get_many(keys.slice(0, half)), self.get_many(keys.slice(half))])
 
     @staticmethod
     def get_each(asked: Sequence[tuple[TableView, pa.RecordBatch]]) -> list[pa.RecordBatch]:
@@ -95,7 +115,10 @@ class TableView:
         for view, keys in asked:
             view._check_within(keys)
             readers.append((view.snapshot if isinstance(view.snapshot, Reader) else Reader([view.snapshot]), keys))
-        return [view._visible(*found) for (view, _), found in zip(asked, Reader.get_each(readers), strict=True)]
+        try:
+            return [view._visible(*found) for (view, _), found in zip(asked, Reader.get_each(readers), strict=True)]
+        except OverflowError:
+            return [view.get_many(keys) for view, keys in asked]
 
     def _check_within(self, keys: pa.RecordBatch) -> None:
         span = self.info.span
@@ -116,7 +139,8 @@ class TableView:
             for name in self.info.key:
                 position = rows.schema.get_field_index(name)
                 column = columns[position]
-                columns[position] = pc.if_else(found, column, pa.scalar(None, column.type))
+                whole = unscaled(column)
+                columns[position] = pc.if_else(found, whole, pa.scalar(None, whole.type)).view(column.type)
         return pa.RecordBatch.from_arrays(columns, schema=self.info.lookup_schema)
 
     def get_row(self, names: tuple[str, ...], key: tuple[object, ...]) -> dict[str, Any] | Literal[False] | None:

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import UsageError
+from marble.model.decimals import value_of
 from marble.model.schema import TableInfo
 
 _EXACT: Final = Context(prec=100)
@@ -50,10 +51,14 @@ def added(rows: pa.RecordBatch, addends: pa.RecordBatch, schema: pa.Schema, wher
     columns = dict(zip(rows.schema.names, rows.columns, strict=True))
     for name, addend in zip(addends.schema.names, addends.columns, strict=True):
         field = schema.field(name)
-        pairs = zip(columns[name].to_pylist(), addend.to_pylist(), strict=True)
+        pairs = zip(_values(columns[name]), _values(addend), strict=True)
         sums = [_sum(value, each, field, where) for value, each in pairs]
         columns[name] = sums[0] if len(sums) == 1 else pa.concat_arrays(sums)
     return pa.RecordBatch.from_arrays([columns[field.name] for field in schema], schema=schema)
+
+
+def _values(column: pa.Array) -> list[Any]:
+    return [value_of(each) if each.is_valid and pt.is_decimal(each.type) else each.as_py() for each in column]
 
 
 def _sum(value: Any, addend: Any, field: pa.Field, where: str) -> pa.Array:

@@ -8,6 +8,7 @@ Rule 2: the text of an error is a function of the rows alone: no locale, no time
 from __future__ import annotations
 
 import base64
+import contextlib
 import enum
 import json
 from collections.abc import Collection, Mapping
@@ -18,6 +19,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import ConditionError
+from marble.model.decimals import unscaled, value_of
 from marble.model.schema import TableInfo
 from marble.model.selection import without_nulls
 
@@ -69,7 +71,7 @@ def has_bounds(type_: pa.DataType) -> bool:
 def within_bound(kind: ConditionKind, found: pa.Array, bound: pa.Array) -> bool:
     """Whether each value of `found` is as a condition of `kind`, one of `BOUNDS`, wants it."""
     compare = pa.compute.greater_equal if kind is ConditionKind.AT_LEAST else pa.compute.less_equal
-    return bool(compare(found, bound).fill_null(False).true_count == len(found))
+    return bool(compare(unscaled(found), unscaled(bound)).fill_null(False).true_count == len(found))
 
 
 def same_values(one: pa.Array, other: pa.Array) -> bool:
@@ -144,7 +146,13 @@ def _row_of(values: Mapping[str, Any], info: TableInfo) -> dict[str, Any]:
     def read(value: Any, type_: pa.DataType) -> Any:
         return value if type_.id in _AS_IN_JSON else pa.array([_value_of(value, type_)], type_)[0].as_py()
 
-    return {field.name: read(values[field.name], field.type) for field in info.schema if field.name in values}
+    row = {}
+    for field in info.schema:
+        with contextlib.suppress(
+            KeyError, ArithmeticError, ValueError
+        ):  # It did not come, or Python has no such value.
+            row[field.name] = read(values[field.name], field.type)
+    return row
 
 
 def text_of(value: pa.Scalar) -> str:
@@ -169,7 +177,7 @@ def plain(value: pa.Scalar) -> Any:
     if pt.is_temporal(type_):
         return value.value
     if pt.is_decimal(type_):
-        return str(value.as_py())
+        return str(value_of(value))
     if pt.is_floating(type_):
         return float(value.as_py())
     found = value.as_py()

@@ -1,0 +1,22 @@
+"""Decimals of any scale. Arrow's functions refuse one below 0, and `as_py` one above the most digits of its width."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.types as pt
+
+_WHOLE: Final = {32: pa.int32(), 64: pa.int64(), 128: pa.decimal128(38), 256: pa.decimal256(76)}
+
+
+def unscaled(column: pa.Array) -> pa.Array:
+    """Of decimals their digits without a point, which have the same order; any other `column` as it is."""
+    return column.view(_WHOLE[column.type.bit_width]) if pt.is_decimal(column.type) else column
+
+
+def value_of(value: pa.Scalar) -> Decimal:
+    """As ``as_py`` of a decimal that is not null."""
+    sign, digits, _ = Decimal(unscaled(pa.repeat(value, 1))[0].as_py()).as_tuple()
+    return Decimal((sign, digits, -value.type.scale))

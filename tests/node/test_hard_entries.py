@@ -1,0 +1,90 @@
+"""What a table accepts never stops its node: an entry that did would do so at each replica, and at each start."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+import marble
+from marble.errors import ConditionError, UsageError
+from marble.lsm.kept_rows import PACKED_ROWS, KeptRows
+
+WIDTHS = [(pa.decimal32, 9), (pa.decimal64, 18), (pa.decimal128, 38), (pa.decimal256, 76)]
+DECIMALS = [make(digits, scale) for make, most in WIDTHS for digits, scale in ((most, 2), (most, -2), (5, most + 1))]
+
+
+def decimals(type_: pa.DataType, *unscaled: int) -> pa.Array:
+    data = b"".join(each.to_bytes(type_.bit_width // 8, "little", signed=True) for each in unscaled)
+    return pa.Array.from_buffers(type_, len(unscaled), [None, pa.py_buffer(data)])
+
+
+@pytest.mark.parametrize("type_", DECIMALS, ids=str)
+def test_decimals_of_any_width_and_scale_are_merged_compared_and_keys(tmp_path: Path, type_: pa.DataType) -> None:
+    schema = pa.schema([("k", type_), ("low", type_), ("high", type_)])
+    keys, values = decimals(type_, 1, 1, 2), decimals(type_, -7, 5, 6)
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", schema, ["k"], merge={"low": "min", "high": "max"}, keep_before=True)
+        table.write(pa.table([keys, values, values], schema=schema))
+        plain = db.create_table("plain", pa.schema([("k", pa.int64()), ("v", type_)]), ["k"])
+        plain.write(row := pa.table({"k": [1], "v": values[1:2]}))
+        with pytest.raises(ConditionError, match="there is a row"):
+            plain.write(row, if_absent=True)
+        with db.transaction() as t:
+            t.require(plain, 1, at_least={"v": values[:1]}, at_most={"v": values[2:]})
+            t.delete(plain, 2)
+        with pytest.raises(ConditionError, match="not at least"), db.transaction() as t:
+            t.require(plain, 1, at_least={"v": values[2:]})
+    with marble.open(tmp_path) as db:
+        found = db.table("t").get_many(pa.table({"k": decimals(type_, 1, 3)}))
+        assert found["k"].is_valid().to_pylist() == [True, False]
+        assert (found["low"][:1], found["high"][:1]) == (values[:1], values[1:2])
+
+
+def test_a_sum_of_decimals_that_python_gets_none_of() -> None:
+    type_ = pa.decimal32(5, 10)
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", pa.schema([("k", pa.int64()), ("v", type_)]), ["k"])
+        table.write(pa.table({"k": [1], "v": decimals(type_, 5)}))
+        with db.transaction() as t:
+            t.add(table, 1, {"v": Decimal("2e-10")})
+        assert table.get_many([1])["v"] == decimals(type_, 7)
+
+
+def test_a_condition_fails_as_one_beside_a_value_that_python_does_not_have() -> None:
+    row = pa.table({"k": [1], "until": pa.array([2**63 - 1], pa.timestamp("us")), "n": [2]})
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", row.schema, ["k"])
+        table.write(row)
+        with pytest.raises(ConditionError) as failed:
+            table.write(row, if_absent=True)
+    assert failed.value.row == {"k": 1, "n": 2}
+
+
+@pytest.mark.long
+def test_a_small_write_that_meets_more_than_a_column_holds_is_refused(tmp_path: Path) -> None:
+    schema = pa.schema([("k", pa.int64()), ("v", pa.string())])
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", schema, ["k"], keep_before=True)
+        table.write({"k": 0, "v": "x" * 50_000})
+        with pytest.raises(UsageError, match="more than 2 GiB in one column"):
+            table.write(pa.table({"k": [0] * 45_000, "v": ["y"] * 45_000}))
+        assert len(table.get(0)["v"]) == 50_000
+
+
+@pytest.mark.long
+def test_rows_that_have_expired_do_not_count_for_that() -> None:
+    schema = pa.schema([("k", pa.int64()), ("v", pa.string()), ("at", pa.int64())])
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", schema, ["k"], ttl=1, ttl_column="at")
+        table.write({"k": 0, "v": "x" * 50_000, "at": 0})
+        assert table.get_many([0] * 45_000)["k"].null_count == 45_000
+
+
+def test_kept_rows_that_one_batch_cannot_hold_stay_apart() -> None:
+    kept, row = KeptRows(), pa.record_batch({"v": [b"x" * (9 << 20)]})
+    for index in range(1, PACKED_ROWS + 3):
+        kept.add(index, row)
+    assert kept.between(PACKED_ROWS, PACKED_ROWS + 2) == [row, row]
