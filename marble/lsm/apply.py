@@ -182,7 +182,7 @@ def _plan(
             batch = merge(info, there, batch)
             replaced = before_merge(there, batch) if keeps else None
         elif overlay is not None and keeps:
-            replaced = before_write(overlay.look_up(batch.select(list(info.key))), batch, info)
+            replaced = before_write(overlay.look_up, batch, info)
         if info.promised is not None:
             info.promised.check(info.name, batch)
         if overlay is not None and several:
@@ -208,7 +208,7 @@ def _plan(
         if info.span is not None:
             _check_span(info, info.span, keys)
         if overlay is not None and keeps:
-            replaced = before_delete(overlay.look_up(keys), keys, info)
+            replaced = before_delete(overlay.look_up, keys, info)
         if overlay is not None and several:
             overlay.delete(keys)
         return _Step(tree, operation.kind, keys, replaced=replaced)

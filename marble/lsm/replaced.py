@@ -11,7 +11,7 @@ Rule 1: a row is null if its key is, which never is null in a table.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import pyarrow as pa
@@ -24,22 +24,28 @@ RANGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Of the rows of one range that is deleted. Those of a larger one are not kept, and changes with what was before begin behind it."""
 
 
-def before_write(there: pa.RecordBatch, rows: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
-    """Of `rows` that are written where there were the rows `there`, each at its place."""
-    places = _former_places(rows.select(list(info.key)), info)
-    if places is None:
-        return there
+LookUp = Callable[[pa.RecordBatch], pa.RecordBatch]
+"""Gives the row of each of some keys. It is asked for each once: a small change may name a large row many times."""
+
+
+def before_write(look_up: LookUp, rows: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
+    """Of `rows` that are written."""
+    keys = rows.select(list(info.key))
+    if (repeats := _repeats(keys, info)) is None:
+        return look_up(keys)
+    firsts, places = repeats
+    there = look_up(keys.take(firsts))
     written = pa.RecordBatch.from_arrays(rows.columns, schema=there.schema)
-    return take_rows(pa.concat_batches([there, written]), places)
+    return take_rows(pa.concat_batches([there, written]), pa.array(places, pa.int64()))
 
 
-def before_delete(there: pa.RecordBatch, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
-    """The same of `keys` that are deleted."""
-    places = _former_places(keys, info)
-    if places is None:
-        return there
-    known = [place if place < keys.num_rows else None for place in places.to_pylist()]
-    return take_rows(there, pa.array(known, pa.int64()))
+def before_delete(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
+    """Of `keys` that are deleted."""
+    if (repeats := _repeats(keys, info)) is None:
+        return look_up(keys)
+    firsts, places = repeats
+    known = [place if place < len(firsts) else None for place in places]
+    return take_rows(look_up(keys.take(firsts)), pa.array(known, pa.int64()))
 
 
 def before_merge(there: pa.RecordBatch, merged: pa.RecordBatch) -> pa.RecordBatch:
@@ -63,18 +69,23 @@ def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([pa.nulls(count, field.type) for field in schema], schema=schema)
 
 
-def _former_places(keys: pa.RecordBatch, info: TableInfo) -> pa.Int64Array | None:
-    """Where what was before each of `keys` is: at its own place, or, behind as many, at that of the same key before it. None: at its own
-    place everywhere.
+def _repeats(keys: pa.RecordBatch, info: TableInfo) -> tuple[list[int], list[int]] | None:
+    """Where each key stands first; and where what was before each of `keys` is: among those, or, behind as many, at the place of the same
+    key before it. None: no key stands twice.
     """
     if keys.num_rows < 2:
         return None
     encoded = KeyCodec(info.key_schema).encode(keys).to_pylist()
-    if len(set(encoded)) == len(encoded):
+    if (distinct := len(set(encoded))) == len(encoded):
         return None
     latest: dict[bytes, int] = {}
+    firsts: list[int] = []
     places = []
     for place, key in enumerate(encoded):
-        places.append(keys.num_rows + latest[key] if key in latest else place)
+        if key in latest:
+            places.append(distinct + latest[key])
+        else:
+            places.append(len(firsts))
+            firsts.append(place)
         latest[key] = place
-    return pa.array(places, pa.int64())
+    return firsts, places

@@ -69,9 +69,12 @@ def test_a_small_write_that_meets_more_than_a_column_holds_is_refused(tmp_path: 
     with marble.open(tmp_path) as db:
         table = db.create_table("t", schema, ["k"], keep_before=True)
         table.write({"k": 0, "v": "x" * 50_000})
+        updates = pa.table({"k": [0] * 45_000, "v": ["y"] * 45_000})
         with pytest.raises(UsageError, match="more than 2 GiB in one column"):
-            table.write(pa.table({"k": [0] * 45_000, "v": ["y"] * 45_000}))
+            table.write(updates, if_absent=True)
         assert len(table.get(0)["v"]) == 50_000
+        table.write(updates)  # What was before is looked up once.
+        assert table.get(0)["v"] == "y"
 
 
 @pytest.mark.long
