@@ -12,11 +12,12 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core import entry_batch, small_changes
-from marble.errors import ConditionError, check
+from marble.errors import ConditionError, UsageError, check
 from marble.lsm.conditions import Breach
 from marble.lsm.replaced import before_write
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.tree import Tree
+from marble.lsm.view import in_one_batch
 from marble.model.leases import Leases
 from marble.model.machine import Result
 from marble.model.sessions import SESSION_ANSWERS_MAX, Head, Sessions
@@ -67,16 +68,20 @@ def apply_run(
         return []
     counts, rows, indexes = entry_batch.write_run(entries, row, tree.plain)
     replaced = None
-    if tree.info.options.keep_before and rows is not None:
-        there = tree.view(0, time_us).get_many(rows.select(list(tree.info.key)))
-        replaced = before_write(there, rows, tree.info)
+    while tree.info.options.keep_before and counts and replaced is None:
+        assert rows is not None
+        try:
+            with in_one_batch(tree.info):
+                replaced = before_write(tree.view(0, time_us).get_many, rows.slice(0, sum(counts)), tree.info)
+        except UsageError:
+            # Only an entry that is too much by itself is refused: runs differ between replicas.
+            counts = counts[: len(counts) // 2]
     results = _answers(heads[row : row + len(counts)], counts, {}, sessions, time_us)
     if not results:
         return results
     assert rows is not None
     assert indexes is not None
-    if len(results) < len(counts):
-        taken = sum(counts[: len(results)])
+    if (taken := sum(counts[: len(results)])) < rows.num_rows:
         rows, indexes = rows.slice(0, taken), indexes.slice(0, 8 * taken)
     last = heads[row + len(results) - 1][0]
     if replaced is not None:

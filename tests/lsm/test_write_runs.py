@@ -11,8 +11,10 @@ from marble._core import entry_batch
 from marble._core.entry_batch import Proposal, encode_payload
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
+from marble.lsm.view import TableView
 from marble.lsm.write_runs import apply_run
 from marble.model.machine import Result
+from marble.model.table_options import TableOptions
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("v", pa.string())])
@@ -91,3 +93,20 @@ def test_a_run_is_taken_at_once_and_ends_before_what_it_cannot_take(monkeypatch:
     machine.apply(entry_batch.build(0, 2, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(batch)) for batch in rows]))
     assert taken == [6, 0, 3]  # The large one goes another way.
     assert machine.read(1).scan().read_all().num_rows == 10
+
+
+def test_writes_whose_former_rows_are_too_much_only_together_are_all_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = TableView.get_many
+
+    def few(view: TableView, keys: pa.RecordBatch) -> pa.RecordBatch:
+        if keys.num_rows > 3:
+            raise OverflowError
+        return look_up(view, keys)
+
+    machine, body = TableMachine(), payload.encode_create_table("a", SCHEMA, ["id"], TableOptions(keep_before=True))
+    machine.apply(entry_batch.build(0, 1, 1, [Proposal(*payload.creation_of(body), body)]))
+    monkeypatch.setattr(TableView, "get_many", few)
+    rows = [pa.RecordBatch.from_pylist([{"id": each, "v": "v"}], SCHEMA) for each in range(12)]
+    writes = [Proposal(EntryKind.WRITE, 1, encode_payload(each)) for each in rows]
+    assert machine.apply(entry_batch.build(0, 2, 1, writes)) == [Result(1)] * 12
+    assert machine.read(1).scan().read_all()["id"].to_pylist() == [*range(12)]
