@@ -136,7 +136,11 @@ def keys_for(table: TableInfo, plain: PlainTable, keys: object) -> pa.RecordBatc
 
 def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
     """`keys`, as `Table.get_many` takes them, as a batch of the table's key schema, which has no rows if there are none."""
-    if has_objects(keys):
+    if (
+        has_objects(keys)
+        and keys.ndim >= min(2, len(table.key))
+        and any(map(pa.types.is_temporal, table.key_schema.types))
+    ):
         keys = of_frame(keys.to_frame(table.key[0]).reset_index(drop=True) if keys.ndim == 1 else keys, table)
     if len(table.key) == 1 and (isinstance(keys, pa.Array | pa.ChunkedArray) or type(keys).__name__ == "Series"):
         column = pa.chunked_array([keys] if isinstance(keys, pa.Array) else keys)

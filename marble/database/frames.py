@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from datetime import datetime, timedelta
 from typing import Any, TypeGuard
 
 import pyarrow as pa
@@ -28,7 +29,7 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     frame = frame.reset_index(named) if named else frame
     try:
         rows = pa.Table.from_pandas(frame, preserve_index=False)
-    except (pa.ArrowException, TypeError) as error:
+    except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"{where}: the DataFrame is no Arrow data: {'; '.join(map(str, error.args))}") from error
     fields = {field.name: field for field in table.schema}
     columns = []
@@ -53,6 +54,10 @@ def _has_times(type_: pa.DataType) -> bool:
 
 def _of_times(series: Any, guessed: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:
     """`guessed`, unless it has cut values of `series`: its type is that of the first, and never has nanoseconds."""
+    if not pt.is_nested(guessed.type) and not any(
+        issubclass(kind, datetime | timedelta) for kind in {*map(type, series.to_numpy())}
+    ):
+        return guessed
     values = [None if missing else value for value, missing in zip(series, series.isna(), strict=True)]
     with contextlib.suppress(pa.ArrowException):
         check_held(values, guessed.type)

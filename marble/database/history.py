@@ -60,6 +60,8 @@ class Replay:
         """The id of the definition up to which the calls have come."""
         self._made: set[int] = set()
         """Those that calls have made behind it, where somebody else's stands in between."""
+        self._passed: list[tuple[TableInfo, TableInfo]] = []
+        """Somebody else's alterations before it, each as what was before and what it made. A later call may have rested on one."""
 
     def complete(self, table: TableInfo) -> TableInfo:
         """`table` with the definitions that the calls have yet to go through."""
@@ -75,10 +77,14 @@ class Replay:
     def take(self, table: TableInfo, wanted: Wanted) -> Wanted | None:
         """What is left of the next call for `table`, which is `complete`; None: nothing."""
         ahead = [each for each in table.definitions if each.id >= self._reached][::-1]
-        for before, made in itertools.pairwise(ahead):
-            if made.id not in self._made and _has(made, wanted) and not _has(before, wanted):
-                self._reached = made.id
-                return None
+        steps = [(before, made) for before, made in itertools.pairwise(ahead) if made.id not in self._made]
+        if (at := _first_to_do(steps, wanted)) is not None:
+            self._passed += steps[:at]
+            self._reached = steps[at][1].id
+            return None
+        if wanted.drop and (at := _first_to_do(self._passed, wanted)) is not None:
+            del self._passed[at]
+            return None
         left = left_to_do(table, wanted)
         if left is None:
             return None
@@ -94,6 +100,12 @@ class Replay:
             self._reached = made.id
         else:
             self._made.add(made.id)
+
+
+def _first_to_do(steps: list[tuple[TableInfo, TableInfo]], wanted: Wanted) -> int | None:
+    return next(
+        (at for at, (before, made) in enumerate(steps) if _has(made, wanted) and not _has(before, wanted)), None
+    )
 
 
 def _has(table: TableInfo, wanted: Wanted) -> bool:

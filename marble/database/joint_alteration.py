@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Callable
 from typing import Final
 
@@ -10,9 +11,13 @@ from marble.database.backend import Backend
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, to_promise
 from marble.model.schema import TableInfo
+from marble.model.whole_numbers import ALTERED_BY_OTHERS
+from marble.runtime.threads import Event
 
 TRIES_MAX: Final = 8
 """Whoever makes or alters another table meanwhile takes the number away that the partitions know."""
+
+PAUSE_S: Final = 0.05
 
 
 def alter_all(
@@ -34,7 +39,7 @@ def alter_all(
         A number somewhere does not fit; it is named.
     """
     floats = Alteration(widen=to_promise(table, change))
-    for _ in range(TRIES_MAX):
+    for tried in range(TRIES_MAX):
         number = catalog.alter_jointly(table, 0, None)
         if (present := catalog.find(table.name)) is None or present.id != table.id:
             # A partition that lags would give up its promise for that alteration to make this one.
@@ -48,7 +53,12 @@ def alter_all(
                 # They are there, and need not wait, unless somebody else has altered the table on the same promises.
                 if isinstance(error, UsageError) and (present := catalog.find(table.name)) and present.id == table.id:
                     ask_all(number, Alteration())
-            raise
+            if not isinstance(error, UsageError) or ALTERED_BY_OTHERS not in str(error):
+                raise
+            Event().wait(
+                random.uniform(0, PAUSE_S * 2**tried)
+            )  # Each has got some of the partitions: one is to be first.
+            continue
         if altered:
             present = catalog.find(table.name)
             if present is None or present.origin != table.origin:

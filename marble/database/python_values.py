@@ -6,22 +6,22 @@ find, or delete, the row of another key. Only floats are rounded, to the nearest
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import math
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, time
-from typing import Any, Final
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import partial
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.key_codec import type_of_all
 from marble._core.small_batches import column_of
+from marble.database.values import with_leaves
 from marble.model.schema import nearest
-
-_INFINITE_FROM: Final = {16: 2.0**16 - 2.0**4, 32: 2.0**128 - 2.0**103}
-"""By the bits of a float, the least number that is rounded to infinity."""
 
 
 def array_of(values: Sequence[object], type_: pa.DataType) -> pa.Array:
@@ -30,34 +30,61 @@ def array_of(values: Sequence[object], type_: pa.DataType) -> pa.Array:
     if column is not None:
         return column
     check_held(values, type_)
-    return pa.array(values, type_)
+    column = pa.array(values, type_)
+    if infinite := _count_infinite(column):
+        wide = with_leaves(type_, lambda leaf: pa.float64() if pt.is_floating(leaf) else leaf)
+        with contextlib.suppress(pa.ArrowTypeError):  # NumPy's narrow floats, which fit.
+            if infinite > _count_infinite(pa.array(values, wide)):
+                raise pa.ArrowInvalid("a number is too large for it")
+    return column
+
+
+def _count_infinite(column: pa.Array) -> int:
+    if pt.is_struct(column.type):
+        return sum(map(_count_infinite, column.flatten()))
+    if pt.is_nested(column.type):
+        return _count_infinite(column.values)
+    return int(pc.is_inf(column).true_count) if pt.is_floating(column.type) else 0
 
 
 def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
-    """Raise as `array_of`, but only for what `pyarrow.array` would change."""
+    """Raise as `array_of`, but only for what `pyarrow.array` would cut, shift or drop."""
+    if not _may_change(type_):
+        return
+    if pt.is_floating(type_):
+        given = [*values]
+        if np.uint64 in {*map(type, given)}:  # It would be read with a sign.
+            pa.array([int(value) for value in given if type(value) is np.uint64], type_)
+        return
     given = [value for value in values if value is not None]
     if pt.is_struct(type_):
         _check_structs(given, type_)
     elif pt.is_map(type_):
-        lists = (value.items() if isinstance(value, Mapping) else value for value in _collections(given))
-        _check_structs([*itertools.chain.from_iterable(lists)], pa.struct([type_.key_field, type_.item_field]))
+        _check_maps(given, type_)
     elif pt.is_nested(type_):
-        _check_lists(_collections(given), type_.value_type)
-    elif pt.is_floating(type_):
-        _check_floats(given, type_)
-    elif (
-        (pt.is_integer(type_) or pt.is_temporal(type_)) and not pt.is_interval(type_) and type_of_all(given) is not int
-    ):
-        given = [value for value in given if value == value]
-        for value in given if pt.is_temporal(type_) else ():
-            _check_time(value, type_)
+        lists = filter(partial(_is_doubtful, items=type_.value_type), given)
+        check_held(itertools.chain.from_iterable([*lists]), type_.value_type)
+    else:
         # By their types, or the first would say what the others are.
-        for _, alike in itertools.groupby(sorted(given, key=lambda value: id(type(value))), type):
-            _check_cast([*alike], type_)
+        for kind in {*map(type, given)} - {int, date}:
+            _check_alike([value for value in given if type(value) is kind], type_)
 
 
-def _collections(values: list[Any]) -> list[Any]:
-    return [value for value in values if isinstance(value, Iterable) and not isinstance(value, pa.Scalar | pa.Array)]
+def _check_alike(values: list[Any], type_: pa.DataType) -> None:
+    """Values of one of Python's types, for whole numbers or times."""
+    for value in values if pt.is_temporal(type_) else ():
+        _check_time(value, type_)
+    if isinstance(values[0], float | np.floating | Decimal):
+        pa.array(values).cast(pa.int64() if pt.is_temporal(type_) else type_)
+    elif not pt.is_date(type_) and not isinstance(values[0], int | np.integer):
+        pa.array([value for value in values if value == value]).cast(type_)
+
+
+def _may_change(type_: pa.DataType) -> bool:
+    if pt.is_map(type_):
+        return _may_change(type_.key_type) or _may_change(type_.item_type)
+    kinds = pt.is_nested, pt.is_floating, pt.is_integer, pt.is_temporal
+    return any(kind(type_) for kind in kinds) and not pt.is_interval(type_)
 
 
 def _check_structs(values: list[Any], type_: pa.StructType) -> None:
@@ -66,42 +93,47 @@ def _check_structs(values: list[Any], type_: pa.StructType) -> None:
     rows = [
         dict(zip(names, value, strict=False)) if isinstance(value, tuple) else dict(value)
         for value in values
-        if isinstance(value, Mapping | tuple | list)
+        if isinstance(value, dict | tuple | list)
     ]
     for row in rows:
         if not row.keys() <= known:
             name = next(name for name in row if name not in known)
             raise pa.ArrowInvalid(f"it has no field {name!r}{nearest(str(name), names)}")
-    for field in type_:
-        check_held([row.get(field.name) for row in rows], field.type)
+    for name, field in zip(names, type_, strict=True):
+        check_held((row[name] if name in row else row.get(name.encode()) for row in rows), field.type)
 
 
-def _check_lists(values: list[Any], items: pa.DataType) -> None:
-    for value in values:
-        if isinstance(value, str | Mapping):
-            raise pa.ArrowInvalid(f"{value!r:.200} is no list: put it into one")
-    check_held(itertools.chain.from_iterable(_doubtful(value, items) for value in values), items)
+def _check_maps(values: list[Any], type_: pa.MapType) -> None:
+    dicts = [value for value in values if isinstance(value, dict)]
+    check_held(itertools.chain.from_iterable(dicts), type_.key_type)
+    check_held(itertools.chain.from_iterable(value.values() for value in dicts), type_.item_type)
+    pairs = [pair for value in values if isinstance(value, list | tuple | np.ndarray) for pair in value]
+    _check_structs(pairs, pa.struct([type_.key_field, type_.item_field]))
 
 
-def _doubtful(values: Any, type_: pa.DataType) -> Iterable[Any]:
-    """Those of `values` that have to be looked at: NumPy's arrays may have many."""
-    kind = values.dtype.kind if isinstance(values, np.ndarray) else ""
-    if kind == "f" and pt.is_floating(type_):
-        return [np.abs(np.nan_to_num(values, posinf=0, neginf=0)).max(initial=0)]
-    return () if kind in ("i", "u") and pt.is_integer(type_) else values
-
-
-def _check_floats(values: list[Any], type_: pa.DataType) -> None:
-    bound = _INFINITE_FROM.get(type_.bit_width, math.inf)
-    for value in values:
-        if isinstance(value, float | np.floating):
-            if bound <= abs(float(value)) < math.inf:
-                raise pa.ArrowInvalid(f"{value!r} is too large for it")
-        elif isinstance(value, np.uint64):
-            pa.scalar(int(value), type_)  # NumPy's own would be read with a sign.
+def _is_doubtful(value: Any, items: pa.DataType) -> bool:
+    """Whether what is in `value`, which is for a list of `items`, has to be looked at. Raises if it is wrong as a whole."""
+    if isinstance(value, np.ndarray):
+        kind = value.dtype.kind
+        if kind in "Mm" and hasattr(items, "unit"):
+            if np.datetime_data(value.dtype) != (items.unit, 1):  # Its numbers would be taken as they are.
+                raise pa.ArrowInvalid(
+                    f"an array of {value.dtype} has another unit: use astype('{kind}8[{items.unit}]')"
+                )
+            return False
+        return not (pt.is_floating(items) if kind == "f" else kind in "iu" and pt.is_integer(items))
+    if isinstance(value, list | tuple):
+        return True
+    if isinstance(value, str | Mapping):
+        raise pa.ArrowInvalid(f"{value!r:.200} is no list: put it into one")
+    return isinstance(value, Iterable) and not isinstance(value, pa.Scalar | pa.Array)
 
 
 def _check_time(value: object, type_: pa.DataType) -> None:
+    if isinstance(value, datetime) and value != value:
+        if pt.is_date(type_):
+            raise pa.ArrowInvalid("NaT is no day: give None")
+        return
     if getattr(type_, "unit", None) != "ns" and (getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)):
         raise pa.ArrowInvalid(f"{value!r} has nanoseconds: round it")
     if isinstance(value, time) and value.tzinfo is not None:
@@ -116,8 +148,3 @@ def _check_time(value: object, type_: pa.DataType) -> None:
             if type_.tz is None
             else f"{value!r} has no time zone: say which moment it is, e.g. value.replace(tzinfo=datetime.timezone.utc)"
         )
-
-
-def _check_cast(values: list[Any], type_: pa.DataType) -> None:
-    if not pt.is_date(type_) and not isinstance(values[0], int | np.integer):
-        pa.array(values).cast(type_)

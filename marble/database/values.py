@@ -124,12 +124,13 @@ def _numbers(texts: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array
 
 def comes_back(found: pa.Array | pa.ChunkedArray, column: pa.Array | pa.ChunkedArray) -> bool:
     """Whether `column` is what `found` was cast from, and nothing else is. Raises as `cast`."""
-    if pt.is_decimal(column.type) and pt.is_float64(found.type):
-        # A float stands for the shortest number that gives it, too, however many zeros follow.
-        with contextlib.suppress(pa.ArrowInvalid):
-            if cast(found.cast(pa.string()), column.type).equals(column):
-                return True
-    return _same(cast(found, column.type), column)
+    if _same(cast(found, column.type), column):
+        return True
+    # A float stands for the shortest number that gives it, too, however many zeros follow.
+    is_shortest = pt.is_decimal(column.type) and pt.is_float64(found.type)
+    with contextlib.suppress(pa.ArrowInvalid):
+        return is_shortest and bool(cast(found.cast(pa.string()), column.type).equals(column))
+    return False
 
 
 def is_text(type_: pa.DataType) -> bool:

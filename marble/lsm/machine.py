@@ -68,7 +68,7 @@ from marble.model.schema import TableInfo, check_whole
 from marble.model.sessions import Head, Sessions
 from marble.model.table_options import TableOptions, expired_until
 from marble.model.together import partitioning_beside
-from marble.model.whole_numbers import FloatPromise
+from marble.model.whole_numbers import ALTERED_BY_OTHERS, FloatPromise
 from marble.types import CREATIONS, EntryKind
 
 LEASE_HELD_US: Final = 10_000
@@ -958,7 +958,7 @@ class TableMachine:
             if held is not None and held.number == number and held.columns.equals(change.widen):
                 return 0
             if info.id != table or number < self._catalog.next_id or (held is not None and held.number >= number):
-                raise UsageError(f"table {info.name!r} is altered by others at this moment: try again")
+                raise UsageError(f"table {info.name!r} {ALTERED_BY_OTHERS}: try again")
             check_whole_free(info)
             altered(info, change, number, index, floats=True)
             tree.view(index, self._time_us).check_floats(change.widen)

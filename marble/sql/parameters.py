@@ -90,12 +90,15 @@ def _held(value: Any) -> object:
         return {name: _held(each) for name, each in value.items()}
     if isinstance(value, Decimal) and value.is_finite() and _digits(value) > DIGITS_MAX:
         short = Decimal(f"{value.normalize(_ANY_DIGITS):f}") if abs(value.adjusted()) <= DIGITS_MAX else value
-        if _digits(short) > DIGITS_MAX and value not in (Decimal(float(value)), Decimal(repr(float(value)))):
+        if len(value.normalize(_ANY_DIGITS).as_tuple().digits) > DIGITS_MAX and value not in (
+            Decimal(float(value)),
+            Decimal(repr(float(value))),
+        ):
             raise UsageError(
                 f"a parameter has more than the {DIGITS_MAX} digits of SQL's decimals: round it, or pass it as text"
             )
         return short
-    if getattr(value, "nanosecond", 0) > 0 or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
+    if isinstance(value, datetime | timedelta) and getattr(value, "nanosecond", getattr(value, "nanoseconds", 0)) > 0:
         raise UsageError(
             f"SQL would drop the nanoseconds of the parameter {value!r}: round it, or use the methods of Table"
         )

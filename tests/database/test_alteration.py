@@ -399,3 +399,14 @@ def test_an_index_of_a_first_release_may_be_asked_for_at_each_start(db: Database
         db.create_index("people", ["age"], exist_ok=True)
         table.alter(rename={"city": "town"}, drop=["age"], exist_ok=True)
         assert db.table("people").info.indexes == (("town",),)
+
+
+def test_a_drop_that_somebody_had_done_by_hand_is_not_done_at_the_next_start(db: Database) -> None:
+    schema = pa.schema([("k", pa.int64()), ("a", pa.int64())])
+    db.create_table("shared", schema, ["k"]).alter(drop=["a"])
+    for start in range(2):
+        table = db.create_table("shared", schema, ["k"], exist_ok=True)
+        for line in ({"add": {"x": pa.int8()}}, {"drop": ["a"]}, {"add": {"a": pa.string()}}):
+            table.alter(**line, exist_ok=True)
+        table.write({"k": start, "x": 0, "a": "kept"})
+    assert db.table("shared").scan().to_table()["a"].to_pylist() == ["kept", "kept"]

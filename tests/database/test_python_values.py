@@ -26,6 +26,8 @@ CHANGED = [
     (pa.float16(), 65520.0),
     (pa.float64(), np.uint64(2**64 - 5)),
     (pa.date32(), NOON),
+    (pa.date32(), pd.NaT),
+    (pa.date32(), 1.5),
     (pa.time64("us"), time(12, tzinfo=UTC)),
     (pa.timestamp("s"), NOON.replace(microsecond=5)),
     (pa.timestamp("us"), FINE),
@@ -35,6 +37,9 @@ CHANGED = [
     (pa.list_(pa.string()), "abc"),
     (pa.list_(pa.int64()), np.array([1.0, 1.5])),
     (pa.list_(pa.float32()), np.array([math.inf, math.nan, -1e300])),
+    (pa.list_(pa.timestamp("us")), np.array(["2020-01-01"], "M8[s]")),
+    (pa.struct([("n", pa.int8())]), {b"n": 1.5}),
+    (pa.map_(pa.string(), pa.int8()), {"n": 1.5}),
     (pa.struct([("city", pa.string())]), {"citty": "Oslo"}),
 ]
 KEPT = [
@@ -49,6 +54,9 @@ KEPT = [
     (pa.timestamp("s"), 60, datetime(1970, 1, 1, 0, 1)),
     (pa.list_(pa.int8()), np.array([1, 2]), [1, 2]),
     (pa.list_(pa.float32()), np.array([0.5, math.inf]), [0.5, math.inf]),
+    (pa.list_(pa.float32()), np.ma.array([0.5], dtype="f4"), [0.5]),
+    (pa.list_(pa.float16()), np.array([math.inf], "f2"), [math.inf]),
+    (pa.list_(pa.timestamp("us")), np.array([NOON], "M8[us]"), [NOON]),
     (pa.struct([("a", pa.int8()), ("b", pa.int8())]), {"a": 1}, {"a": 1, "b": None}),
 ]
 DEPTHS = {
@@ -102,6 +110,9 @@ def test_objects_of_pandas_keep_their_nanoseconds(db: marble.Database) -> None:
     assert table.scan().to_table()["k"].to_pylist() == [0, 2]
     table.delete(pd.DataFrame({"v": moments[2:]}))
     assert table.scan().to_table()["k"].to_pylist() == [0]
+    pairs = db.create_table("pairs", pa.schema([("k", pa.int64()), ("v", pa.date32())]), ["k", "v"])
+    pairs.write(row := {"k": 1, "v": NOON.date()})
+    assert pairs.get_many(pd.Series([row])).to_pylist() == [row]
 
 
 @pytest.mark.parametrize(

@@ -207,6 +207,14 @@ def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep
     )
 
 
+def test_programs_that_make_floats_of_several_columns_at_once_all_get_them(db: marble.Database) -> None:
+    name = f"widened{len(db.tables())}"
+    db.create_table(name, pa.schema([(each, pa.int64()) for each in "kabc"]), ["k"], partitions=4)
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda each: db.table(name).alter(widen={each: pa.float64()}, exist_ok=True), "abc"))
+    assert db.table(name).schema.types[1:] == [pa.float64()] * 3
+
+
 @pytest.mark.long(sample=1)
 def test_one_change_after_the_other(db: marble.Database, orders: Table) -> None:
     late = db.table("orders")
