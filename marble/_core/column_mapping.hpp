@@ -8,6 +8,7 @@
 #pragma once
 
 #include "memtable_state.hpp"
+#include "null_column.hpp"
 
 #include <arrow/array/array_base.h>
 #include <arrow/array/util.h>
@@ -60,7 +61,6 @@ using ColumnVector = std::vector<std::shared_ptr<arrow::ArrayData>>;
 
 // Lets rows be null whose bit in `deleted`, a column of booleans, is set.
 inline arrow::Status HideDeleted(const arrow::ArrayData& deleted, arrow::ArrayData* column) {
-  if (column->GetNullCount() > 0) return arrow::Status::OK();  // All are null: so the default is.
   ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> validity, arrow::AllocateEmptyBitmap(column->length));
   int64_t nulls = 0;
   for (int64_t row = 0; row < column->length; ++row) {
@@ -82,6 +82,10 @@ inline arrow::Result<ColumnVector> MapColumns(const ColumnMapping& mapping, cons
   columns.reserve(mapping.from.size());
   for (size_t i = 0; i < mapping.from.size(); ++i) {
     const auto& type = schema.field(static_cast<int>(i))->type();
+    if (mapping.from[i] < 0 && mapping.defaults->column(static_cast<int>(i))->IsNull(0)) {
+      ARROW_ASSIGN_OR_RAISE(columns.emplace_back(), NullColumn(type, rows));
+      continue;
+    }
     if (mapping.from[i] < 0) {
       ARROW_ASSIGN_OR_RAISE(const auto value, mapping.defaults->column(static_cast<int>(i))->GetScalar(0));
       ARROW_ASSIGN_OR_RAISE(const auto filled, arrow::MakeArrayFromScalar(*value, rows));

@@ -249,10 +249,17 @@ def carried(rows: pa.RecordBatch, written: TableInfo, table: TableInfo) -> pa.Re
         return rows
     places, defaults = mapping(written, table)
     columns = [
-        pa.repeat(defaults.column(i)[0], rows.num_rows) if place < 0 else _as(rows.column(place), field.type)
+        _repeated(defaults.column(i)[0], rows.num_rows) if place < 0 else _as(rows.column(place), field.type)
         for i, (place, field) in enumerate(zip(places, table.schema, strict=True))
     ]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
+
+
+def _repeated(default: pa.Scalar, count: int) -> pa.Array:
+    """Raises UsageError if that is more than offsets reach, which Arrow would let wrap around."""
+    if default.is_valid and default.type in (pa.string(), pa.binary()) and count * len(default.as_buffer()) >= 2**31:
+        raise UsageError(f"the default of a column takes more than 2 GiB in {count:,} rows: write fewer at a time")
+    return pa.repeat(default, count)
 
 
 def renamed(
@@ -298,5 +305,5 @@ def with_added(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
     defaults = table.lineage.defaults
     for name, column in zip(defaults.schema.names, defaults.columns, strict=True):
         if name not in batch.schema.names:
-            batch = batch.append_column(table.schema.field(name), pa.repeat(column[0], batch.num_rows))
+            batch = batch.append_column(table.schema.field(name), _repeated(column[0], batch.num_rows))
     return batch

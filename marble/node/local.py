@@ -757,5 +757,9 @@ def _open_backup(path: str | os.PathLike[str], retention: int, http: str | None)
         backend.only_read = (
             f"{os.fspath(path)} is a backup, which stays as it is: `marble restore` makes a database of it"
         )
+        # At the end of the process this comes first, and the node is to go before its directory.
+        running = contextlib.ExitStack()
+        running.callback(backend.node.stop)
+        stack.callback(_give_back, backend.node, running)
         backend.at_end = weakref.finalize(backend, stack.pop_all().close)
     return database

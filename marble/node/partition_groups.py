@@ -268,7 +268,7 @@ class PartitionGroups:
         """For which tables and nodes there was nothing to move."""
         self._promises = FloatPromises(host, options.tick_ms)
         self._joint = JointTransactions(host, self._machine_of, self._voters_of, options.tick_ms)
-        self._splits = RangeSplits(host, self._running, options.range_bytes_max)
+        self._splits = RangeSplits(host, self._running, options.range_bytes_max, options.entry_bytes_max)
         self._loads = PartitionLoads()
         self._watch = PartitionWatch(host.core, options.election_ticks)
         self._sample_ticks = max(1, round(SAMPLE_S * 1000 / options.tick_ms))

@@ -48,6 +48,9 @@ LOOK_TICKS: Final = 10
 SAMPLE_ROWS: Final = 32
 """Of each batch of keys, evenly spread: each stands for the rows up to the next."""
 
+BOUND_BYTES_MAX: Final = 4096
+"""Of a key at which a range is split: the bounds of all ranges travel with the table's definition."""
+
 GROWN: Final = 8
 """A range that was found to be small enough is counted again when it has grown by this part."""
 
@@ -94,9 +97,14 @@ class RangeSplits:
         Those of partitions that are here.
     bytes_max
         How large a partition may become before it splits.
+    entry_bytes_max
+        How large a row may be that moves.
     """
 
-    def __init__(self, host: SplitHost, running: Mapping[int, TableMachine], bytes_max: int) -> None:
+    def __init__(
+        self, host: SplitHost, running: Mapping[int, TableMachine], bytes_max: int, entry_bytes_max: int
+    ) -> None:
+        self._entry_bytes_max = entry_bytes_max
         self._host = host
         self._running = running
         self._bytes_max = bytes_max
@@ -167,6 +175,8 @@ class RangeSplits:
                 continue
             try:
                 key = yield from middle(view, self._bytes_max)
+                if key is not None and not (yield from can_move(view, key, self._entry_bytes_max)):
+                    key = None
             except CorruptionError:
                 return
             if key is None:
@@ -251,9 +261,21 @@ def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | Non
         for at, (first, end) in enumerate(itertools.pairwise(places)):
             ends.append(ends[-1] + rows.slice(at, 1).nbytes * (end - first))
         yield
-    if len(starts) < 2 or ends[-1] <= bytes_max:
+    short = [at for at in range(1, len(starts)) if len(starts[at]) <= BOUND_BYTES_MAX]
+    if not short or ends[-1] <= bytes_max:
         return None
-    return starts[min(range(1, len(starts)), key=lambda at: abs(2 * ends[at] - ends[-1]))]
+    return starts[min(short, key=lambda at: abs(2 * ends[at] - ends[-1]))]
+
+
+def can_move(view: TableView, key: bytes, entry_bytes_max: int) -> Generator[None, None, bool]:
+    """Find whether each row from `key` on fits into an entry, which peers would else refuse for good. Only merges make larger ones."""
+    for rows in view.scan(keys=KeyRange(key), batch_bytes_max=FILL_BYTES) if view.info.options.merge else ():
+        if rows.nbytes > entry_bytes_max and any(
+            rows.slice(at, 1).nbytes > entry_bytes_max for at in range(rows.num_rows)
+        ):
+            return False
+        yield
+    return True
 
 
 def _ranges(info: TableInfo) -> KeyRanges:

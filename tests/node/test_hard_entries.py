@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from collections.abc import Generator
 from decimal import Decimal
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
 import marble
+from marble._core.key_codec import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm.kept_rows import PACKED_ROWS, KeptRows
+from marble.node.range_splits import can_move, middle
 
 WIDTHS = [(pa.decimal32, 9), (pa.decimal64, 18), (pa.decimal128, 38), (pa.decimal256, 76)]
 DECIMALS = [make(digits, scale) for make, most in WIDTHS for digits, scale in ((most, 2), (most, -2), (5, most + 1))]
@@ -91,3 +97,65 @@ def test_kept_rows_that_one_batch_cannot_hold_stay_apart() -> None:
     for index in range(1, PACKED_ROWS + 3):
         kept.add(index, row)
     assert kept.between(PACKED_ROWS, PACKED_ROWS + 2) == [row, row]
+
+
+@pytest.mark.parametrize("default", ["d" * 250, b"d" * 250], ids=["text", "bytes"])
+def test_more_defaults_than_a_column_holds_are_refused(tmp_path: Path, default: object) -> None:
+    with marble.open(tmp_path) as db:
+        former = db.create_table("t", pa.schema([("k", pa.int8())]), ["k"])
+        db.table("t").alter(add={"v": pa.scalar(default).type}, default={"v": default})
+        with pytest.raises(UsageError, match="more than 2 GiB in 9,000,000 rows"):
+            former.write(pa.record_batch({"k": np.zeros(9_000_000, np.int8)}))
+        former.write({"k": 1})
+        assert db.table("t").get(1) == {"k": 1, "v": default}
+
+
+EMBEDDING = pa.list_(pa.float32(), 1536)
+
+
+@pytest.mark.parametrize(
+    "type_",
+    [EMBEDDING, pa.struct([("all", EMBEDDING), ("texts", pa.list_(pa.string())), ("is", pa.bool_())])],
+    ids=["list", "struct"],
+)
+def test_a_wide_column_that_is_added_takes_no_memory_in_the_rows_that_are_there(type_: pa.DataType) -> None:
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", pa.schema([("k", pa.int64())]), ["k"])
+        table.write(pa.table({"k": range(50_000)}))
+        before = pa.total_allocated_bytes()
+        table.alter(add={"v": type_})
+        assert pa.total_allocated_bytes() - before < 50_000 * 100
+        found = table.scan(between=(49_000, None)).to_table()
+        found.validate(full=True)
+        assert (found.num_rows, found["v"].null_count, table.get(7)) == (1000, 1000, {"k": 7, "v": None})
+
+
+def test_a_checkpoint_that_nobody_closes_ends_in_silence(tmp_path: Path) -> None:
+    with marble.open(tmp_path / "db") as db:
+        db.create_table("t", pa.schema([("k", pa.int64())]), ["k"]).write({"k": 1})
+        db.checkpoint(tmp_path / "copy")
+    program = "import sys, marble; kept = marble.open(sys.argv[1]); print(kept.table('t').count_rows())"
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", program, tmp_path / "copy"], capture_output=True, text=True, timeout=60
+    )
+    assert (done.stdout, done.stderr) == ("1\n", "")
+
+
+def outcome(search: Generator[None, None, object]) -> object:
+    try:
+        while True:
+            next(search)
+    except StopIteration as end:
+        return end.value
+
+
+def test_a_range_is_split_neither_at_a_long_key_nor_before_a_row_that_no_entry_holds() -> None:
+    schema = pa.schema([("k", pa.string()), ("v", pa.list_(pa.binary()))])
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", schema, ["k"], merge={"v": "append"})
+        table.write([{"k": letter * (1 if letter in "ah" else 5000), "v": [b""]} for letter in "abcdefghi"])
+        table.write([{"k": "h", "v": [bytes(4000)]}] * 2)
+        view = db._backend.view(table.info, "linearizable")
+        key = outcome(middle(view, 1000))
+        assert key == KeyCodec(table.info.key_schema).encode_values(("h",))
+        assert [outcome(can_move(view, key, most)) for most in (7000, 9000)] == [False, True]

@@ -163,7 +163,7 @@ def test_a_range_splits_in_its_middle_also_when_a_file_is_damaged_for_a_while(
             raise CorruptionError("a file is missing")
         return look(machine, table)
 
-    splits = RangeSplits(host, host.machines, 1000)
+    splits = RangeSplits(host, host.machines, 1000, 1 << 24)
     with monkeypatch.context() as now_and_then:
         now_and_then.setattr(TableView, "scan", damaged_or_not)
         now_and_then.setattr(TableMachine, "read", missing_or_not)
@@ -186,7 +186,7 @@ def test_who_comes_to_lead_waits_until_it_has_heard_that_the_target_has_all_rows
             told.append((kind, table, body))
 
     host.apply = record  # type: ignore[method-assign]
-    splits = RangeSplits(host, host.machines, 1000)
+    splits = RangeSplits(host, host.machines, 1000, 1 << 24)
     while (source := host.machines[group_of(1, 0)].read(1).info.span) is None or source.step < 3:
         splits.tick(host.tables())
     assert [kind for kind, _, _ in told][-1] is EntryKind.SET_SPAN
@@ -197,7 +197,7 @@ def test_who_comes_to_lead_waits_until_it_has_heard_that_the_target_has_all_rows
         apply(behind, *each)
     host.machines[group_of(1, 1)] = behind
     host.apply = apply  # type: ignore[method-assign]
-    after, applied = RangeSplits(host, host.machines, 1000), behind.applied_index
+    after, applied = RangeSplits(host, host.machines, 1000, 1 << 24), behind.applied_index
     for _ in range(3):
         after.tick(host.tables())
     assert behind.applied_index == applied, "there is nothing to copy"
@@ -208,7 +208,7 @@ def test_who_comes_to_lead_waits_until_it_has_heard_that_the_target_has_all_rows
 
 
 def test_a_range_that_has_shrunk_splits_when_it_has_grown_again(host: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    splits, nbytes = RangeSplits(host, host.machines, 10_000), {1: 0}
+    splits, nbytes = RangeSplits(host, host.machines, 10_000, 1 << 24), {1: 0}
     monkeypatch.setattr(TableMachine, "table_bytes", nbytes)
     for nbytes[1], rows in ((50_000, 100), (5_000, 100), (20_000, 200)):
         assert host.tables()[1].partitioning.ranges.splits == 0  # type: ignore[union-attr]
@@ -220,7 +220,7 @@ def test_a_range_that_has_shrunk_splits_when_it_has_grown_again(host: Group, mon
 
 def test_rows_that_were_read_for_one_split_are_not_those_of_the_next(host: Group) -> None:
     """Another node ends a split whose rows this one had sent, and the next one is this node's again."""
-    splits = RangeSplits(host, host.machines, 1 << 30)
+    splits = RangeSplits(host, host.machines, 1 << 30, 1 << 24)
     for number, at in ((1, 50), (2, 25)):
         key = KeyCodec(pa.schema([SCHEMA.field("id")])).encode(pa.record_batch({"id": [at]})).to_pylist()[0]
         host.ask(Proposal(EntryKind.SPLIT_RANGE, 0, payload.encode_split(1, number, 0, key)))
@@ -444,7 +444,7 @@ def test_a_node_that_refuses_writes_goes_on_when_it_has_something_to_propose_its
 
 def test_a_range_that_was_restored_splits(host: Group) -> None:
     """It shows no rows until all are there, and is not taken for a small one then."""
-    splits, first = RangeSplits(host, host.machines, 1000), host.machines[group_of(1, 0)]
+    splits, first = RangeSplits(host, host.machines, 1000, 1 << 24), host.machines[group_of(1, 0)]
     for span in (CLOSED, KeySpan(1)):
         host.apply(first, EntryKind.SET_SPAN, 1, payload.encode_span(span))
         for _ in range(100):
@@ -495,7 +495,7 @@ def test_a_range_splits_by_the_bytes_of_all_its_rows(host: Group) -> None:
     long = pa.record_batch({"id": large, "n": large, "more": ["x" * 20_000] * len(large)}, SCHEMA)
     for rows in (some_rows(small, 1), long):
         host.apply(first, EntryKind.WRITE, 1, payload.encode_rows(rows))
-    splits = RangeSplits(host, host.machines, 6_000_000)
+    splits = RangeSplits(host, host.machines, 6_000_000, 1 << 24)
     for _ in range(100):
         splits.tick(host.tables())
     assert host.keys(0) + host.keys(1) == small + large

@@ -43,7 +43,7 @@ TABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 FORMER_MAX: Final = 4
 """Definitions of a table that was altered that are told, the latest ones: in their columns clients may write."""
 TABLES_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The whole catalog as JSON, as a client accepts it from a server."""
+"""The whole catalog as JSON, or a table with its former definitions, as a client accepts it from a server."""
 
 _OPTIONS: Final = {"compression": str, "ttl_column": str, "ttl_us": int, "ttl_stamped": bool, "keep_before": bool}
 
@@ -189,8 +189,9 @@ def _encode_bytes(data: pa.Buffer) -> str:
 
 
 def _decode_bytes(text: object, what: str) -> pa.Buffer:
+    """Its length was limited with that of the JSON in which it stood."""
     try:
-        if not isinstance(text, str) or len(text) > TABLE_BYTES_MAX:
+        if not isinstance(text, str):
             raise ValueError
         return pa.py_buffer(base64.b64decode(text, validate=True))
     except ValueError:
@@ -313,7 +314,7 @@ def encode_table_info(table: TableInfo) -> bytes:
 
 def decode_table_info(data: bytes | pa.Buffer) -> TableInfo:
     """The inverse of `encode_table_info`; raises ProtocolError."""
-    return table_from_json(decode_from_server(data, "a table", TABLE_BYTES_MAX))
+    return table_from_json(decode_from_server(data, "a table", TABLES_BYTES_MAX))
 
 
 def encode_tables(tables: Iterable[TableInfo]) -> bytes:
