@@ -12,7 +12,7 @@ import pyarrow as pa
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
-from marble.database.frames import has_objects, of_frame
+from marble.database.frames import of_frame, with_exact_times
 from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of
 from marble.database.rows import conform_column, conform_keys, conform_rows
@@ -136,12 +136,7 @@ def keys_for(table: TableInfo, plain: PlainTable, keys: object) -> pa.RecordBatc
 
 def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
     """`keys`, as `Table.get_many` takes them, as a batch of the table's key schema, which has no rows if there are none."""
-    if (
-        has_objects(keys)
-        and keys.ndim >= min(2, len(table.key))
-        and any(map(pa.types.is_temporal, table.key_schema.types))
-    ):
-        keys = of_frame(keys.to_frame(table.key[0]).reset_index(drop=True) if keys.ndim == 1 else keys, table)
+    keys = with_exact_times(keys, table)
     if len(table.key) == 1 and (isinstance(keys, pa.Array | pa.ChunkedArray) or type(keys).__name__ == "Series"):
         column = pa.chunked_array([keys] if isinstance(keys, pa.Array) else keys)
         keys = pa.table([column], names=list(table.key))

@@ -34,13 +34,22 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     fields = {field.name: field for field in table.schema}
     columns = []
     for place, (name, column) in enumerate(zip(rows.column_names, rows.columns, strict=True)):
-        if name in fields and _has_times(column.type) and has_objects(series := frame.iloc[:, place]):
+        if name in fields and _has_times(column.type) and _has_objects(series := frame.iloc[:, place]):
             column = _of_times(series, column, fields[name], where)
         columns.append(column if name not in fields or is_text(column.type) else as_column(column, fields[name], where))
     return pa.table(columns, names=rows.column_names)
 
 
-def has_objects(data: object) -> TypeGuard[Any]:
+def with_exact_times(keys: object, table: TableInfo) -> object:
+    """`keys` as they are, unless they are pandas' and have times among Python's objects: then as `of_frame` gives them."""
+    if not _has_objects(keys) or not any(map(pt.is_temporal, table.key_schema.types)):
+        return keys
+    if keys.ndim == 2:
+        return of_frame(keys, table)
+    return of_frame(keys.to_frame(table.key[0]).reset_index(drop=True), table) if len(table.key) == 1 else keys
+
+
+def _has_objects(data: object) -> TypeGuard[Any]:
     """Whether `data` is a Series or a DataFrame of pandas with Python's objects in it, whose type PyArrow would guess."""
     pandas = sys.modules.get("pandas")
     if pandas is None or not isinstance(data, pandas.Series | pandas.DataFrame):

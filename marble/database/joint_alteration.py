@@ -18,6 +18,7 @@ TRIES_MAX: Final = 8
 """Whoever makes or alters another table meanwhile takes the number away that the partitions know."""
 
 PAUSE_S: Final = 0.05
+"""When two callers have each got some of the partitions, both wait up to this, then twice as long: one is to be first."""
 
 
 def alter_all(
@@ -55,9 +56,7 @@ def alter_all(
                     ask_all(number, Alteration())
             if not isinstance(error, UsageError) or ALTERED_BY_OTHERS not in str(error):
                 raise
-            Event().wait(
-                random.uniform(0, PAUSE_S * 2**tried)
-            )  # Each has got some of the partitions: one is to be first.
+            Event().wait(random.uniform(0, PAUSE_S * 2**tried))
             continue
         if altered:
             present = catalog.find(table.name)
@@ -65,5 +64,5 @@ def alter_all(
                 break
             return next((each for each in present.definitions if each.id == number), present)
     raise UnavailableError(
-        f"table {table.name!r} was not altered: other tables are made or altered all the time: retry"
+        f"table {table.name!r} was not altered: tables are made or altered by others all the time: retry"
     )
