@@ -152,7 +152,7 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", service.port, timeout=DEADLINE_S)) as listening:
         listening.request("GET", "/events")
         events = listening.getresponse()
-        assert events.readline() == b": orders follow\n"
+        assert int(events.readline().removeprefix(b"id: ")) > 0
         assert service.ask("POST", "/orders", {"id": "last", "item": "pen"})[0] == 200
         heard: list[dict[str, str]] = []
         while {"id": "last", "item": "pen"} not in heard:  # Orders for which nobody waited may come before it.

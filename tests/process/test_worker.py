@@ -262,6 +262,15 @@ def test_a_worker_ends_in_order_while_kafka_assigns_it_partitions() -> None:
     assert not ended.value.code
 
 
+def test_sales_count_by_minute_and_city_also_without_one() -> None:
+    sale = {"id": "a", "time": "2026-01-01T10:30:05", "city": "Oslo", "cents": 5}
+    with marble.open(":memory:", max_entry_size=8192) as db:
+        totals = EXAMPLE.Totals(db)
+        totals.add(0, 0, 1, [*[sale] * 5000, sale | {"sales": -1}, dict.fromkeys(sale)])
+        found = totals.totals.scan(["city", "sales", "cents"]).to_table().to_pydict()
+    assert found == {"city": ["", "Oslo"], "sales": [1, 4999], "cents": [0, 24_995]}
+
+
 def test_the_first_worker_begins_with_all_sales_that_there_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log has forgotten how they came. They are given in parts, and count together."""
     monkeypatch.setattr("marble.node.changes.READ_BYTES_MAX", 2000)

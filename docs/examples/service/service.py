@@ -74,8 +74,10 @@ async def sell(order: Order, shop: InShop) -> Order:
             t.require("stock", order.item, at_least={"count": 1})
             t.add("stock", order.item, {"count": -1})
     except marble.ConditionError:
-        if await shop.orders.get(order.id) is None:
-            raise HTTPException(409, f"there is no {order.item} left") from None
+        known = await shop.orders.get(order.id)
+        if known != order.model_dump():
+            why = f"there is no {order.item} left" if known is None else "another order has this id"
+            raise HTTPException(409, why) from None
     return order
 
 
@@ -95,7 +97,7 @@ async def events(
 
     async def send() -> AsyncIterator[str]:
         async with shop.orders.changes(since=last_event_id) as changes:
-            yield ": orders follow\n\n"
+            yield f"id: {changes.index}\n\n"  # also for who is cut off before the first order
             async for batch in changes:
                 sold = json.dumps(batch.select(ORDERS.names).to_pylist())
                 yield f"id: {changes.index}\ndata: {sold}\n\n"

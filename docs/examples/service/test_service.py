@@ -18,4 +18,5 @@ def test_the_last_pen_is_sold_once(shop: TestClient) -> None:
     shop.put("/stock/pen", params={"count": 1})
     orders = [{"id": id_, "item": "pen"} for id_ in ("a", "a", "b")]  # the first comes twice
     assert [shop.post("/orders", json=each).status_code for each in orders] == [200, 200, 409]
+    assert shop.post("/orders", json={"id": "a", "item": "ink"}).status_code == 409
     assert shop.get("/report").json() == [{"item": "pen", "sold": 1}]

@@ -65,23 +65,20 @@ class Totals:
 
     def add(self, source: int, offset: int, end: int, sales: Iterable[Mapping[str, Any]]) -> int:
         """Count the sales from `offset` to `end`, unless somebody else has. Returns `end`."""
-        rows = [
-            {
-                "source": source,
-                "minute": sale["time"][:16],
-                "city": sale["city"],
-                "sales": sale.get("sales", 1),
-                "cents": sale["cents"],
-            }
-            for sale in sales
-        ]
+        rows: dict[tuple[str, str], dict[str, Any]] = {}  # few, however many sales there are
+        for sale in sales:
+            minute, city = (sale["time"] or "")[:16], sale["city"] or ""  # a key has no null
+            empty = {"source": source, "minute": minute, "city": city, "sales": 0, "cents": 0}
+            row, times = rows.setdefault((minute, city), empty), sale.get("sales", 1)
+            row["sales"] += times
+            row["cents"] += times * (sale["cents"] or 0)
         with self.db.transaction() as t:
             if offset:
                 t.require(self.offsets, source, equals={"offset": offset})
             else:
                 t.require(self.offsets, source, absent=True)
             t.write(self.offsets, {"source": source, "offset": end})
-            t.write(self.totals, rows)
+            t.write(self.totals, [*rows.values()])
         return end
 
 
@@ -135,7 +132,7 @@ def follow_table(totals: Totals, name: str) -> None:
             for batch in changes:
                 for row in batch.to_pylist():
                     if before := row["_marble_before"]:  # that was counted
-                        sales.append(before | {"sales": -1, "cents": -before["cents"]})
+                        sales.append(before | {"sales": -1})
                     if row["_marble_operation"] == "write":
                         sales.append(row)
                 if changes.index:  # else it is a part of a snapshot, which counts as a whole
