@@ -40,8 +40,10 @@ from marble.model.schema import expired_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import expired_until
 from marble.sql.calls import begin_change
+from marble.sql.engine import Parameters
 from marble.sql.parameters import values_for
 from marble.sql.statements import Conflict, Insert
+from marble.sql.value_lists import alike_rows
 from marble.types import EntryKind
 
 
@@ -55,10 +57,23 @@ def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) ->
     if asking.returned is not None and (options.filled or options.merge):
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
     if statement.conflict is None:
-        return _write(table, _rows_of(table, statement, asking.all_tables(statement.query, asking.parameters)), asking)
+        return _write(table, _inserted(table, statement, asking, asking.parameters), asking)
     change = _Conflicting(backend, table, statement.conflict, asking)
-    found = asking.all_tables(statement.query, values_for(statement.query, asking.parameters))
-    return change.of_all(_rows_of(table, statement, found))
+    return change.of_all(_inserted(table, statement, asking, values_for(statement.query, asking.parameters)))
+
+
+def _inserted(table: Table, statement: Insert, asking: Asking, parameters: Parameters) -> pa.Table:
+    """The rows of the statement's query, which has these `parameters`, in the columns of the table."""
+    found = asking.all_tables(statement.query, parameters)
+    known = {field.name.lower(): field.type for field in table.schema}
+    types = [known.get(name.lower()) for name in statement.columns or table.schema.names]
+    lists = {} if found.num_rows < 2 or statement.by_name else alike_rows(statement.query, asking.parameters, types)
+    if not lists:
+        return _rows_of(table, statement, found)
+    parts = [_rows_of(table, statement, asking.all_tables(each, values_for(each, asking.parameters))) for each in lists]
+    return take_rows(
+        pa.concat_tables(parts), pc.sort_indices(pa.array([at for places in lists.values() for at in places]))
+    )
 
 
 def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:

@@ -56,6 +56,8 @@ def _exact(value: Any) -> object:
         value = pa.scalar(value)
     elif isinstance(value, datetime) and getattr(value, "nanosecond", 0) > 0:
         value = pa.scalar(value, pa.timestamp("ns", value.tzinfo and "UTC"))
+    elif isinstance(value, np.generic) and value.dtype.kind in "biuf":
+        value = value.item()
     if not isinstance(value, pa.Scalar):
         return _held(value)
     if isinstance(value, pa.TimestampScalar) and value.type.unit == "ns" and (value.value or 0) % 1000:

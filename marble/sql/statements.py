@@ -312,6 +312,19 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
     return Insert(table, columns, by_name, query, conflict, _returning(words))
 
 
+@remembered
+def listed_values(query: str) -> Sequence[Sequence[str]]:
+    """The cells of each row, with numbers for their parameters, if `query` is a list of ``values`` and no more; else none."""
+    words, rows = _Words(load_duckdb(), query), list[list[str]]()
+    words.number_parameters()
+    while words.take("," if rows else "values", "("):
+        rows.append([words.until((",",), (")",))])
+        while words.take(","):
+            rows[-1].append(words.until((",",), (")",)))
+        words.take(")")
+    return () if words.rest() else rows
+
+
 def _names(words: _Words, what: str) -> tuple[str, ...]:
     """Columns in brackets, of which the first has been taken."""
     names = [words.name()]

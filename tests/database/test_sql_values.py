@@ -206,3 +206,34 @@ def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None
     table = table_of(db, pa.decimal128(38, 18))
     db.sql("update t set v = ?", [Decimal("1.123456789012345678" + "0" * 25)])
     assert table.get(1)["v"] == Decimal("1.123456789012345678")
+
+
+@pytest.mark.parametrize("ending", ["", " on conflict do update set v = excluded.v"])
+@pytest.mark.parametrize(
+    ("type_", "cells", "parameters", "expected"),
+    [
+        (pa.decimal128(12, 2), ["5", "'19.99'", "null"], None, [5, Decimal("19.99"), None]),
+        (pa.float64(), ["?", "?", "?"], [0.5, "0.25", np.int64(1)], [0.5, 0.25, 1]),
+        (pa.float64(), ["$Half", "'0.25'", "(select 1)"], {"Half": Decimal("0.5")}, [0.5, 0.25, 1]),
+        (pa.int64(), ["9007199254740993", "1e3", "-1"], None, [2**53 + 1, 1000, -1]),
+        (
+            pa.timestamp("us"),
+            ["date '2026-01-01'", "'2026-01-01 10:30'", "?"],
+            [DAY.date()],
+            [DAY, DAY.replace(hour=10, minute=30), DAY],
+        ),
+    ],
+)
+def test_no_row_of_values_is_rounded_to_the_type_of_another(
+    db: marble.Database, ending: str, type_: pa.DataType, cells: list[str], parameters: object, expected: list[object]
+) -> None:
+    table_of(db, type_)
+    rows = ", ".join(f"({3 - at}, {cell})" for at, cell in enumerate(cells))
+    assert db.sql(f"insert into t (id, V) values {rows}{ending} returning v", parameters).num_rows == 3
+    assert db.table("t").get_many([3, 2, 1])["v"].to_pylist() == expected
+
+
+def test_the_last_of_such_rows_with_one_key_counts(db: marble.Database) -> None:
+    table = table_of(db, pa.float64())
+    db.sql("insert into t values (1, 1, 0), (1, '2.5', 0), (1, 3, 0)")
+    assert table.get(1)["v"] == 3

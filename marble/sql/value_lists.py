@@ -1,0 +1,57 @@
+"""Rows of a ``values`` list that can be asked for together.
+
+DuckDB gives each column of such a list one type, and rounds to it: beside ``5``, the text ``'19.99'`` becomes 20.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.types as pt
+
+from marble.sql.engine import Parameters, value_of
+from marble.sql.statements import listed_values
+
+_EXACT: Final = re.compile(r"[+-]?\s*(\d+\.?\d*|\.\d+)")
+_CONSTANT: Final = re.compile(r"'[^']*'|\d+|\s")
+_DAY: Final = re.compile(r"\b(current_date|date|today|make_date)\b")
+_NULL: Final = ""
+
+
+def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType | None]) -> Mapping[str, Sequence[int]]:
+    """For columns of `types`, the rows of `query` as several lists, each with the places of its rows. Empty if it may stay as it is."""
+    rows = listed_values(query)
+    if len(rows) < 2 or any(len(row) != len(types) for row in rows):
+        return {}
+    kinds = [[_kind(row[place], parameters, type_) for row in rows] for place, type_ in enumerate(types)]
+    mixed = [column for column in kinds if len({*column} - {_NULL}) > 1]
+    groups: dict[tuple[str, ...], list[int]] = {}
+    for place, kind in enumerate(zip(*mixed, strict=True)):
+        groups.setdefault(kind, []).append(place)
+    return {"values " + ", ".join(f"({', '.join(rows[at])})" for at in places): places for places in groups.values()}
+
+
+def _kind(cell: str, parameters: Parameters, type_: pa.DataType | None) -> str:
+    """The same for cells that get one type without loss, as far as a column of `type_` would show it."""
+    if type_ is None or not (
+        pt.is_integer(type_) or pt.is_floating(type_) or pt.is_decimal(type_) or pt.is_timestamp(type_)
+    ):
+        return _NULL
+    if re.fullmatch(r"\$\w+", cell):
+        value = value_of(parameters, cell[1:])
+        value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value
+        if value is None:
+            return _NULL
+        if pt.is_timestamp(type_):
+            return "day" if type(value) is datetime.date else "moment"
+        return "exact" if isinstance(value, int | Decimal) else type(value).__name__
+    if (cell := cell.lower()) == "null":
+        return _NULL
+    if pt.is_timestamp(type_):
+        return "day" if _DAY.search(cell) else "moment"
+    return "exact" if _EXACT.fullmatch(cell) else _CONSTANT.sub("", cell) or "str"
