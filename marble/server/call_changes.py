@@ -100,7 +100,15 @@ def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Bu
     if kind is EntryKind.JOINT and payload.decode_step(data).kind not in CALLERS_STEPS:
         raise UsageError("this step of a transaction is one that leaders take")
     conditions, operations = payload.decode_together(kind, data)
-    parts: list[payload.Condition | payload.Operation] = [*payload.gathered(conditions), *payload.gathered(operations)]
+    try:
+        _check_parts(context, backend, [*payload.gathered(conditions), *payload.gathered(operations)])
+    except UsageError:
+        # Some are right only one by one, as two additions to one row.
+        _check_parts(context, backend, [*conditions, *operations])
+    return data
+
+
+def _check_parts(context: Any, backend: LocalBackend, parts: list[payload.Condition | payload.Operation]) -> None:
     for part in parts:
         if isinstance(part, payload.Condition) and part.table == LEASES.id:
             payload.decode_condition(part, LEASES)
@@ -115,7 +123,6 @@ def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Bu
         else:
             demand(context, Access.WRITE, info.name)
             payload.check_operation(part, written)
-    return data
 
 
 def _tell(stream: ClientCalls, number: int, done: Future[Committed]) -> None:

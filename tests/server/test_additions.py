@@ -129,6 +129,14 @@ def test_numbers_of_each_type(db: Database) -> None:
     db.drop_table("numbers")
 
 
+def test_a_transaction_adds_to_one_row_twice(db: Database, stock: Table) -> None:
+    before = stock.get("pen")["count"]
+    with db.transaction() as t:
+        for count in (1, 2):
+            t.add(stock, "pen", {"count": count})
+    assert stock.get("pen")["count"] == before + 3
+
+
 def test_what_cannot_be_added(db: Database, stock: Table) -> None:
     merged = db.create_table("merged", STOCK, ["item"], merge={"count": "sum"})
     for table, numbers, why in (
