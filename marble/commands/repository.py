@@ -61,7 +61,7 @@ UNUSED_S: Final = 86_400.0
 """A file that no backup has is removed when it is older: a backup that is being made may have brought it."""
 
 SCRUB_S: Final = 7 * 86_400
-"""Each file has a moment of its own in this time, so that no backup reads all of them."""
+"""A week. Each file has a moment of its own in it, so that no backup reads all of them."""
 
 CONTENT: Final = re.compile(rf"{contents.DIRECTORY}/[0-9a-f]{{8}}-[0-9a-f]{{32}}\.arrow")
 SEGMENT: Final = re.compile(rf"{segment.DIRECTORY}/\d{{16}}\.arrows")
@@ -382,6 +382,7 @@ class _Taken:
                 offsets = range(0, nbytes, PIECE_BYTES)
                 found = _hash(self._repository.read(stored, at, min(PIECE_BYTES, nbytes - at)) for at in offsets)
                 self._due.remove(stored)
+                # A table's file has its hash in its name; a part of the log is compared with the node's.
                 if found not in stored and found != _hash(_pieces(share, path, begin, begin + nbytes, None)):
                     logger.warning("%s/%s/%s is damaged, and is brought anew", self._repository.place, FILES, stored)
                     del self._there[stored]

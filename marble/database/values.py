@@ -112,9 +112,8 @@ def _numbers(texts: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array
         wrong = pc.and_(pc.is_inf(found), pc.match_substring_regex(texts, r"\d"))
     elif pt.is_decimal(wanted):
         about = texts.cast(pa.float64())
-        wrong = pc.greater_equal(
-            pc.abs(pc.subtract(found.cast(pa.float64()), about)), pc.add(pc.multiply(pc.abs(about), 1e-9), 1e-300)
-        )
+        tolerance = pc.add(pc.multiply(pc.abs(about), 1e-9), 1e-300)  # Far above what floats miss, and never 0.
+        wrong = pc.greater_equal(pc.abs(pc.subtract(found.cast(pa.float64()), about)), tolerance)
     else:
         wrong = pc.and_(pc.starts_with(texts, "0x", ignore_case=True), pc.less(found, pa.scalar(0, wanted)))
     if pc.any(wrong).as_py():
@@ -123,7 +122,7 @@ def _numbers(texts: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array
 
 
 def comes_back(found: pa.Array | pa.ChunkedArray, column: pa.Array | pa.ChunkedArray) -> bool:
-    """Whether `column` is what `found` was cast from, and nothing else is. Raises as `cast`."""
+    """Whether `found`, which was cast from `column`, has lost nothing of it. Raises as `cast`."""
     if _same(cast(found, column.type), column):
         return True
     # A float stands for the shortest number that gives it, too, however many zeros follow.

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import UsageError
-from marble.model.decimals import value_of
+from marble.model.decimals import decimal_of
 from marble.model.schema import TableInfo
 
 _EXACT: Final = Context(prec=100)
@@ -58,7 +58,7 @@ def added(rows: pa.RecordBatch, addends: pa.RecordBatch, schema: pa.Schema, wher
 
 
 def _values(column: pa.Array) -> list[Any]:
-    return [value_of(each) if each.is_valid and pt.is_decimal(each.type) else each.as_py() for each in column]
+    return [decimal_of(each) if each.is_valid and pt.is_decimal(each.type) else each.as_py() for each in column]
 
 
 def _sum(value: Any, addend: Any, field: pa.Field, where: str) -> pa.Array:

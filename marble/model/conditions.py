@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import ConditionError
-from marble.model.decimals import unscaled, value_of
+from marble.model.decimals import unscaled, decimal_of
 from marble.model.schema import TableInfo
 from marble.model.selection import without_nulls
 
@@ -148,9 +148,8 @@ def _row_of(values: Mapping[str, Any], info: TableInfo) -> dict[str, Any]:
 
     row = {}
     for field in info.schema:
-        with contextlib.suppress(
-            KeyError, ArithmeticError, ValueError
-        ):  # It did not come, or Python has no such value.
+        # It may not have come, or Python may have no such value.
+        with contextlib.suppress(KeyError, ArithmeticError, ValueError):
             row[field.name] = read(values[field.name], field.type)
     return row
 
@@ -177,7 +176,7 @@ def plain(value: pa.Scalar) -> Any:
     if pt.is_temporal(type_):
         return value.value
     if pt.is_decimal(type_):
-        return str(value_of(value))
+        return str(decimal_of(value))
     if pt.is_floating(type_):
         return float(value.as_py())
     found = value.as_py()

@@ -16,7 +16,7 @@ def unscaled(column: pa.Array) -> pa.Array:
     return column.view(_WHOLE[column.type.bit_width]) if pt.is_decimal(column.type) else column
 
 
-def value_of(value: pa.Scalar) -> Decimal:
+def decimal_of(value: pa.Scalar) -> Decimal:
     """As ``as_py`` of a decimal that is not null."""
     sign, digits, _ = Decimal(unscaled(pa.repeat(value, 1))[0].as_py()).as_tuple()
     return Decimal((sign, digits, -value.type.scale))

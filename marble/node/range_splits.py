@@ -104,10 +104,10 @@ class RangeSplits:
     def __init__(
         self, host: SplitHost, running: Mapping[int, TableMachine], bytes_max: int, entry_bytes_max: int
     ) -> None:
-        self._entry_bytes_max = entry_bytes_max
         self._host = host
         self._running = running
         self._bytes_max = bytes_max
+        self._entry_bytes_max = entry_bytes_max
         self._looks: dict[int, Iterator[None]] = {}
         """At tables of which a range may have grown."""
         self._copies: dict[int, _Copy] = {}
@@ -249,7 +249,7 @@ class RangeSplits:
 def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | None]:
     """Find the key before which about half of the bytes are, batch by batch; None if all rows take no more than `bytes_max`.
 
-    What files have beside them (old versions, deletions) goes with time, and does not count.
+    None, too, if all keys are too long. What files have beside them (old versions, deletions) goes with time, and does not count.
     """
     codec = KeyCodec(view.info.key_schema)
     starts, ends = list[bytes](), [0]
@@ -270,9 +270,8 @@ def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | Non
 def can_move(view: TableView, key: bytes, entry_bytes_max: int) -> Generator[None, None, bool]:
     """Find whether each row from `key` on fits into an entry, which peers would else refuse for good. Only merges make larger ones."""
     for rows in view.scan(keys=KeyRange(key), batch_bytes_max=FILL_BYTES) if view.info.options.merge else ():
-        if rows.nbytes > entry_bytes_max and any(
-            rows.slice(at, 1).nbytes > entry_bytes_max for at in range(rows.num_rows)
-        ):
+        sizes = (rows.slice(at, 1).nbytes for at in range(rows.num_rows))
+        if rows.nbytes > entry_bytes_max and max(sizes) > entry_bytes_max:
             return False
         yield
     return True

@@ -64,14 +64,14 @@ def _exact(value: Any) -> object:
         duckdb, text = load_duckdb(), str(np.datetime64(value.value, "ns"))
         return duckdb.Value(text, duckdb.sqltype("timestamptz_ns" if value.type.tz else "timestamp_ns"))
     try:
-        return _held(_python(value))
+        return _held(_as_python(value))
     except (ValueError, OverflowError):
         raise UsageError(
             f"a parameter of type {value.type} has a value that SQL cannot take: pass it as text"
         ) from None
 
 
-def _python(value: pa.Scalar) -> object:
+def _as_python(value: pa.Scalar) -> object:
     """Raises ValueError for nanoseconds in a time of day, which `as_py` drops."""
     if "time64[ns]" in str(value.type):
         pending = [value]
@@ -91,20 +91,22 @@ def _held(value: Any) -> object:
     if type(value) is dict:
         return {name: _held(each) for name, each in value.items()}
     if isinstance(value, Decimal) and value.is_finite() and _digits(value) > DIGITS_MAX:
-        short = Decimal(f"{value.normalize(_ANY_DIGITS):f}") if abs(value.adjusted()) <= DIGITS_MAX else value
-        if len(value.normalize(_ANY_DIGITS).as_tuple().digits) > DIGITS_MAX and value not in (
-            Decimal(float(value)),
-            Decimal(repr(float(value))),
-        ):
-            raise UsageError(
-                f"a parameter has more than the {DIGITS_MAX} digits of SQL's decimals: round it, or pass it as text"
-            )
-        return short
+        return _shortened(value)
     if isinstance(value, datetime | timedelta) and getattr(value, "nanosecond", getattr(value, "nanoseconds", 0)) > 0:
         raise UsageError(
             f"SQL would drop the nanoseconds of the parameter {value!r}: round it, or use the methods of Table"
         )
     return value
+
+
+def _shortened(value: Decimal) -> Decimal:
+    """Without zeros at its end. Raises UsageError if it has too many digits still, and is no float either."""
+    short, is_float = value.normalize(_ANY_DIGITS), value in (Decimal(float(value)), Decimal(repr(float(value))))
+    if len(short.as_tuple().digits) > DIGITS_MAX and not is_float:
+        raise UsageError(
+            f"a parameter has more than the {DIGITS_MAX} digits of SQL's decimals: round it, or pass it as text"
+        )
+    return Decimal(f"{short:f}") if abs(value.adjusted()) <= DIGITS_MAX else value
 
 
 def _digits(value: Decimal) -> int:
