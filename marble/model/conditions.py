@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import ConditionError
-from marble.model.decimals import unscaled, decimal_of
+from marble.model.decimals import decimal_of, unscaled
 from marble.model.schema import TableInfo
 from marble.model.selection import without_nulls
 
