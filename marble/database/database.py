@@ -31,9 +31,7 @@ from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
-from marble.model.table_options import TableOptions, check_options
-
-DAY_US: Final = 86_400_000_000
+from marble.model.table_options import TableOptions, check_options, unit_ns
 
 TABLES_KEPT_MAX: Final = 1024
 """Of so many a `Table` is kept ready."""
@@ -572,7 +570,11 @@ def _as_now(table: TableInfo, columns: Any) -> Any:
 
 def _check_stamp(name: str, schema: pa.Schema, options: TableOptions) -> None:
     """Refuse a ttl that may be over when a row is written. Replicas cannot: they have taken such tables."""
-    if options.ttl_stamped and pa.types.is_date(schema.field(options.ttl_column).type) and options.ttl_us < DAY_US:
+    if (
+        options.ttl_stamped
+        and pa.types.is_date(schema.field(options.ttl_column).type)
+        and options.ttl_us * 1000 < unit_ns(pa.date32())
+    ):
         raise UsageError(
             f"table {name!r}: a date is stamped with its midnight, so that rows with a ttl below a day would be gone at once: make "
             f"{options.ttl_column!r} a timestamp"

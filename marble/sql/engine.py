@@ -168,7 +168,8 @@ def given(parameters: Parameters) -> Any:
 
 def value_of(parameters: Parameters, identifier: str) -> object:
     """The parameter that a statement calls `identifier`: a name, or a number from 1."""
-    values = given(parameters) or ()
+    # Not a copy: each of many thousand may be asked for.
+    values = parameters if isinstance(parameters, list | tuple | Mapping) else given(parameters) or ()
     try:
         return values[identifier] if isinstance(values, Mapping) else values[int(identifier) - 1]
     except (KeyError, IndexError, ValueError):

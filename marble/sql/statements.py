@@ -262,10 +262,10 @@ class _Words:
 
     def until(self, *stops: tuple[str, ...]) -> str:
         """What stands before the next of `stops` that is in no brackets."""
-        first, depth = self._next, 0
+        first, depth, firsts = self._next, 0, {stop[0] for stop in stops}
         while self._next < len(self._words):
             word = self._words[self._next][1].strip().lower()
-            if depth == 0 and any(self.comes(*stop) for stop in stops):
+            if depth == 0 and word in firsts and any(self.comes(*stop) for stop in stops):
                 break
             depth += (word in ("(", "[", "{")) - (word in (")", "]", "}"))
             self._next += 1

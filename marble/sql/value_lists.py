@@ -17,6 +17,7 @@ import pyarrow.types as pt
 from marble.sql.engine import Parameters, value_of
 from marble.sql.statements import listed_values
 
+_PARAMETER: Final = re.compile(r"\$\w+")
 _EXACT: Final = re.compile(r"[+-]?\s*(\d+\.?\d*|\.\d+)")
 _CONSTANT: Final = re.compile(r"'[^']*'|\d+|\s")
 _DAY: Final = re.compile(r"\b(current_date|date|today|make_date)\b")
@@ -28,7 +29,12 @@ def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType |
     rows = listed_values(query)
     if len(rows) < 2 or any(len(row) != len(types) for row in rows):
         return {}
-    kinds = [[_kind(row[place], parameters, type_) for row in rows] for place, type_ in enumerate(types)]
+    judged = [
+        (place, pt.is_timestamp(type_))
+        for place, type_ in enumerate(types)
+        if type_ is not None and _may_be_rounded(type_)
+    ]
+    kinds = [[_kind(row[place], parameters, is_moment) for row in rows] for place, is_moment in judged]
     mixed = [column for column in kinds if len({*column} - {_NULL}) > 1]
     groups: dict[tuple[str, ...], list[int]] = {}
     for place, kind in enumerate(zip(*mixed, strict=True)):
@@ -36,22 +42,22 @@ def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType |
     return {"values " + ", ".join(f"({', '.join(rows[at])})" for at in places): places for places in groups.values()}
 
 
-def _kind(cell: str, parameters: Parameters, type_: pa.DataType | None) -> str:
-    """The same for cells that get one type without loss, as far as a column of `type_` would show it."""
-    if type_ is None or not (
-        pt.is_integer(type_) or pt.is_floating(type_) or pt.is_decimal(type_) or pt.is_timestamp(type_)
-    ):
-        return _NULL
-    if re.fullmatch(r"\$\w+", cell):
+def _may_be_rounded(type_: pa.DataType) -> bool:
+    return any(kind(type_) for kind in (pt.is_integer, pt.is_floating, pt.is_decimal, pt.is_timestamp))
+
+
+def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str:
+    """The same for cells that get one type without loss, as far as a column of numbers, or of moments, would show it."""
+    if _PARAMETER.fullmatch(cell):
         value = value_of(parameters, cell[1:])
         value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value
         if value is None:
             return _NULL
-        if pt.is_timestamp(type_):
+        if is_moment:
             return "day" if type(value) is datetime.date else "moment"
         return "exact" if isinstance(value, int | Decimal) else type(value).__name__
     if (cell := cell.lower()) == "null":
         return _NULL
-    if pt.is_timestamp(type_):
+    if is_moment:
         return "day" if _DAY.search(cell) else "moment"
     return "exact" if _EXACT.fullmatch(cell) else _CONSTANT.sub("", cell) or "str"

@@ -15,6 +15,7 @@ import pytest
 
 import marble
 from marble.errors import UsageError
+from marble.sql.engine import value_of
 
 ID = uuid.UUID(int=1)
 NS = 1_700_000_000_123_456_789
@@ -237,3 +238,11 @@ def test_the_last_of_such_rows_with_one_key_counts(db: marble.Database) -> None:
     table = table_of(db, pa.float64())
     db.sql("insert into t values (1, 1, 0), (1, '2.5', 0), (1, 3, 0)")
     assert table.get(1)["v"] == 3
+
+
+def test_one_of_many_parameters_is_found_without_going_through_all() -> None:
+    class Many(list[int]):
+        def __iter__(self) -> Iterator[int]:
+            raise AssertionError("each cell of an insert asks for one")
+
+    assert value_of(Many([7, 8, 9]), "2") == 8
