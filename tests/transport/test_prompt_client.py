@@ -109,7 +109,8 @@ def server(way: str) -> Iterator[Server]:
         yield made
         # Without one, what is told is of whoever had this port before.
         if way == "ucx" and made.had_a_stream:
-            assert way_to("127.0.0.1", made.port)[0] == "ucx"
+            carrier, why = way_to("127.0.0.1", made.port)
+            assert carrier == "ucx", why
         made.go_on.set()
     limits.close()
 
@@ -117,7 +118,9 @@ def server(way: str) -> Iterator[Server]:
 @pytest.fixture
 def client(way: str, server: Server) -> Iterator[fl.FlightClient]:
     scheme = "grpc" if way == "grpc" else SCHEME
-    with fl.FlightClient(f"{scheme}://127.0.0.1:{server.port}", middleware=[_Sends()]) as made:
+    # Who is not greeted within the time to connect goes on over gRPC, and a busy machine may take seconds.
+    patient = [("grpc.min_reconnect_backoff_ms", int(1000 * DEADLINE_S))]
+    with fl.FlightClient(f"{scheme}://127.0.0.1:{server.port}", middleware=[_Sends()], generic_options=patient) as made:
         yield made
 
 

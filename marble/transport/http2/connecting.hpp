@@ -85,7 +85,8 @@ inline int TryAddress(int socket, const addrinfo& address, Lookup::Clock::time_p
   pollfd state{socket, POLLOUT, 0};
   while (true) {
     const auto left = std::chrono::ceil<std::chrono::milliseconds>(end - Lookup::Clock::now()).count();
-    const int ready = left <= 0 ? 0 : poll(&state, 1, static_cast<int>(left));
+    // It looks also when the time is up: that may have passed while this thread stood still, and the connection is long there.
+    const int ready = poll(&state, 1, static_cast<int>(std::max<int64_t>(left, 0)));
     if (ready == 0) return ETIMEDOUT;
     if (ready > 0) break;
     if (errno != EINTR) return errno;
