@@ -10,6 +10,7 @@
 
 #include "arrow/api.h"
 #include "key_codec.hpp"
+#include "null_column.hpp"
 
 namespace marble {
 
@@ -38,7 +39,8 @@ inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> ChangeRows(const KeyCo
   for (int i = 0; i < own; ++i) {
     columns.push_back(rows.GetColumnByName(schema->field(i)->name()));
     if (columns.back() != nullptr) continue;
-    ARROW_ASSIGN_OR_RAISE(columns.back(), arrow::MakeArrayOfNull(schema->field(i)->type(), count));
+    ARROW_ASSIGN_OR_RAISE(const auto nulls, NullColumn(schema->field(i)->type(), count));
+    columns.back() = arrow::MakeArray(nulls);
   }
   if (before != nullptr) columns.push_back(before);
   ARROW_ASSIGN_OR_RAISE(auto operations, arrow::MakeArrayFromScalar(arrow::StringScalar(operation), count));

@@ -7,6 +7,7 @@ They are in the columns of `marble.model.schema.TableInfo.lookup_schema`, in the
 - of a range that was deleted, all that there were, and a null behind them.
 
 Rule 1: a row is null if its key is, which never is null in a table.
+Rule 2: no change is refused for their sake. Where they are too many, there is None, and changes with what was before begin behind it.
 """
 
 from __future__ import annotations
@@ -17,35 +18,40 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
+from marble.errors import UsageError
+from marble.lsm.replaced_store import MEMORY_BYTES_MAX
+from marble.lsm.view import KEYS_AT_ONCE, in_one_batch
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 
 RANGE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Of the rows of one range that is deleted. Those of a larger one are not kept, and changes with what was before begin behind it."""
+"""Of the rows of one range that is deleted."""
 
 
 LookUp = Callable[[pa.RecordBatch], pa.RecordBatch]
 """Gives the row of each of some keys. It is asked for each once: a small change may name a large row many times."""
 
 
-def before_write(look_up: LookUp, rows: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
+def before_write(look_up: LookUp, rows: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch | None:
     """Of `rows` that are written."""
     keys = rows.select(list(info.key))
     if (repeats := _repeats(keys, info)) is None:
-        return look_up(keys)
+        return _few_rows(look_up, keys, info)
     firsts, places = repeats
-    there = look_up(keys.take(firsts))
+    if (there := _few_rows(look_up, keys.take(firsts), info)) is None:
+        return None
     written = pa.RecordBatch.from_arrays(rows.columns, schema=there.schema)
     return take_rows(pa.concat_batches([there, written]), pa.array(places, pa.int64()))
 
 
-def before_delete(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch:
+def before_delete(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch | None:
     """Of `keys` that are deleted."""
     if (repeats := _repeats(keys, info)) is None:
-        return look_up(keys)
+        return _few_rows(look_up, keys, info)
     firsts, places = repeats
-    known = [place if place < len(firsts) else None for place in places]
-    return take_rows(look_up(keys.take(firsts)), pa.array(known, pa.int64()))
+    if (there := _few_rows(look_up, keys.take(firsts), info)) is None:
+        return None
+    return take_rows(there, pa.array([place if place < len(firsts) else None for place in places], pa.int64()))
 
 
 def before_merge(there: pa.RecordBatch, merged: pa.RecordBatch) -> pa.RecordBatch:
@@ -54,7 +60,7 @@ def before_merge(there: pa.RecordBatch, merged: pa.RecordBatch) -> pa.RecordBatc
 
 
 def before_range(there: Iterable[pa.RecordBatch], info: TableInfo) -> pa.RecordBatch | None:
-    """Of a range that has the rows `there`; None if they are too many to be kept."""
+    """Of a range that has the rows `there`."""
     found, nbytes = [], 0
     for rows in there:
         found.append(pa.RecordBatch.from_arrays(rows.columns, schema=info.lookup_schema))
@@ -67,6 +73,23 @@ def before_range(there: Iterable[pa.RecordBatch], info: TableInfo) -> pa.RecordB
 def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:
     """`count` rows that were not there."""
     return pa.RecordBatch.from_arrays([pa.nulls(count, field.type) for field in schema], schema=schema)
+
+
+def _few_rows(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch | None:
+    """The rows of `keys`; None as soon as they are more than is kept. Few steps find out: each may read all blocks of a file."""
+    found, done, nbytes = [], 0, 0
+    while not found or done < keys.num_rows:
+        fitting = done * (MEMORY_BYTES_MAX - nbytes) // max(nbytes, 1)
+        try:
+            with in_one_batch(info):
+                found.append(look_up(keys.slice(done, max(KEYS_AT_ONCE, fitting))))
+        except UsageError:
+            return None
+        done += found[-1].num_rows
+        nbytes += found[-1].nbytes
+        if nbytes > MEMORY_BYTES_MAX:
+            return None
+    return found[0] if len(found) == 1 else pa.concat_batches(found)
 
 
 def _repeats(keys: pa.RecordBatch, info: TableInfo) -> tuple[list[int], list[int]] | None:

@@ -17,7 +17,6 @@ from marble.lsm.conditions import Breach
 from marble.lsm.replaced import before_write
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.tree import Tree
-from marble.lsm.view import in_one_batch
 from marble.model.leases import Leases
 from marble.model.machine import Result
 from marble.model.sessions import SESSION_ANSWERS_MAX, Head, Sessions
@@ -68,14 +67,9 @@ def apply_run(
         return []
     counts, rows, indexes = entry_batch.write_run(entries, row, tree.plain)
     replaced = None
-    while tree.info.options.keep_before and counts and replaced is None:
+    if tree.info.options.keep_before and counts:
         assert rows is not None
-        try:
-            with in_one_batch(tree.info):
-                replaced = before_write(tree.view(0, time_us).get_many, rows.slice(0, sum(counts)), tree.info)
-        except UsageError:
-            # Only an entry that is too much by itself is refused: runs differ between replicas.
-            counts = counts[: len(counts) // 2]
+        replaced = before_write(tree.view(0, time_us).get_many, rows, tree.info)
     results = _answers(heads[row : row + len(counts)], counts, {}, sessions, time_us)
     if not results:
         return results
@@ -86,6 +80,8 @@ def apply_run(
     last = heads[row + len(results) - 1][0]
     if replaced is not None:
         store.note_run(last, [(tree.info.origin, indexes, replaced.slice(0, rows.num_rows))])
+    elif tree.info.options.keep_before:
+        store.note(last, [(tree.info.origin, None)])
     tree.write(rows, last, indexes)
     return results
 

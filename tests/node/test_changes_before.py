@@ -181,6 +181,33 @@ def test_what_is_not_kept_any_more_is_refused_or_comes_as_the_table(
         ledger.check(table)
 
 
+@pytest.mark.parametrize("count", [1500, 5000], ids=["in a run", "alone"])
+@pytest.mark.parametrize("change", ["write", "write twice", "delete", "delete twice"])
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_change_takes_effect_however_much_it_replaces(
+    monkeypatch: pytest.MonkeyPatch, count: int, change: str, fits: bool
+) -> None:
+    monkeypatch.setattr(replaced, "KEYS_AT_ONCE", 3)
+    count = count if "write" in change else 3 * count  # Kernels make changes of up to 32 KiB, and keep all.
+    monkeypatch.setattr(replaced, "MEMORY_BYTES_MAX", count * (60 if fits else 20))
+    texts = [f"{key:20}" for key in range(count)]
+    keys = [*reversed(range(count))] * (2 if "twice" in change else 1)
+    with marble.open(":memory:") as db:
+        table = create(db)["plain"]
+        since = table.write(pa.record_batch([range(count), texts, range(count)], schema=PLAIN))
+        if "write" in change:
+            table.write(pa.record_batch([keys, ["y" * 8] * len(keys), keys], schema=PLAIN))
+        else:
+            table.delete(keys)
+        assert table.scan().to_table()["text"].to_pylist() == ["y" * 8] * (count if "write" in change else 0)
+        if fits:
+            before = pa.Table.from_batches(table.changes(since, timeout_s=0, before=True))["_marble_before"]
+            assert [row["text"] for row in before[:count].to_pylist()] == texts[::-1]
+        else:
+            with pytest.raises(UsageError, match="are not kept any more"):
+                table.changes(since, before=True)
+
+
 @pytest.mark.parametrize("damage", ["missing", "damaged"])
 def test_a_file_that_is_lost_costs_reach_and_nothing_else(tmp_path: Path, damage: str) -> None:
     with marble.open(tmp_path) as db:

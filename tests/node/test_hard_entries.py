@@ -130,6 +130,23 @@ def test_a_wide_column_that_is_added_takes_no_memory_in_the_rows_that_are_there(
         assert (found.num_rows, found["v"].null_count, table.get(7)) == (1000, 1000, {"k": 7, "v": None})
 
 
+def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path) -> None:
+    program = f"""if True:
+        import marble, numpy as np, pyarrow as pa
+        schema = pa.schema([("k", pa.int64()), ("v", pa.list_(pa.float32(), 1536))])
+        for _ in range(2):  # The second start does it all again.
+            with marble.open({str(tmp_path)!r}) as db:
+                table = db.create_table("t", schema, ["k"], keep_before=True, exist_ok=True)
+                since = table.write({{"k": 7, "v": [0.0] * 1536}})
+                table.delete(pa.table({{"k": np.arange(500_000)}}))
+                assert table.count_rows() == 0
+                assert sum(each.num_rows for each in table.changes(since, timeout_s=0)) == 500_000
+        print(pa.default_memory_pool().max_memory() >> 20)"""
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) < 600  # MiB; the nulls are 2,930
+
+
 def test_a_checkpoint_that_nobody_closes_ends_in_silence(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
         db.create_table("t", pa.schema([("k", pa.int64())]), ["k"]).write({"k": 1})
