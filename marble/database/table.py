@@ -80,6 +80,9 @@ in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
 
+_NOT_IN_PYTHON: Final = (OverflowError, ValueError)
+"""What PyArrow raises for a moment after the year 9999, or for nanoseconds without pandas."""
+
 
 def warn_beside(backend: object, method: str) -> None:
     """Warn who changes a table of `backend` in the block of a transaction as if that had a part in it."""
@@ -589,9 +592,12 @@ class Table:
             if values is not None:
                 known = consistency if consistency == "linearizable" else check_consistency(consistency)
                 info, names = self._row_form
-                row = self._near.get_row(info, names, values, known)
-                if row is False and (spelled := without_uuids(info, values)) is not values:
-                    row = self._near.get_row(info, names, spelled, known)
+                try:
+                    row = self._near.get_row(info, names, values, known)
+                    if row is False and (spelled := without_uuids(info, values)) is not values:
+                        row = self._near.get_row(info, names, spelled, known)
+                except _NOT_IN_PYTHON:
+                    row = False  # `_row_in` says what to do.
                 if row is not False:
                     return row
         at_index = self._own_index(at_index, "at_index")
@@ -606,7 +612,12 @@ class Table:
         """What the look-up of one key has found."""
         if rows.num_rows != 1:
             raise InvariantError(f"table {self.name!r}: asked for one key, got {rows.num_rows} rows")
-        found: dict[str, Any] = first_row(rows) or rows.to_pylist()[0]
+        try:
+            found: dict[str, Any] = first_row(rows) or rows.to_pylist()[0]
+        except _NOT_IN_PYTHON as error:
+            raise UsageError(
+                f"table {self.name!r}: the row has a value that Python does not have ({error}): get_many gives it as Arrow"
+            ) from None
         return None if found[self.key[0]] is None else found
 
     def get_many(

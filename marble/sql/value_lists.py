@@ -30,7 +30,7 @@ def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType |
     if len(rows) < 2 or any(len(row) != len(types) for row in rows):
         return {}
     judged = [
-        (place, pt.is_timestamp(type_))
+        (place, pt.is_timestamp(type_) and type_.unit != "ns")
         for place, type_ in enumerate(types)
         if type_ is not None and _may_be_rounded(type_)
     ]
@@ -43,11 +43,13 @@ def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType |
 
 
 def _may_be_rounded(type_: pa.DataType) -> bool:
+    if type_.num_fields:
+        return any(_may_be_rounded(type_.field(at).type) for at in range(type_.num_fields))
     return any(kind(type_) for kind in (pt.is_integer, pt.is_floating, pt.is_decimal, pt.is_timestamp))
 
 
 def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str:
-    """The same for cells that get one type without loss, as far as a column of numbers, or of moments, would show it."""
+    """The same for cells that get one type without loss, as far as their column would show it. `is_moment`: in microseconds at most."""
     if _PARAMETER.fullmatch(cell):
         value = value_of(parameters, cell[1:])
         value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value

@@ -53,6 +53,24 @@ def test_look_ups_that_get_no_answer_hold_up_no_other_call_and_end_in_their_time
     run(main)
 
 
+def test_a_value_that_python_does_not_have_troubles_nobody_else(
+    connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    both = pa.table({"k": [1, 2], "until": pa.array([0, 2**63 - 1], pa.timestamp("us"))})
+
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("endless", both.schema, ["k"], exist_ok=True)
+            await table.write(both)
+            for _ in range(10):
+                good, bad = await asyncio.gather(table.get(1), table.get(2), return_exceptions=True)
+                assert good == both.slice(0, 1).to_pylist()[0]
+                assert isinstance(bad, UsageError)
+
+    run(main)
+    assert "a stream that many share failed" not in caplog.text
+
+
 def test_more_tasks_write_than_may_at_once(connect: Connect) -> None:
     tasks = window.WRITES_MAX + 200
 

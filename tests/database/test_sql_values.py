@@ -217,6 +217,7 @@ def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None
         (pa.float64(), ["?", "?", "?"], [0.5, "0.25", np.int64(1)], [0.5, 0.25, 1]),
         (pa.float64(), ["$Half", "'0.25'", "(select 1)"], {"Half": Decimal("0.5")}, [0.5, 0.25, 1]),
         (pa.int64(), ["9007199254740993", "1e3", "-1"], None, [2**53 + 1, 1000, -1]),
+        (pa.list_(pa.int64()), ["[9007199254740993]", "[1e3]", "null"], None, [[2**53 + 1], [1000], None]),
         (
             pa.timestamp("us"),
             ["date '2026-01-01'", "'2026-01-01 10:30'", "?"],
@@ -232,6 +233,12 @@ def test_no_row_of_values_is_rounded_to_the_type_of_another(
     rows = ", ".join(f"({3 - at}, {cell})" for at, cell in enumerate(cells))
     assert db.sql(f"insert into t (id, V) values {rows}{ending} returning v", parameters).num_rows == 3
     assert db.table("t").get_many([3, 2, 1])["v"].to_pylist() == expected
+
+
+def test_nor_are_nanoseconds(db: marble.Database) -> None:
+    table = table_of(db, pa.timestamp("ns"))
+    db.sql("insert into t (id, v) values (1, timestamp '1970-01-01 00:00:01'), (2, '1970-01-01 00:00:00.123456789')")
+    assert table.get_many([1, 2])["v"].cast(pa.int64()).to_pylist() == [10**9, 123456789]
 
 
 def test_the_last_of_such_rows_with_one_key_counts(db: marble.Database) -> None:

@@ -69,6 +69,17 @@ def test_a_condition_fails_as_one_beside_a_value_that_python_does_not_have() -> 
     assert failed.value.row == {"k": 1, "n": 2}
 
 
+@pytest.mark.parametrize("type_", [pa.timestamp("us"), pa.duration("s"), pa.date64()], ids=str)
+def test_a_look_up_says_how_to_get_such_a_value(type_: pa.DataType) -> None:
+    row = pa.table({"k": [1], "v": pa.array([86_400_000 << 36], type_)})
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", row.schema, ["k"])
+        table.write(row)
+        with pytest.raises(UsageError, match=r"a value that Python does not have .*get_many"):
+            table.get(1)
+        assert table.get_many([1])["v"].equals(row["v"].chunk(0))
+
+
 @pytest.mark.long
 def test_a_small_write_that_meets_more_than_a_column_holds_is_refused(tmp_path: Path) -> None:
     schema = pa.schema([("k", pa.int64()), ("v", pa.string())])

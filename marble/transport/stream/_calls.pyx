@@ -429,8 +429,12 @@ cdef class CallStream:
                 future, table = self._futures.pop(asked.tickets[k].first)
                 if table is None:
                     _tell_changed(future, asked)
-                else:
-                    future.set_result(table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False)
+                    continue
+                try:
+                    row = table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False
+                except Exception:
+                    row = False  # Python has no such value. Its caller asks again and is told so; the stream is everybody's.
+                future.set_result(row)
         return 0
 
     cdef int _tell_lines(self, CNews& news) except -1:
