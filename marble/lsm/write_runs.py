@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core import entry_batch, small_changes
-from marble.errors import ConditionError, UsageError, check
+from marble.errors import ConditionError, check
 from marble.lsm.conditions import Breach
 from marble.lsm.replaced import before_write
 from marble.lsm.replaced_store import ReplacedStore

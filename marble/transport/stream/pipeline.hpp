@@ -7,6 +7,7 @@
 //  1. Writes leave in the order of their tickets. What was sent before goes out again before what was not, as it was.
 //  2. What `sent_` holds has a number in its session; a number never changes while an attempt under it may take effect.
 //  3. The thread that reads answers sends only while at most `kGatherAfter` are owed: the other end then reads without waiting.
+//  4. No rows are let go with the mutex: memory of NumPy's is freed with Python's lock, and who has that may wait for the mutex.
 #pragma once
 
 #include <Python.h>
@@ -383,12 +384,13 @@ class Pipeline {
       place.session = message.session;
       place.sequence = message.sequence;
       place_.begins = 0;
-      const auto rows = message.rows;
+      auto rows = message.rows;
       const auto writer = writer_;
       const auto shared = shared_;
       sent_.push_back(std::move(message));
       lock->unlock();
       const arrow::Status status = shared != nullptr ? shared->Write(place, kind_, rows) : writer->WriteWithMetadata(*rows, Stamp(place));
+      rows = nullptr;
       lock->lock();
       sending_ = false;
       if (!status.ok()) {
@@ -469,12 +471,17 @@ class Pipeline {
     EndWriting(lock);
   }
   void TakeAnswers(std::unique_lock<std::mutex>* lock, const std::vector<uint64_t>& indexes) {
+    arrow::RecordBatchVector written;
     for (const uint64_t index : indexes) {
       auto tickets = Leave(sent_.front(), index);
+      written.push_back(std::move(sent_.front().rows));
       sent_.pop_front();
       if (!tickets.empty()) answers_.push_back({std::move(tickets), index});
     }
     if (answers_.empty()) TellCallers(lock);
+    lock->unlock();
+    written.clear();
+    lock->lock();
   }
   void TellCallers(std::unique_lock<std::mutex>* lock) { Caller::Tell(&answered_, lock); }
 
