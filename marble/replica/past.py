@@ -38,17 +38,23 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
     for group, state in [*log.groups.items()]:
         last, later_us = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
         infos = snapshots.get(group, ())
-        if last < state.first_index and state.purged_index:
-            kept_us = min(
-                (_time_of(files, snapshot_path(info)) for info in infos if info.index <= state.purged_index), default=0
-            )
-            if kept_us > moment_us:
-                raise OutOfReachError(f"this backup goes back to {shown(kept_us)} only: take an earlier one")
+        # Others that are older may lie before a gap.
+        oldest = next((info for info in infos if newest([info], state.term_index)), None)
+        if state.purged_index and oldest is not None:
+            _check_reach(files, oldest, moment_us)
         log.groups[group] = _ended(state, last)
         if group == 0 and not last:
             begins_us = later_us
+    for group, infos in snapshots.items():
+        if infos and group not in log.groups:
+            _check_reach(files, infos[-1], moment_us)
     if begins_us:
         raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
+
+
+def _check_reach(files: Files, start: SnapshotInfo, moment_us: int) -> None:
+    if (kept_us := _time_of(files, snapshot_path(start))) > moment_us:
+        raise OutOfReachError(f"this backup goes back to {shown(kept_us)} only: take an earlier one")
 
 
 def end_at(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:

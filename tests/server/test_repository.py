@@ -68,6 +68,23 @@ def test_each_backup_brings_what_is_new(tmp_path: Path, capsys: pytest.CaptureFi
         restore(place, tmp_path / "other", name="x")
 
 
+@pytest.mark.parametrize("tail", [0, 3], ids=["before the log", "within the log"])
+def test_a_moment_in_a_gap_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str], tail: int) -> None:
+    """The backup before has a snapshot that is old enough, but no log goes on from that."""
+    place, source = tmp_path / "kept", tmp_path / "db"
+    for part in range(2):
+        with marble.open(source, changes_bytes_max=tail * 300_000) as db:
+            table = db.create_table("t", SCHEMA, ["k"], exist_ok=True)
+            for number in range(12):
+                table.write(rows(f"{part}.{number}" * 1000, 100))
+                if number == 10:
+                    when = moment()
+            db._backend.node.snapshot(0).result(WAIT_S)
+        backup(source, f"file://{place}")
+    assert main(["restore", str(place), str(tmp_path / "then"), "--at", _said(when)]) == 2
+    assert "goes back to" in capsys.readouterr().err
+
+
 @pytest.mark.long
 def test_the_state_of_any_moment_that_is_covered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place, source = tmp_path / "kept", tmp_path / "db"
