@@ -271,12 +271,17 @@ def test_sales_count_by_minute_and_city_also_without_one() -> None:
     assert found == {"city": ["", "Oslo"], "sales": [1, 4999], "cents": [0, 24_995]}
 
 
-def test_the_first_worker_begins_with_all_sales_that_there_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("was_away", [False, True])
+def test_a_worker_begins_with_all_sales_that_there_are(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_away: bool
+) -> None:
     """The log has forgotten how they came. They are given in parts, and count together."""
     monkeypatch.setattr("marble.node.changes.READ_BYTES_MAX", 2000)
     with marble.open(tmp_path, snapshot_distance=10, changes_bytes_max=0) as db:
         sales = [sale for number in range(20) for sale in make_sales(Random(number), str(number), 100)]
         table = EXAMPLE.create_sales(db, "sales")
+        for number in range(table.partitions) if was_away else ():
+            EXAMPLE.Totals(db).add(number, 0, 1, sales[:3])
         for start in range(0, len(sales), 100):
             table.write(sales[start : start + 100])
         for number in range(table.partitions):

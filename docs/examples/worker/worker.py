@@ -28,6 +28,8 @@ SUMS = {"sales": NUMBER, "cents": NUMBER}
 TOTALS = pa.schema({"source": NUMBER, "minute": TEXT, "city": TEXT, **SUMS})
 OFFSETS = pa.schema({"source": NUMBER, "offset": NUMBER})
 
+Sales = Iterable[Mapping[str, Any]]
+
 PASSING = (marble.ConditionError, marble.OutcomeUnknownError, marble.UnavailableError)
 
 
@@ -63,7 +65,7 @@ class Totals:
         row = self.offsets.get(source)
         return 0 if row is None else int(row["offset"])
 
-    def add(self, source: int, offset: int, end: int, sales: Iterable[Mapping[str, Any]]) -> int:
+    def add(self, source: int, offset: int, end: int, sales: Sales, anew: bool = False) -> int:
         """Count the sales from `offset` to `end`, unless somebody else has. Returns `end`."""
         rows: dict[tuple[str, str], dict[str, Any]] = {}  # few, however many sales there are
         for sale in sales:
@@ -77,6 +79,8 @@ class Totals:
                 t.require(self.offsets, source, equals={"offset": offset})
             else:
                 t.require(self.offsets, source, absent=True)
+            if anew:  # these are all that there are
+                t.delete_range(self.totals, prefix=source)
             t.write(self.offsets, {"source": source, "offset": end})
             t.write(self.totals, [*rows.values()])
         return end
@@ -126,19 +130,23 @@ def follow_table(totals: Totals, name: str) -> None:
     table = create_sales(totals.db, name)
 
     def follow(number: int) -> None:
-        offset, sales = totals.offset(number), []
+        sales: list[dict[str, Any]]
+        offset, sales, anew = totals.offset(number), [], False
         part = table.partition(number)
-        with part.changes(offset, snapshot=not offset, before=True, timeout_s=2) as changes:
+        with part.changes(offset, snapshot=True, before=True, timeout_s=2) as changes:
             for batch in changes:
                 for row in batch.to_pylist():
+                    if row["_marble_operation"] == "delete_range":  # a snapshot begins
+                        sales, anew = [], True
                     if before := row["_marble_before"]:  # that was counted
                         sales.append(before | {"sales": -1})
                     if row["_marble_operation"] == "write":
                         sales.append(row)
                 if changes.index:  # else it is a part of a snapshot, which counts as a whole
-                    offset, sales = totals.add(number, offset, changes.index, sales), []
+                    offset = totals.add(number, offset, changes.index, sales, anew)
+                    sales, anew = [], False
             if changes.index and changes.index > offset:  # old changes are not kept for ever
-                totals.add(number, offset, changes.index, [])
+                totals.add(number, offset, changes.index, sales, anew)
 
     def attempt(number: int) -> None:
         try:
