@@ -66,7 +66,8 @@ class ConditionError(MarbleError):
     Attributes
     ----------
     condition
-        Which it is, in the order in which they were required, from 0; the first of those that do not hold.
+        Which it is, from 0: each ``require`` counts once, and each write with ``if_absent``. The first that does not hold; of several
+        partitions, the first in one of them. None: ``add`` has found no row.
     row
         The row as it is at the transaction's index, as `Table.get` gives it; None if there is none. Values after the first 500
         characters of it are left out, and so are those that Python has none for.
@@ -74,7 +75,7 @@ class ConditionError(MarbleError):
 
     code = "condition"
 
-    def __init__(self, message: str, condition: int = 0, row: dict[str, Any] | None = None) -> None:
+    def __init__(self, message: str, condition: int | None = 0, row: dict[str, Any] | None = None) -> None:
         super().__init__(message)
         self.condition = condition
         self.row = row

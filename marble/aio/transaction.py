@@ -14,7 +14,7 @@ from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
 from marble.database import Backend
-from marble.errors import UsageError
+from marble.errors import ConditionError, UsageError
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 
@@ -103,7 +103,11 @@ class Transaction(AsyncOnly):
         self._collected._leave()
         changes, conditions = self._collected.take()
         if error is None and (changes or conditions):
-            self.index = await self._calls.transact(self._backend, changes, conditions)
+            try:
+                self.index = await self._calls.transact(self._backend, changes, conditions)
+            except ConditionError as failed:
+                self._collected._renumber(failed)
+                raise
 
 
 def _plain(table: Table | str) -> database.Table | str:

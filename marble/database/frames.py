@@ -40,6 +40,11 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     return pa.table(columns, names=rows.column_names)
 
 
+def as_of_now(data: object) -> object:
+    """`data` as it is, or a copy if it is pandas': Arrow shares their memory, which the caller may change before it is sent."""
+    return data.copy() if _is_of_pandas(data) else data
+
+
 def with_exact_times(keys: object, table: TableInfo) -> object:
     """`keys` as they are, unless they are pandas' and have times among Python's objects: then as `of_frame` gives them."""
     if not _has_objects(keys) or not any(map(pt.is_temporal, table.key_schema.types)):
@@ -51,10 +56,14 @@ def with_exact_times(keys: object, table: TableInfo) -> object:
 
 def _has_objects(data: object) -> TypeGuard[Any]:
     """Whether `data` is a Series or a DataFrame of pandas with Python's objects in it, whose type PyArrow would guess."""
-    pandas = sys.modules.get("pandas")
-    if pandas is None or not isinstance(data, pandas.Series | pandas.DataFrame):
+    if not _is_of_pandas(data):
         return False
     return any(str(dtype) == "object" for dtype in ([data.dtype] if data.ndim == 1 else data.dtypes))
+
+
+def _is_of_pandas(data: object) -> TypeGuard[Any]:
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(data, (pandas.Series, pandas.DataFrame))
 
 
 def _has_times(type_: pa.DataType) -> bool:

@@ -52,6 +52,7 @@ from marble.database.backend import (
 )
 from marble.database.changes import Changes, check_timeout
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
+from marble.database.frames import as_of_now
 from marble.database.history import Replay, at_entry
 from marble.database.indexes import GroupIndexes, following
 from marble.database.key_routing import FIRST, index_of
@@ -433,7 +434,8 @@ class Table:
         Parameters
         ----------
         data
-            As for `write`; several batches are joined into one.
+            As for `write`; several batches are joined into one. A DataFrame is copied. Arrow data are not: leave NumPy's arrays
+            behind them as they are until the write has ended.
 
         Returns
         -------
@@ -459,7 +461,7 @@ class Table:
         writer = self._writer_of(data)
         if writer is not None and (future := writer.write_async(data)) is not None:
             return future
-        batch = one_batch(rows_for(info, data))
+        batch = one_batch(rows_for(info, as_of_now(data)))
         return self._backend.write(info, self._rows(info, batch)) if batch.num_rows else nothing_done()
 
     def delete(self, keys: object) -> int:

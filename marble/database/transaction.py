@@ -23,10 +23,11 @@ from marble.database.arguments import (
     rows_for,
 )
 from marble.database.backend import Backend
+from marble.database.frames import as_of_now
 from marble.database.lease import Lease, holding
 from marble.database.table import Table, database_of, delete_range, in_transaction
 from marble.database.window import outcome, outcome_if
-from marble.errors import UsageError
+from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_table_name
@@ -64,6 +65,9 @@ class Transaction:
         self._find = find
         self._operations: list[TableChange] | None = None
         self._conditions: list[TableCondition] = []
+        self._numbers: list[int | None] = []
+        """Of each of them, as `ConditionError.condition` has it."""
+        self._required = 0
         self.index: int | None = None
         self._around: object = None
         self._latest: Table | None = None
@@ -137,23 +141,28 @@ class Transaction:
                 at_most=at_most,
                 unchanged_since=None if self._latest is None else self._latest._index_in_whole(unchanged_since),
             )
+        self._require(conditions)
+
+    def _require(self, conditions: Sequence[TableCondition]) -> None:
+        """Demand what is one condition to the caller."""
         for condition in conditions:
             self._check(condition.table)
             self._conditions.append(condition)
+            self._numbers.append(self._required)
+        self._required += 1
 
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
         """Upsert rows, as `Table.write` does; several batches are joined into one."""
         info, plain = self._table(table)
         rows = plain.rows_of(data)
         if rows is None:
-            batch = one_batch(rows_for(info, data))
+            batch = one_batch(rows_for(info, as_of_now(data)))
             if not batch.num_rows:
                 self._check(info)
                 return
             rows = row_batch(info, batch)
         if if_absent:
-            self._check(info)
-            self._conditions.append(absence(info, rows))
+            self._require([absence(info, rows)])
         self._add(TableChange(EntryKind.WRITE, info, rows))
 
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
@@ -179,6 +188,7 @@ class Transaction:
         is_demanded = bool(self._conditions) and _demands_row(self._conditions[-1], change)
         if not is_demanded and not self._has_written(before, change):
             self._conditions += conditions_of(info, key, plain)
+            self._numbers.append(None)
         self._add(change)
 
     def _has_written(self, before: Sequence[TableChange], change: TableChange) -> bool:
@@ -194,7 +204,7 @@ class Transaction:
     def delete(self, table: Table | str, keys: object) -> None:
         """Delete rows by their keys, as `Table.delete` does."""
         info, plain = self._table(table)
-        batch = keys_for(info, plain, keys)
+        batch = keys_for(info, plain, as_of_now(keys))
         if batch.num_rows:
             self._add(TableChange(EntryKind.DELETE, info, batch))
         else:
@@ -254,9 +264,17 @@ class Transaction:
         self._leave()
         operations, self._operations = self._operations, None
         if error is None and self._conditions:
-            self.index = outcome_if(self._backend.change(operations or [], self._conditions), self._conditions)
+            try:
+                self.index = outcome_if(self._backend.change(operations or [], self._conditions), self._conditions)
+            except ConditionError as failed:
+                self._renumber(failed)
+                raise
         elif error is None and operations:
             self.index = self._change_alone(*operations) or outcome(self._backend.change(operations))
+
+    def _renumber(self, failed: ConditionError) -> None:
+        """Let `failed` count conditions as the caller does."""
+        failed.condition = self._numbers[failed.condition or 0]
 
     def _change_alone(self, change: TableChange, *more: TableChange) -> int:
         """The index of what is the only change, and so needs no transaction; 0: it does."""

@@ -65,7 +65,7 @@ class LazyFuture(EngineFuture):
             self._end()
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
-        if self._is_made or self.__dict__.setdefault("_first", fn) is not fn:
+        if self._is_made or self._first is not None or self.__dict__.setdefault("_first", fn) is not fn:
             super().add_done_callback(fn)
         elif self.done():
             self._call_first()

@@ -25,7 +25,7 @@ from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
 from marble.aio.table import AT_ONCE_KEYS_MAX
 from marble.database import Consistency
-from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s
 
 
@@ -69,6 +69,23 @@ def test_a_value_that_python_does_not_have_troubles_nobody_else(
 
     run(main)
     assert "a stream that many share failed" not in caplog.text
+
+
+def test_conditions_are_counted_as_the_task_gave_them(connect: Connect) -> None:
+    async def change(db: marble.aio.Database) -> None:
+        async with db.transaction() as t:
+            t.require("counted", 1, at_least={"n": 0}, at_most={"n": 9})
+            t.require("counted", 2)
+
+    async def main() -> None:
+        async with connect() as db:
+            one = pa.table({"k": [1], "n": [1]})
+            await (await db.create_table("counted", one.schema, ["k"], exist_ok=True)).write(one)
+            with pytest.raises(ConditionError) as caught:
+                await change(db)
+            assert caught.value.condition == 1
+
+    run(main)
 
 
 def test_more_tasks_write_than_may_at_once(connect: Connect) -> None:

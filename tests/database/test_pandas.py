@@ -71,6 +71,23 @@ def test_all_ways_to_write_take_frames(orders: marble.Table) -> None:
     assert orders.scan().to_table().to_pylist() == ROWS
 
 
+def test_a_frame_may_be_changed_as_soon_as_it_is_handed_over() -> None:
+    frame = pd.DataFrame({"id": [0]})
+    with marble.open(":memory:") as db:
+        table, futures = db.create_table("t", pa.schema([("id", pa.int64())]), ["id"], partitions=2), []
+        for key in range(200):
+            frame.loc[0, "id"] = key
+            futures.append(table.write_async(frame))
+        assert all(future.result(30) for future in futures)
+        with db.transaction() as t:
+            for key in range(3):
+                frame.loc[0, "id"] = 200 + key
+                t.write(table, frame)
+                frame.loc[0, "id"] = key
+                t.delete(table, frame["id"])
+        assert table.scan().to_table()["id"].to_pylist() == [*range(3, 203)]
+
+
 def test_a_table_is_read_as_a_frame(orders: marble.Table) -> None:
     orders.write(FRAME)
     found = orders.scan(["id", "city", "price"]).to_pandas()

@@ -100,3 +100,12 @@ def test_a_callback_that_fails_harms_nobody(caplog: pytest.LogCaptureFixture) ->
     assert "division by zero" in caplog.text
     assert isinstance(future.exception(), ValueError)
     assert not future.cancelled()
+
+
+def test_a_callback_that_is_added_twice_is_called_twice() -> None:
+    future, called = LazyFuture(), []
+    callback = called.append
+    future.add_done_callback(callback)
+    future.add_done_callback(callback)
+    future.set_result(1)
+    assert called == [future, future]

@@ -59,6 +59,30 @@ def test_a_transaction_takes_effect_only_if_its_conditions_hold(db: Database, of
     assert offsets.scan(["offset"]).to_table()["offset"].to_pylist() == [42, 1]
 
 
+@pytest.mark.parametrize(
+    ("last", "number"),
+    [
+        (lambda t: t.require("offsets", "z"), 2),
+        (lambda t: t.write("offsets", row("a", 1), if_absent=True), 2),
+        (lambda t: t.add("offsets", "z", {"offset": 1}), None),
+    ],
+    ids=["require", "if_absent", "add"],
+)
+def test_conditions_are_counted_as_the_caller_gave_them(
+    db: Database, offsets: Table, last: Callable[[Any], object], number: int | None
+) -> None:
+    def change() -> None:
+        with db.transaction() as t:
+            t.add(offsets, "a", {"offset": 1})
+            t.require(offsets, "a", at_least={"offset": 0}, at_most={"offset": 99})
+            t.write(offsets, row("b", 1), if_absent=True)
+            last(t)
+
+    with pytest.raises(ConditionError) as caught:
+        change()
+    assert caught.value.condition == number
+
+
 def test_rows_are_written_if_they_are_absent(offsets: Table) -> None:
     with pytest.raises(ConditionError, match="there is a row") as caught:
         offsets.write(pa.concat_batches([row("b", 1), row("a", 1)]), if_absent=True)
