@@ -8,7 +8,6 @@ has it any more, and with the database.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import TracebackType
@@ -19,6 +18,7 @@ import pyarrow as pa
 from marble.aio.calls import Calls
 from marble.aio.forgotten import AsyncOnly
 from marble.errors import UsageError
+from marble.runtime.threads import close_with
 
 T = TypeVar("T")
 
@@ -97,7 +97,7 @@ class _Following(AsyncOnly, Generic[T]):
         self._index = since
         self._stream = source or OwnStream(calls, begin)
         self._taken = False
-        weakref.finalize(self, self._stream.close)
+        close_with(self, self._stream)
 
     @property
     def index(self) -> int | None:

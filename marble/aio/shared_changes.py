@@ -127,13 +127,14 @@ class SharedChanges:
             return self._steps[place] if place < len(self._steps) else None, self._first + place
 
     def wait(self, number: int, waiter: asyncio.Future[None]) -> bool:
-        """End `waiter` when there is a step with this number, or no more is to come. False: that is so already.
+        """End `waiter` when there is a step with this number, or no more is to come. False: none has come, and none will.
 
         Raises what the stream ended with, if that was an error.
         """
         with self._lock:
             if number < self._first + len(self._steps):
-                return False
+                waiter.set_result(None)
+                return True
             if self._over and self._error is not None:
                 raise self._error.with_traceback(None)
             if not self._over:
@@ -323,12 +324,10 @@ class Listener:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiter = waiter
         try:
-            waits = shared.wait(self._number, waiter)
-            if waits and not self.closed:
-                await waiter
-                return True
-            found = shared.find(self._index or 0, self._number)
-            return found is None or found[0] is not None
+            if not shared.wait(self._number, waiter) or self.closed:
+                return False
+            await waiter
+            return True
         finally:
             self._waiter = None
             shared.forget(waiter)

@@ -7,7 +7,6 @@ Rule 2: what has been given out, and nothing else, counts in the position from w
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Mapping
 from functools import partial
 from typing import Final, Protocol
@@ -22,6 +21,7 @@ from marble.model.changes import ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
+from marble.runtime.threads import close_with
 
 PARTITION: Final = "_marble_partition"
 """The column of a change that says in which partition it was made."""
@@ -89,7 +89,7 @@ class FollowedPartitions:
         self._positions = positions
         self._left = len(begun)
         self._streams = FollowedStreams(None if self._keys is None else self._keys.ranges)
-        weakref.finalize(self, self._streams.close)
+        close_with(self, self._streams)
         for number, stream in begun.items():
             self._streams.follow(number, stream)
 

@@ -68,7 +68,9 @@ from marble.model.selection import take_rows
 from marble.model.table_options import TableOptions
 from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
+from marble.runtime.settling import is_telling
 from marble.runtime.threads import Event, wait_for_all
+from marble.types import EntryKind
 
 READY_TIMEOUT_S: Final = 60.0
 """How long a partition may take until it is there: a new one elects its first leader."""
@@ -287,7 +289,8 @@ class Partitions:
     def _each(self, act: Callable[[N], T], numbers: Sequence[N], at_once: bool = False) -> list[T]:
         """What `act` gives for each partition, several at a time, or all of them. Raises the first error."""
         # When the program's main thread has ended, Python may begin no more threads; others may go on.
-        if len(numbers) < 2 or not threading.main_thread().is_alive():
+        # Nor can a callback wait for threads: it holds up their answers.
+        if len(numbers) < 2 or is_telling() or not threading.main_thread().is_alive():
             return [act(number) for number in numbers]
         threads = Pool("marble-partition-moment", len(numbers)) if at_once else self._threads()
         return threads.each(carried(act), numbers)
@@ -349,6 +352,8 @@ class Partitions:
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         if table.partitioning is None:
             return self._catalog.write(table, batch)
+        if is_telling():
+            return self.change([TableChange(EntryKind.WRITE, table, batch)])
         gathering = self._gatherings.get(table.id)
         if gathering is None:
             gathering = self._gather(table)

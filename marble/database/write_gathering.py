@@ -81,7 +81,7 @@ class _Write(NamedTuple):
 class _Round:
     """What goes out together: which in turn it is, and how many partitions have not answered."""
 
-    number = owed = 0
+    number = owed = sender = 0
 
 
 class WriteGathering:
@@ -186,7 +186,7 @@ class WriteGathering:
                 self._changed.notify_all()
                 self._waiting.append(write)  # Last: who is interrupted leaves none that nobody would send.
                 return False
-            self._sending = round_
+            self._sending, round_.sender = round_, threading.get_ident()
             return True
 
     def _give_up(self, round_: _Round) -> None:
@@ -202,11 +202,14 @@ class WriteGathering:
         """Send what waits, and end the thread. Idempotent."""
         if os.getpid() != self._process:
             return  # The lock and the thread are the parent's.
+        is_within = self._changed._is_owned()  # type: ignore[attr-defined]
         with self._changed:
             self._closed = True
             self._changed.notify_all()
             thread = self._thread
-        if has_begun(thread):
+            is_within |= self._sending is not None and self._sending.sender == threading.get_ident()
+        # A signal's handler may have come in the middle of a write, for which the thread waits.
+        if has_begun(thread) and not is_within:
             thread.join()
 
     def _start(self) -> None:

@@ -77,7 +77,8 @@ def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:
 
 def _few_rows(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch | None:
     """The rows of `keys`; None as soon as they are more than is kept. Few steps find out: each may read all blocks of a file."""
-    found, done, nbytes = [], 0, 0
+    found: list[pa.RecordBatch] = []
+    done = nbytes = 0
     while not found or done < keys.num_rows:
         fitting = done * (MEMORY_BYTES_MAX - nbytes) // max(nbytes, 1)
         try:

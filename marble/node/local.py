@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -60,6 +61,7 @@ from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles
 from marble.runtime.memory_shares import LOG_CACHE_BYTES_MAX, MEMORY_BYTES_MIN, MemoryShares
 from marble.runtime.settling import is_completing
+from marble.runtime.threads import set_aside
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind, Role
 from marble.web.monitoring import Monitoring
@@ -619,7 +621,11 @@ def check_backup(tables: Sequence[TableInfo]) -> None:
 
 def _give_back(node: Node, resources: contextlib.ExitStack) -> None:
     """A database has gone, or its process ends. In a forked child it is the parent's, which goes on with it."""
-    if not node.is_elsewhere:
+    if node.is_elsewhere:
+        return
+    if threading.current_thread().name.startswith("marble"):
+        set_aside("marble-close", resources.close)  # The collector runs on any thread, and none waits for its own end.
+    else:
         resources.close()
 
 

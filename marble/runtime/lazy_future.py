@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, Final
 
 from marble.runtime.settling import EngineFuture
-from marble.runtime.threads import Outcome
+from marble.runtime.threads import Outcome, call_back
 
 _NOT_YET: Final[Any] = object()
 
 _making = threading.Lock()
-
-_log = logging.getLogger("marble.client")
 
 
 class LazyFuture(EngineFuture):
@@ -73,10 +70,7 @@ class LazyFuture(EngineFuture):
     def _call_first(self) -> None:
         callback = self.__dict__.pop("_first", None)
         if callback is not None:
-            try:
-                callback(self)
-            except Exception:
-                _log.exception("a callback of a future failed")
+            call_back(callback, self)
 
     def cancelled(self) -> bool:
         return False
@@ -104,5 +98,4 @@ class LazyFuture(EngineFuture):
 class ClientFuture(LazyFuture):
     """One that a client's thread ends, so that an engine's may wait for it."""
 
-    def _check_wait(self) -> None:
-        pass
+    _is_an_engines = False

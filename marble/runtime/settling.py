@@ -9,14 +9,18 @@ engine's thread, one that would have to wait fails at once.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, Final
 
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.threads import Outcome
+
+TELLING_WAIT_S: Final = 5.0
+"""How long a callback of a client's write waits for a future. That of another client ends; one of its own never would."""
 
 
 class _Here(threading.local):
@@ -57,12 +61,14 @@ def waits_for_room() -> bool:
 class EngineFuture(Outcome):
     """One that an engine's thread ends, and therefore cannot wait for."""
 
+    _is_an_engines = True
+
     def result(self, timeout: float | None = None) -> Any:
-        self._check_wait()
+        self._check_wait(timeout)
         return super().result(timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._check_wait()
+        self._check_wait(timeout)
         return super().exception(timeout)
 
     def set_exception(self, exception: BaseException | None) -> None:
@@ -71,8 +77,13 @@ class EngineFuture(Outcome):
             exception.__traceback__ = None
         super().set_exception(exception)
 
-    def _check_wait(self) -> None:
-        if _here.completes and not self.done():
+    def _check_wait(self, timeout: float | None) -> None:
+        is_in_vain = _here.completes and self._is_an_engines
+        if _here.tells and (timeout is None or timeout > TELLING_WAIT_S):
+            is_in_vain = True
+            with contextlib.suppress(TimeoutError):
+                super().exception(TELLING_WAIT_S)
+        if is_in_vain and not self.done():
             raise OutcomeUnknownError(
                 "a callback of a write cannot wait for another call, which ends on the same thread: what was asked for may still take "
                 "effect; use write_async there, or make the call on a thread of your own"

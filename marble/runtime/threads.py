@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import concurrent.futures.thread  # noqa: F401  pyarrow imports pandas late, and pandas this, which fails once the main thread has ended.
 import contextlib
+import functools
+import logging
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
-from typing import Any, Final, TypeGuard, TypeVar
+from typing import Any, Final, Protocol, TypeGuard, TypeVar
 
 from marble.errors import UsageError
 from marble.runtime.uninterrupted import Condition, undisturbed
@@ -28,6 +31,8 @@ LACKING: Final = "can't start new thread"
 """Python's words, and those of `marble/transport/http2/flight_client.hpp`."""
 
 ADVICE: Final = "raise the limit on threads (`ulimit -u`, TasksMax of systemd, a container's limit on pids)"
+
+_log = logging.getLogger("marble.client")
 
 
 def patiently(starting: Callable[[], T]) -> T:
@@ -86,6 +91,30 @@ class Thread(threading.Thread):
             raise
 
 
+def set_aside(name: str, work: Callable[[], object]) -> None:
+    """Have a thread of that name do `work`, for which nobody waits. When Python ends there is none, and the caller does it."""
+    try:
+        Thread(name, work).start()
+    except RuntimeError:
+        work()
+
+
+class _Closing(Protocol):
+    closed: bool
+
+    def close(self) -> None: ...
+
+
+def close_with(owner: object, stream: _Closing) -> None:
+    """Close `stream` when `owner` has gone. Not on the collector's thread: that may hold a lock which this takes."""
+
+    def close() -> None:
+        if not stream.closed:
+            set_aside("marble-forgotten", stream.close)
+
+    weakref.finalize(owner, close)
+
+
 def has_begun(thread: threading.Thread | None) -> TypeGuard[threading.Thread]:
     """Whether there is one, and its start has not failed."""
     return thread is not None and thread.ident is not None
@@ -100,11 +129,24 @@ class Event(threading.Event):
 
 
 class Outcome(Future[Any]):
-    """A future that nobody leaves locked."""
+    """A future that nobody leaves locked, and whose callbacks harm nobody: see `call_back`."""
 
     def __init__(self) -> None:
         super().__init__()
         self._condition = Condition()
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        super().add_done_callback(functools.partial(call_back, fn))
+
+
+def call_back(callback: Callable[[T], object], argument: T) -> None:
+    """Call what a user has given, and log what it raises. Not even ``sys.exit()`` ends a thread that others need, but for the main one."""
+    try:
+        callback(argument)
+    except BaseException as error:
+        if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
+            raise
+        _log.exception("a callback failed")
 
 
 def wait_for_all(futures: Iterable[Future[Any]], timeout_s: float) -> None:

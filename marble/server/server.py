@@ -35,6 +35,8 @@ from marble.lsm.machine import TableMachine
 from marble.node.local import LocalBackend, check_all_here
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
+from marble.runtime.settling import waits_for_room
+from marble.runtime.threads import set_aside
 from marble.server.running import STOP_GRACE_S, RunningServer
 from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTables
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
@@ -253,7 +255,8 @@ class RaftServer:
     def stop(self, timeout_s: float = 10.0) -> None:
         """End all calls and streams, leave the cluster's traffic, close the log. Idempotent.
 
-        What clients have under way and is not decided yet ends in OutcomeUnknownError.
+        What clients have under way and is not decided yet ends in OutcomeUnknownError. In a callback it returns at once, and a
+        thread of its own stops the node.
 
         Parameters
         ----------
@@ -265,6 +268,9 @@ class RaftServer:
         UnavailableError
             If something did not end in time (a disk that hangs). The data directory then stays locked.
         """
+        if not waits_for_room():
+            set_aside("marble-stop", lambda: self.stop(timeout_s))
+            return
         started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED
         if started and self._running is not None:
             self._running.stop(timeout_s)

@@ -142,3 +142,38 @@ def test_partitions_and_tables_with_the_same_id_share_nothing(tmp_path: Path) ->
             assert [await take(changes, 1) for changes in followed] == [[keys[0]], [keys[1]], [100]]
 
     run(main)
+
+
+def test_a_step_that_a_listener_has_already_is_not_taken_for_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It comes just between the listener's look and its wait."""
+    wait, late = shared_changes.SharedChanges.wait, [True]
+
+    def wait_late(shared: shared_changes.SharedChanges, number: int, waiter: asyncio.Future[None]) -> bool:
+        if late and late.pop():
+            shared._keep(shared_changes._Step(shared.since - 1, pa.record_batch({INDEX: [shared.since]}), shared.since))
+        return wait(shared, number, waiter)
+
+    monkeypatch.setattr(shared_changes.SharedChanges, "wait", wait_late)
+
+    async def main() -> None:
+        async with marble.aio.connect(":memory:") as db:
+            table = await db.create_table("t", SCHEMA, ["id"])
+            async with table.changes() as changes:
+                taken = asyncio.ensure_future(take(changes, 1))
+                await wait_until(lambda: not late, "the listener waits")
+                await table.write(row(1))
+                assert await taken == [1]
+
+    run(main)
+
+
+def test_a_listener_is_collected_while_its_thread_has_the_lock() -> None:
+    async def main() -> None:
+        async with marble.aio.connect(":memory:") as db:
+            held = [await (await db.create_table("t", SCHEMA, ["id"])).changes().__aenter__()]
+            shared = held[0]._stream._shared
+            with shared._lock:
+                held.clear()
+            await wait_until(lambda: shared._over, "the stream has ended")
+
+    run(main)

@@ -317,3 +317,16 @@ def test_what_is_refused_while_it_closes_goes_out_again() -> None:
     assert [each.result(WAIT_S) for each in writes] == [3, 3]
     closing.join(WAIT_S)
     assert not closing.is_alive()
+
+
+def test_a_signals_handler_closes_in_the_middle_of_a_write(partitions: Partitions) -> None:
+    def send(number: int, batch: pa.RecordBatch) -> Future[int]:
+        if not partitions.sent:
+            gathering.write(rows(2))  # So there is a thread, which waits for this one.
+            gathering.close()
+        return partitions.send(number, batch)
+
+    gathering = WriteGathering("t", 1, divide, send, WAIT_S)
+    gathering.write(rows(1))
+    gathering.close()
+    assert [keys for _, keys, _ in partitions.sent] == [[1], [2]]

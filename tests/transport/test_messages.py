@@ -309,10 +309,16 @@ def test_a_stop_waits_for_nobody_who_does_not_take(stack: contextlib.ExitStack) 
         pass
 
 
-def test_messages_go_to_a_callback_if_there_is_one(stack: contextlib.ExitStack) -> None:
+@pytest.mark.parametrize("fails", [False, True])
+def test_messages_go_to_a_callback_if_there_is_one(stack: contextlib.ExitStack, fails: bool) -> None:
     got: queue.SimpleQueue[list[ReceivedMessage]] = queue.SimpleQueue()
+
+    def take(messages: list[ReceivedMessage]) -> None:
+        got.put(messages)
+        assert not fails
+
     two = stack.enter_context(create_arrow_flight_transport("127.0.0.1:0", node_id=2))
-    two.start(on_messages=got.put)
+    two.start(on_messages=take)
     one = stack.enter_context(create_arrow_flight_transport("127.0.0.1:0", node_id=1))
     one.start()
     one.connect_to_peer(2, two.endpoint, timeout_s=DEADLINE_S)

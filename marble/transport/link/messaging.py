@@ -23,6 +23,7 @@ import pyarrow as pa
 from marble._core.packing import ReceivedMessage
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
+from marble.runtime.threads import call_back
 from marble.transport.link.mailbox import Mailbox
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import Peering
@@ -220,7 +221,7 @@ class Messaging(abc.ABC):
     def _deliver(self, messages: list[ReceivedMessage], nbytes: int, wanted: Callable[[], bool]) -> bool:
         """Take in what came; whether it was. Runs on gRPC's threads, and may wait: that is what holds the sender back."""
         if self._on_messages is not None:
-            self._on_messages(messages)
+            call_back(self._on_messages, messages)
             return True
         return self._mailbox.put(messages, nbytes, wanted)
 

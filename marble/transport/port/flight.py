@@ -209,7 +209,7 @@ class FlightTransport(Messaging):
             Knows the data directories of this node and the others; without it none is told and none is asked for.
         on_messages
             Gets users' messages in the order of each sender, instead of `receive_message`; called on gRPC's threads. While it
-            does not return, that sender is held back.
+            does not return, that sender is held back. What it raises is logged.
         """
         self._check_usable()
         with self._lock:
