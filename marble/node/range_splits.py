@@ -269,7 +269,8 @@ def middle(view: TableView, bytes_max: int) -> Generator[None, None, bytes | Non
 
 def can_move(view: TableView, key: bytes, entry_bytes_max: int) -> Generator[None, None, bool]:
     """Find whether each row from `key` on fits into an entry, which peers would else refuse for good. Only merges make larger ones."""
-    for rows in view.scan(keys=KeyRange(key), batch_bytes_max=FILL_BYTES) if view.info.options.merge else ():
+    moving = KeyRange(key, (view.info.span or KeySpan()).upper)
+    for rows in view.scan(keys=moving, batch_bytes_max=FILL_BYTES) if view.info.options.merge else ():
         sizes = (rows.slice(at, 1).nbytes for at in range(rows.num_rows))
         if rows.nbytes > entry_bytes_max and max(sizes) > entry_bytes_max:
             return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Generator
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import marble
 from marble._core.key_codec import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm.kept_rows import PACKED_ROWS, KeptRows
+from marble.model.key_ranges import KeySpan
 from marble.node.range_splits import can_move, middle
 
 WIDTHS = [(pa.decimal32, 9), (pa.decimal64, 18), (pa.decimal128, 38), (pa.decimal256, 76)]
@@ -187,3 +189,5 @@ def test_a_range_is_split_neither_at_a_long_key_nor_before_a_row_that_no_entry_h
         key = outcome(middle(view, 1000))
         assert key == KeyCodec(table.info.key_schema).encode_values(("h",))
         assert [outcome(can_move(view, key, most)) for most in (7000, 9000)] == [False, True]
+        not_last = replace(view, info=replace(view.info, span=KeySpan(upper=key + b"\0")))
+        assert outcome(can_move(not_last, key, 9000))
