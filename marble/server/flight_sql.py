@@ -156,7 +156,9 @@ class FlightSql:
         elif name == "CommandPreparedStatementUpdate":
             text, bound = _unpacked(asked.prepared_statement_handle)
             given = _parameters(reader)
-            count = self._changed(context, text, bound if given is None else given)
+            # To run it for no rows is not to run it for those of the time before.
+            is_empty = given is not None and not given.num_rows
+            count = 0 if is_empty else self._changed(context, text, bound if given is None else given)
             result = wire.make("DoPutUpdateResult", record_count=count)
         else:
             raise Unsupported(f"marble takes no rows for {name}")
@@ -215,6 +217,8 @@ class FlightSql:
                 returns = not is_query(text) and has_rows(text)
                 if returns:
                     _handle("", pa.concat_tables(found))  # It must fit before anything is done.
+                if context.is_cancelled():
+                    raise UnavailableError("the statement was cancelled")
                 count = caller.rows_written
                 try:
                     index = caller.flush()
@@ -414,7 +418,7 @@ def _without_transaction(asked: Any) -> None:
 
 def _handle(text: str, rows: pa.Table | None) -> bytes:
     values = ""
-    if rows is not None:
+    if rows:
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, rows.schema) as writer:
             writer.write_table(rows)
@@ -452,4 +456,4 @@ def _parameters(reader: Any) -> pa.Table | None:
             f"a statement is run for at most {PARAMETER_ROWS_MAX:,} rows of parameters: ingest rows instead"
         )
     table = pa.Table.from_batches([check_valid(each, "the parameters") for each in table.to_batches()], table.schema)
-    return table if table.num_columns and table.num_rows else None
+    return table if table.num_columns else None

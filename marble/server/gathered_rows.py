@@ -6,6 +6,7 @@ Rule 1: a row that the call has changed is read from here alone, and any other f
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -14,6 +15,7 @@ import pyarrow as pa
 from marble._core.filters import filter_batches
 from marble._core.key_codec import KeyCodec
 from marble.database.sql_columns import Read
+from marble.lsm.apply import stamped
 from marble.model.batches import Batches, first_rows
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo
@@ -56,7 +58,8 @@ class GatheredRows:
             return found
         behind: dict[int, int | None] = dict.fromkeys(hits)
         if self.kind is EntryKind.WRITE:
-            own = take_rows(self.batch, [*hits.values()])
+            # They get their stamps when they are written: without one they would look expired.
+            own = stamped(take_rows(self.batch, [*hits.values()]), self.table, time.time_ns() // 1000)
             behind = {at: place for place, at in enumerate(hits, found.num_rows)}
             found = pa.concat_batches([found, pa.record_batch(own.columns, schema=found.schema)])
         return take_rows(found, pa.array([behind.get(at, at) for at in range(keys.num_rows)], pa.int64()))

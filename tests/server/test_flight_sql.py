@@ -458,3 +458,26 @@ def test_a_node_without_it_says_so(shared: Cluster) -> None:
 def test_wrong_limits_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(UsageError, match=rf"\[node\.sql\] {next(iter(wrong))}"):
         SqlConfig(**wrong)
+
+
+def test_rows_of_parameters_see_each_other_in_a_table_with_stamps(
+    connection: adbc.Connection, cluster: Cluster
+) -> None:
+    schema = pa.schema([("k", pa.int64()), ("n", pa.int64()), ("seen", pa.timestamp("us", "UTC"))])
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("counts", schema, ["k"], ttl=3600, ttl_column="seen", ttl_stamped=True)
+        text = "insert into counts (k, n) values (?, ?) on conflict do update set n = counts.n + excluded.n"
+        cursor.executemany(text, [(6, 1), (6, 2), (6, 4)])
+        assert table.get(6)["n"] == 7
+
+
+def test_no_rows_of_parameters_change_nothing(connection: adbc.Connection, cluster: Cluster) -> None:
+    one = pa.table({"k": [1], "n": [0]})
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("counts", one.schema, ["k"])
+        table.write(one)
+        text = "update counts set n = n + ? where k = ? returning n"
+        cursor.execute(text, (10, 1))
+        cursor.fetchall()
+        cursor.executemany(text, one.schema.empty_table())
+        assert table.get(1)["n"] == 10
