@@ -139,6 +139,8 @@ class Lease(AsyncOnly):
         self._waiting.given_up.set()
         if self._taken is not None:
             wait([self._taken])
+        if self._plain.is_held and self._answers is not None:
+            self._answers.tell(self.lost.set)  # A task may still work under it.
         self._plain.release()
 
     def _lose(self) -> None:

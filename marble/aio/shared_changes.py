@@ -334,7 +334,11 @@ class Listener:
 
     def _check(self, shared: SharedChanges, index: int) -> None:
         """Raise UsageError if there is no such entry yet."""
-        shared.follow(index, timeout_s=0).close()
+        try:
+            shared.follow(index, timeout_s=0).close()
+        except UsageError as error:
+            if not is_too_old(error):  # The shared stream may have it still, or a snapshot is wanted.
+                raise
 
     def _catch_up(self, shared: SharedChanges) -> tuple[pa.RecordBatch | None, int | None]:
         """The next step of those that the shared stream does not have; None after the last."""

@@ -64,7 +64,8 @@ def change_all(
                 # Nothing was done: its clock may be behind, say.
                 if not isinstance(error, UnavailableError) or time.monotonic() + AGAIN_S > deadline:
                     return error
-            pause(AGAIN_S)
+                if pause(AGAIN_S):  # The database is closed.
+                    return error
         if step.kind is not StepKind.HOLD:
             made[group] = index
         return answer

@@ -28,7 +28,7 @@ from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseRequest, check_request
 from marble.model.requests import TableCondition
 from marble.runtime.later import later
-from marble.runtime.threads import Event, Thread
+from marble.runtime.threads import Event, Thread, has_begun
 from marble.runtime.uninterrupted import mended_by
 
 RENEWALS: Final = 3
@@ -144,7 +144,7 @@ class Lease:
         thread, self._thread = self._thread, None
         if thread is None or thread is threading.current_thread():
             return
-        if not later.cancel(thread):
+        if not later.cancel(thread) and has_begun(thread):  # `_end` may have called it off.
             thread.join()
         if not self.lost.is_set():
             try:

@@ -769,7 +769,7 @@ class Table:
         since
             The last entry that was dealt with. None: begin with what is written from now on.
         until
-            End with this entry.
+            End with this entry; or with a snapshot, which is of the present.
         timeout_s
             After so many seconds, end with the changes that there are then. 0: those that there are now.
         snapshot

@@ -258,6 +258,7 @@ def test_closing_gives_leases_back(connect: Connect) -> None:
                 await wait_until(lambda: "marble-aio-lease" in own_threads(), "the wait")
                 await db.close()
                 assert not lease.is_held
+                await wait_until(lease.lost.is_set, "its holder knows")
                 with pytest.raises(MarbleError):
                     await task
             assert [each.name for each in threading.enumerate() if each.name == "marble-lease-left"] == []

@@ -177,3 +177,19 @@ def test_a_listener_is_collected_while_its_thread_has_the_lock() -> None:
             await wait_until(lambda: shared._over, "the stream has ended")
 
     run(main)
+
+
+def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with marble.aio.open(tmp_path, changes_bytes_max=0) as db:
+            table = await db.create_table("t", SCHEMA, ["id"])
+            async with table.changes() as other:
+                indexes = [await table.write(row(number)) for number in range(5)]
+                await take(other, 5)
+                await asyncio.wrap_future(db._backend.node.snapshot(0))
+                with pytest.raises(UsageError, match="not kept"):
+                    table._plain.changes(indexes[0])
+                async with table.changes(indexes[0], snapshot=True) as late:
+                    assert await take(late, 4) == [1, 2, 3, 4]
+
+    run(main)

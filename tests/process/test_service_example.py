@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import http.client
 import json
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -167,3 +169,17 @@ def test_confirmed_orders_are_there_whoever_is_killed(service: Service) -> None:
     assert bought <= set(orders)
     assert left == STOCK - len(orders)
     assert service.failures() == []
+
+
+def test_a_browser_that_was_away_for_too_long_hears_so(tmp_path: Path) -> None:
+    example = runpy.run_path(str(SERVICE / "service.py"))
+
+    async def main() -> list[str]:
+        async with marble.aio.open(tmp_path, changes_bytes_max=0) as db:
+            orders = await db.create_table("orders", example["ORDERS"], key=["id"])
+            seen = [await orders.write({"id": str(number), "item": "pen"}) for number in range(3)]
+            await asyncio.wrap_future(db._backend.node.snapshot(0))
+            answer = await example["events"](example["Shop"](db, orders, orders), seen[0])
+            return [event async for event in answer.body_iterator]
+
+    assert asyncio.run(asyncio.wait_for(main(), DEADLINE_S))[1:] == ["id:\nevent: missed\ndata:\n\n"]

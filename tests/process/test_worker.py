@@ -262,6 +262,19 @@ def test_a_worker_ends_in_order_while_kafka_assigns_it_partitions() -> None:
     assert not ended.value.code
 
 
+def test_a_worker_counts_nothing_again_that_kafka_has_lost_the_end_of() -> None:
+    kafka = Producer({"test.mock.num.brokers": 1})
+    [broker] = kafka.list_topics(timeout=DEADLINE_S).brokers.values()
+    kafka.produce("sales", "{}", partition=0)
+    assert kafka.flush(DEADLINE_S) == 0
+    with marble.open(":memory:") as db:
+        totals = EXAMPLE.Totals(db)
+        totals.add(0, 0, 100, [])
+        with pytest.raises(SystemExit, match="has lost messages of partition 0"):
+            EXAMPLE.follow_topic(totals, "sales", f"{broker.host}:{broker.port}")
+        assert totals.offset(0) == 100
+
+
 def test_sales_count_by_minute_and_city_also_without_one() -> None:
     sale = {"id": "a", "time": "2026-01-01T10:30:05", "city": "Oslo", "cents": 5}
     with marble.open(":memory:", max_entry_size=8192) as db:

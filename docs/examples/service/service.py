@@ -93,12 +93,15 @@ async def events(
     shop: InShop,
     last_event_id: Annotated[int | None, Header()] = None,
 ) -> StreamingResponse:
-    """Orders as they come. A browser that was cut off goes on where it was."""
+    """Orders as they come. A browser that was cut off goes on where it was, or hears of the gap."""
 
     async def send() -> AsyncIterator[str]:
-        async with shop.orders.changes(since=last_event_id) as changes:
+        async with shop.orders.changes(last_event_id, snapshot=bool(last_event_id)) as changes:
             yield f"id: {changes.index}\n\n"  # also for who is cut off before the first order
             async for batch in changes:
+                if batch["_marble_operation"][0].as_py() == "delete_range":  # a snapshot begins
+                    yield "id:\nevent: missed\ndata:\n\n"  # without an id it goes on from now
+                    return
                 sold = json.dumps(batch.select(ORDERS.names).to_pylist())
                 yield f"id: {changes.index}\ndata: {sold}\n\n"
 

@@ -112,6 +112,8 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
                         raise KafkaException(message.error())
                     found.setdefault(message.partition(), []).append(message)
                 for number, messages in found.items() if offsets else ():
+                    if messages[0].offset() < offsets[number]:
+                        raise SystemExit(f"Kafka has lost messages of partition {number}")
                     sales = [json.loads(message.value()) for message in messages]
                     end = messages[-1].offset() + 1
                     offsets[number] = totals.add(number, offsets[number], end, sales)
