@@ -146,7 +146,7 @@ class FlightSql:
         name, asked = wire.unpack(command)
         if name == "CommandPreparedStatementQuery":
             text, _ = _unpacked(asked.prepared_statement_handle)
-            handle = _handle(text, _parameters(reader))
+            handle = _handle(text, _parameters(reader) or None)
             result = wire.make("DoPutPreparedStatementResult", prepared_statement_handle=handle)
         elif name == "CommandStatementIngest":
             result = wire.make("DoPutUpdateResult", record_count=self._ingest(context, asked, reader))
@@ -418,7 +418,7 @@ def _without_transaction(asked: Any) -> None:
 
 def _handle(text: str, rows: pa.Table | None) -> bytes:
     values = ""
-    if rows:
+    if rows is not None:
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, rows.schema) as writer:
             writer.write_table(rows)
