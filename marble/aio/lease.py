@@ -29,8 +29,9 @@ WAIT_S: Final = 2.0
 class _Waiting:
     """The leases of a `LeaseKeeper`, for one who may give up waiting."""
 
-    def __init__(self, backend: LeaseKeeper, name: str) -> None:
+    def __init__(self, backend: LeaseKeeper, calls: Calls, name: str) -> None:
         self._backend = backend
+        self._calls = calls
         self._name = name
         self.given_up = threading.Event()
 
@@ -43,6 +44,7 @@ class _Waiting:
         return self._backend.lease(request, timeout_s)
 
     def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+        self._calls.check_open()  # All give up at once, and not each when closing comes to it.
         if self.given_up.is_set():
             raise UsageError(f"lease {self._name!r}: nobody waits for it any more")
         return self._backend.await_lease(name, free_s, min(timeout_s, WAIT_S))
@@ -71,7 +73,7 @@ class Lease(AsyncOnly):
         self._on_lost = on_lost
         self._taken: Future[database.Lease] | None = None
         self._answers: Answers
-        self._waiting = _Waiting(backend, name)
+        self._waiting = _Waiting(backend, calls, name)
         self._make = partial(database.Lease, self._waiting, name, ttl_s, wait_s, lambda: self._answers.tell(self._lose))
         self._plain = self._make()
 

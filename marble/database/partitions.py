@@ -14,6 +14,7 @@ import math
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
@@ -142,6 +143,8 @@ class Partitions:
         self._lock = threading.Lock()
         self._parts: dict[tuple[int, int], dict[int, Part]] = {}
         """By the home of their tables and their number, then by the id of the definition that somebody knows."""
+        self._opened: weakref.WeakValueDictionary[int, Backend] = weakref.WeakValueDictionary()
+        """Theirs, and those that are still asked whether they know a table."""
         self._dropped: set[int] = set()
         """The origins of the tables that were dropped through this."""
         self._gatherings: dict[int, WriteGathering] = {}
@@ -153,6 +156,8 @@ class Partitions:
         self._first_writes = FirstWrites(self._write_s)
         self._pool: Pool | None = None
         self._closed = Event()
+        self._has_ended = False
+        """Whether `close` has sent what waited, so that no partition is needed any more."""
         self._codecs: dict[int, KeyCodec] = {}
         self._routing = KeyRouting(catalog.find, self._closed, self._write_s)
 
@@ -166,25 +171,41 @@ class Partitions:
             return found
         if table.origin in self._dropped:
             self._check_there(table)  # A replica of the partition may not have heard of it yet.
-        assert isinstance(self._catalog, PartitionedBackend)
         deadline = until(self._ready_s if ready_s is None else ready_s)
-        backend = next((part.backend for part in [*known.values()]), None)
-        while True:
-            why: MarbleError = UnavailableError(f"table {table.name!r}: partition {number} is not there yet: retry")
-            try:
-                backend = backend or self._catalog.partition(table, number)
-                info = _known_there(backend, table)
-                if info is not None:
-                    part = Part(backend, info, number)
-                    self._parts.setdefault((table.home, number), {})[table.id] = part
-                    return part
-            except UnavailableError as error:
-                why = UnavailableError(f"table {table.name!r}: partition {number} cannot be reached: {error}")
-            if time.monotonic() > deadline:
-                raise why
-            self._check_there(table)
-            if self._closed.wait(READY_WAIT_S):
-                raise UsageError("the database is closed")
+        backend = shared = next((part.backend for part in [*known.values()]), None)
+        try:
+            while True:
+                why = UnavailableError(f"table {table.name!r}: partition {number} is not there yet: retry")
+                try:
+                    backend = backend or self._open(table, number)
+                    info = _known_there(backend, table)
+                    if info is not None:
+                        # Of several who seek it, all go on with the first: one stream keeps the order of writes.
+                        known = self._parts.setdefault((table.home, number), {})
+                        return known.setdefault(table.id, Part(backend, info, number))
+                except UnavailableError as error:
+                    why = UnavailableError(f"table {table.name!r}: partition {number} cannot be reached: {error}")
+                if time.monotonic() > deadline:
+                    raise why
+                self._check_there(table)
+                if self._closed.wait(READY_WAIT_S):
+                    raise UsageError("the database is closed")
+        finally:
+            if backend not in (None, shared, *(part.backend for part in [*known.values()])):
+                cast(Backend, backend).close()
+
+    def _open(self, table: TableInfo, number: int) -> Backend:
+        """A way to a partition, which `close` closes."""
+        self._check_not_ended()
+        backend = cast(PartitionedBackend, self._catalog).partition(table, number)
+        self._opened[id(backend)] = backend
+        if self._has_ended:
+            backend.close()  # `close` may not have seen it.
+        return backend
+
+    def _check_not_ended(self) -> None:
+        if self._has_ended:
+            raise UsageError("the database is closed")
 
     def _check_there(self, table: TableInfo) -> None:
         """Raise UsageError if `table` is gone."""
@@ -297,6 +318,7 @@ class Partitions:
 
     def _threads(self) -> Pool:
         with self._lock:
+            self._check_not_ended()
             if self._pool is None:
                 self._pool = Pool("marble-partition", CALLS_MAX)
             return self._pool
@@ -974,11 +996,11 @@ class Partitions:
         """Idempotent. The catalog stays open."""
         self._closed.set()
         self._end_gatherings()
-        with self._lock:
-            parts, self._parts = [part for known in self._parts.values() for part in known.values()], {}
         self._first_writes.close()
-        for part in parts:
-            part.backend.close()
+        self._has_ended, self._parts = True, {}
+        for opened in self._opened.valuerefs():
+            if (backend := opened()) is not None:
+                backend.close()
         self._end_pool()
 
     def end_threads(self) -> None:

@@ -268,6 +268,27 @@ def test_closing_gives_leases_back(connect: Connect) -> None:
     run(main)
 
 
+def test_all_who_wait_for_a_lease_give_up_together_when_the_database_is_closed(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.aio.lease.WAIT_S", 0.05)
+
+    async def main() -> None:
+        async with connect() as db, db.lease("wanted", ttl_s=60):
+            first, second = (asyncio.create_task(db.lease("wanted").__aenter__()) for _ in range(2))
+            await wait_until(lambda: own_threads().count("marble-aio-lease") == 2, "the waits")
+            both_ended, endings = threading.Event(), db._calls._endings
+            # Closing comes to none of them before that.
+            db._calls._endings = {"first": lambda: both_ended.wait(30), **endings}
+            closing = asyncio.create_task(db.close())
+            ended, _ = await asyncio.wait([first, second], timeout=10)
+            both_ended.set()
+            await closing
+            assert [type(each.exception()) for each in ended] == [UsageError] * 2
+
+    run(main)
+
+
 def test_closing_ends_everything_that_is_under_way(connect: Connect) -> None:
     async def keep(work: Callable[[], Coroutine[Any, Any, Any]], begun: asyncio.Event) -> None:
         while True:

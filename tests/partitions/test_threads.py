@@ -15,6 +15,7 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.client.client import RemoteBackend, RemotePartition
 from marble.database.write_gathering import WriteGathering
 from marble.server.ordered_writes import OrderedWrites
 from marble.server.partition_clients import NodePartition
@@ -161,3 +162,46 @@ def test_a_worker_keeps_nothing_for_the_tables_that_it_drops(make_cluster: Calla
     eventually(lambda: alive() <= before + 12, "all gone but the last ones' lines")
     with pytest.raises(marble.UsageError, match="has been dropped"):
         table.write(rows(0, 30))
+
+
+@pytest.mark.parametrize("step", ["partition", "known"])
+def test_who_seeks_a_partition_while_the_client_is_closed_hears_that(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    url = url_of(make_cluster(1, **PATIENT))
+    with marble.connect(url) as db:
+        db.create_table("t", SCHEMA, ["id"], partitions=2)
+    owner = RemoteBackend if step == "partition" else RemotePartition
+    taken, db = getattr(owner, step), marble.connect(url, timeout_s=2)
+
+    def take_and_close(*args: object) -> object:
+        found = taken(*args)
+        db.close()
+        return found
+
+    table = db.table("t")
+    monkeypatch.setattr(owner, step, take_and_close)
+    with pytest.raises(marble.UsageError, match="is closed"):
+        table.get_many([1])
+
+
+def test_of_several_who_seek_a_partition_all_go_on_with_one_client(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = url_of(make_cluster(1, **PATIENT))
+    with marble.connect(url) as db:
+        db.create_table("t", SCHEMA, ["id"], partitions=2)
+    made: list[RemotePartition] = []
+    together, known = threading.Barrier(4), RemotePartition.known
+
+    def know_together(self: RemotePartition, name: str) -> object:
+        made.append(self)
+        together.wait(WAIT_S)
+        return known(self, name)
+
+    monkeypatch.setattr(RemotePartition, "known", know_together)
+    with marble.connect(url) as db, ThreadPoolExecutor(together.parties) as threads:
+        info = db.table("t").info
+        [kept] = set(threads.map(lambda _: db._partitions.part(info, 0).backend, range(together.parties)))
+        assert [each for each in made if not each._closed.is_set()] == [kept]
+    assert all(each._closed.is_set() for each in made)
