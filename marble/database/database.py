@@ -32,7 +32,7 @@ from marble.model.changes import ChangesRequest
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options, unit_ns
-from marble.runtime.settling import waits_for_room
+from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
 
 TABLES_KEPT_MAX: Final = 1024
@@ -528,7 +528,7 @@ class Database:
         Leases that are still held are `Lease.lost` from now on, and free when their time is over. In a callback of a write it
         returns at once, and a thread of its own closes.
         """
-        if not waits_for_room():
+        if is_calling_back():
             set_aside("marble-close", self.close)
             return
         for known in self._leases.valuerefs():

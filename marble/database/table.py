@@ -67,7 +67,7 @@ from marble.model.changes import ChangesRequest
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
-from marble.runtime.settling import waits_for_room
+from marble.runtime.settling import is_calling_back
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -371,7 +371,7 @@ class Table:
 
     def _keep_order(self) -> None:
         """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
-        if self._queueing is not None and waits_for_room():
+        if self._queueing is not None and not is_calling_back():
             self._queueing.settle_beside(self.info)
 
     def _write_stream(

@@ -35,7 +35,7 @@ from marble.database.outcomes import PartialOutcomes
 from marble.errors import MovedError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
-from marble.runtime.settling import PendingWrites, waits_for_room
+from marble.runtime.settling import PendingWrites, is_calling_back
 from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
@@ -174,7 +174,7 @@ class WriteGathering:
     def _may_go(self, write: _Write, round_: _Round) -> bool:
         """Whether its caller is to send `write`, as that round. If not, it waits."""
         with self._changed:
-            is_held = len(self._waiting) >= WAITING_MAX and waits_for_room()
+            is_held = len(self._waiting) >= WAITING_MAX and not is_calling_back()
             if is_held and not self._changed.wait_for(
                 lambda: len(self._waiting) < WAITING_MAX or self._closed, left_s(self._timeout_s)
             ):

@@ -53,9 +53,9 @@ def is_completing() -> bool:
     return _here.completes
 
 
-def waits_for_room() -> bool:
-    """Whether the calling thread is held up by too many writes under way. A callback is not: its own thread makes the room."""
-    return not (_here.tells or _here.completes)
+def is_calling_back() -> bool:
+    """Whether the caller is a callback of a write. It can wait neither for room nor for an end: its own thread brings these about."""
+    return _here.tells or _here.completes
 
 
 class EngineFuture(Outcome):

@@ -23,7 +23,7 @@ import pyarrow as pa
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.lazy_future import LazyFuture
-from marble.runtime.settling import waits_for_room
+from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import Thread
 from marble.runtime.uninterrupted import Condition
 from marble.transport.stream import limits
@@ -106,7 +106,7 @@ class OrderedWrites:
         """Send `batch`; the future ends with its index, or an error. Raises UnavailableError if there is no room in time."""
         future: Future[int] = LazyFuture()
         deadline = time.monotonic() + self._timeout_s
-        if self._waiting and waits_for_room():
+        if self._waiting and not is_calling_back():
             with self._state:
                 if not self._state.wait_for(self._has_room, self._timeout_s):
                     raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")

@@ -35,7 +35,7 @@ from marble.lsm.machine import TableMachine
 from marble.node.local import LocalBackend, check_all_here
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
-from marble.runtime.settling import waits_for_room
+from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
 from marble.server.running import STOP_GRACE_S, RunningServer
 from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTables
@@ -268,7 +268,7 @@ class RaftServer:
         UnavailableError
             If something did not end in time (a disk that hangs). The data directory then stays locked.
         """
-        if not waits_for_room():
+        if is_calling_back():
             set_aside("marble-stop", lambda: self.stop(timeout_s))
             return
         started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED

@@ -25,7 +25,7 @@ import pyarrow.flight as fl
 
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.lazy_future import ClientFuture
-from marble.runtime.settling import waits_for_room
+from marble.runtime.settling import is_calling_back
 
 
 import_pyarrow()
@@ -134,7 +134,7 @@ cdef class Pipeline:
         cdef double deadline = monotonic() + timeout_s
         cdef int room = self.core.get().WaitForRoom(nbytes, 0)
         cdef uint64_t ticket
-        while room == 0 and waits_for_room():
+        while room == 0 and not is_calling_back():
             if monotonic() >= deadline:
                 raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
             with nogil:
