@@ -330,7 +330,7 @@ class _Position:
 
 
 def _shown(found: pa.Table) -> Iterator[str]:
-    from marble.commands.files import as_python
+    from marble.database.shown_values import as_python
     from marble.database.values import is_number
 
     numbers = [is_number(kind) for kind in found.schema.types]

@@ -20,7 +20,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble.database.values import TICKS_PER_S, is_binary, is_text, loosened, with_leaves
+from marble.database.shown_values import as_python, local_times
+from marble.database.values import is_binary, is_text
 from marble.errors import UsageError
 
 FORMULA: Final = "^'*[=+\\-@\t\r＝＋－＠]"
@@ -78,7 +79,7 @@ def csv_writer(file: IO[bytes], schema: pa.Schema, plain: bool = False) -> Itera
         if is_binary(column.type):
             return pa.array([None if value is None else value.hex() for value in column.to_pylist()], type_)
         if pt.is_timestamp(column.type) and pt.is_string(type_):
-            return _local_times(column)
+            return local_times(column)
         return column if column.type == type_ else column.cast(type_)
 
     def marked(column: pa.Array) -> pa.Array:
@@ -109,15 +110,6 @@ def _csv_type(type_: pa.DataType) -> pa.DataType:
     local = pt.is_timestamp(type_) and type_.tz not in (None, "UTC")
     spelled = pt.is_nested(type_) or pt.is_interval(type_) or is_binary(type_) or pt.is_string_view(type_)
     return pa.string() if spelled or local else type_
-
-
-def _local_times(moments: pa.Array) -> pa.Array:
-    """As the clocks of their zone had them, or in UTC where these were off by seconds, which no offset says."""
-    utc = moments.cast(pa.timestamp(moments.type.unit, "UTC"))
-    offset = pc.subtract(pc.local_timestamp(moments), utc.cast(pa.timestamp(moments.type.unit))).cast(pa.int64())
-    minute = 60 * TICKS_PER_S[moments.type.unit]
-    odd = pc.not_equal(pc.multiply(pc.divide(offset, minute), minute), offset)
-    return pc.if_else(odd, utc.cast(pa.string()), moments.cast(pa.string()))
 
 
 def _check_times(batch: pa.RecordBatch) -> None:
@@ -157,31 +149,6 @@ def _without_nan(value: object) -> object:
     if isinstance(value, list | tuple):
         return [_without_nan(each) for each in value]
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def as_python(column: pa.Array | pa.ChunkedArray) -> list[Any]:
-    """The values of `column`; times that Python's own types cannot hold, such as those of nanoseconds, as text."""
-    try:
-        return _with_texts(column, _is_finer).to_pylist()  # type: ignore[no-any-return]
-    except (ValueError, OverflowError):
-        return _with_texts(column, pt.is_temporal).to_pylist()  # type: ignore[no-any-return]
-
-
-def _with_texts(column: pa.Array, is_meant: Callable[[pa.DataType], bool]) -> pa.Array:
-    """`column` with text in place of some kinds of times. Moments within lists and structs are written in UTC."""
-
-    def is_local(type_: pa.DataType) -> bool:
-        return is_meant(type_) and getattr(type_, "tz", None) not in (None, "UTC")
-
-    if is_local(column.type):
-        return _local_times(column)
-    in_utc = with_leaves(column.type, lambda type_: pa.timestamp(type_.unit, "UTC") if is_local(type_) else type_)
-    spoken = with_leaves(in_utc, lambda type_: pa.string() if is_meant(type_) else type_)
-    return column if spoken == column.type else column.cast(loosened(in_utc)).cast(loosened(spoken))
-
-
-def _is_finer(type_: pa.DataType) -> bool:
-    return getattr(type_, "unit", None) == "ns" and not pt.is_duration(type_)
 
 
 def _plain_value(value: Any) -> object:

@@ -19,7 +19,7 @@ import pyarrow.types as pt
 
 from marble.commands.reading.reader import Hints, Rows, check_file, read_file, read_stream
 from marble.database import Database, Table
-from marble.database.values import as_column, is_text, pieces, with_leaves
+from marble.database.values import as_column, is_text, pieces, storable, with_leaves
 from marble.errors import UsageError
 from marble.model.schema import check_table
 
@@ -136,14 +136,9 @@ def _write(table: Table, first: pa.RecordBatch, batches: Iterator[pa.RecordBatch
 
 
 def _plain(type_: pa.DataType) -> pa.DataType:
-    """The type of a new table's column for what a file holds. Of a UUID that is text, as people write it."""
-    if isinstance(type_, pa.BaseExtensionType):
-        return pa.string() if type_ == pa.uuid() else _plain(type_.storage_type)
-    if pt.is_dictionary(type_):
-        return _plain(type_.value_type)
-    if pt.is_string_view(type_) or pt.is_null(type_):
-        return pa.string()
-    return pa.binary() if pt.is_binary_view(type_) else type_
+    """The type of a new table's column for what a file holds: text, if that has no value."""
+    found = storable(type_)
+    return pa.string() if pt.is_null(found) else found
 
 
 class _Progress:

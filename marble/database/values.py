@@ -175,6 +175,17 @@ def with_leaves(type_: pa.DataType, change: Callable[[pa.DataType], pa.DataType]
     return pa.large_list(items) if pt.is_large_list(type_) or pt.is_large_list_view(type_) else pa.list_(items)
 
 
+def storable(type_: pa.DataType) -> pa.DataType:
+    """The type of a new table's column for values that others have spelled. Of a UUID that is text, as people write it."""
+    if isinstance(type_, pa.BaseExtensionType):
+        return pa.string() if type_ == pa.uuid() else storable(type_.storage_type)
+    if pt.is_dictionary(type_):
+        return storable(type_.value_type)
+    if pt.is_string_view(type_):
+        return pa.string()
+    return pa.binary() if pt.is_binary_view(type_) else type_
+
+
 def loosened(type_: pa.DataType) -> pa.DataType:
     """`type_` with nulls allowed at any depth. Arrow casts to no other, if a required field lies below a null."""
     if pt.is_struct(type_):

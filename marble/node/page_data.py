@@ -15,6 +15,7 @@ import pyarrow.types as pt
 
 from marble.database import Backend
 from marble.database.partitions import Partitions, bytes_there
+from marble.database.shown_values import as_python
 from marble.database.single_rows import Part
 from marble.database.values import is_number
 from marble.errors import UnauthenticatedError, UsageError
@@ -168,9 +169,7 @@ def _as_text(rows: pa.Table) -> dict[str, Any]:
 
 
 def _column_as_text(column: pa.ChunkedArray) -> list[str | None]:
-    # Python's own times hold no nanoseconds.
-    values = (
-        column.cast(pa.string()) if pt.is_temporal(column.type) and not pt.is_duration(column.type) else column
-    ).to_pylist()
+    is_moment = pt.is_timestamp(column.type) or pt.is_date(column.type) or pt.is_time(column.type)
+    values = as_python(column.cast(pa.string()) if is_moment else column)
     texts = (None if value is None else str(value) for value in values)
     return [text if text is None or len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…" for text in texts]

@@ -18,7 +18,7 @@ import pyarrow.flight as flight
 
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, check_whole
 from marble.node.changes import LocalChanges
 from marble.node.local import LocalBackend
 from marble.server.write_streams import abroad
@@ -60,7 +60,7 @@ class ChangeStreams:
 
     def begin(self, asked: ChangesTicket, still: Callable[[], None]) -> flight.GeneratorStream:
         """The stream that `asked` asks for, while `still` does not raise. Raises as `marble.node.changes.LocalChanges`."""
-        tables = tuple(self._table(name, id_) for name, id_ in asked.tables)
+        tables = tuple(check_whole(self._table(name, id_)) for name, id_ in asked.tables)
         request = ChangesRequest(
             tables, asked.since, asked.until, asked.timeout_s, asked.snapshot, asked.spans, asked.before
         )

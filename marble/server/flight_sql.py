@@ -11,6 +11,7 @@ import base64
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 import pyarrow as pa
@@ -33,7 +34,7 @@ from marble.server.sql_caller import Act, Caller
 from marble.sql.engine import Limits, Parameters
 from marble.sql.limited import limited_query
 from marble.sql.parameters import exact, parameter_names, parameter_schema, unknown_values
-from marble.sql.statements import has_rows, is_query, readable
+from marble.sql.statements import columns_of, has_rows, is_query
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as tables_wire
 from marble.transport.wire.errors import Unsupported
@@ -217,15 +218,13 @@ class FlightSql:
                 returns = not is_query(text) and has_rows(text)
                 if returns:
                     _handle("", pa.concat_tables(found))  # It must fit before anything is done.
-                if context.is_cancelled():
-                    raise UnavailableError("the statement was cancelled")
                 count = caller.rows_written
                 try:
                     index = caller.flush()
                     break
                 except ConditionError:
                     # Another writer was faster: the new values are computed again.
-                    if left == 0 or context.is_cancelled():
+                    if left == 0:
                         raise
         if index is not None and not returns:
             return pa.table([[index]], schema=_CHANGED), count
@@ -249,11 +248,9 @@ class FlightSql:
         if not is_query(text):
             with self._caller(context) as caller:
                 return described(cast(Backend, caller), text, parameters, self._asker(context))
-        text = readable(text)
-        body = text.strip().rstrip(";")
-        limited = f"from (\n{body}\n) limit 0" if re.match(r"(?i)\s*(select|with|values|from|\()", text) else text
         with self._caller(context) as caller:
-            return read(cast(Backend, caller), caller.tables(), limited, parameters, self._asker(context)).schema
+            ask = partial(read, cast(Backend, caller), caller.tables(), parameters=parameters, ask=self._asker(context))
+            return columns_of(text, ask)
 
     def _ingest(self, context: Any, asked: Any, reader: Any) -> int:
         """Write a stream of rows to a table. Each batch takes effect as a whole."""

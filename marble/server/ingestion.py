@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from marble.database.divisions import division_beside
 from marble.database.rows import check_valid, conform_rows
-from marble.database.values import as_column, pieces
+from marble.database.values import as_column, pieces, storable, with_leaves
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.model.partitioning import Division
@@ -89,6 +89,7 @@ def _creation(
         if column is not None and column not in schema.names:
             what = "time to live" if column == options.ttl_column else "merge operator"
             raise UsageError(f"table {name!r} has a {what} for column {column!r}, which the new rows do not have")
+    schema = pa.schema([field.with_type(with_leaves(field.type, storable)) for field in schema], schema.metadata)
     body = {
         "name": name,
         "key": list(key),

@@ -22,7 +22,7 @@ from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
 from marble.database.sql_columns import Read
 from marble.database.window import outcome
-from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
+from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -131,6 +131,7 @@ class Caller:
         return (found if own is None else own.look_up(keys, found)), index
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
+        self._check_wanted()
         if conditions and changes[0].table.partitioning is not None:
             demand(self._context, Access.WRITE, changes[0].table.name)
             done = self._divided().change(changes, conditions)
@@ -153,6 +154,10 @@ class Caller:
         later: Future[int] = Future()
         later.set_result(0)
         return later
+
+    def _check_wanted(self) -> None:
+        if self._context.is_cancelled():
+            raise UnavailableError("the statement was cancelled")
 
     def apart(self) -> None:
         """See `marble.database.backend.GatheringBackend`."""
@@ -210,6 +215,7 @@ class Caller:
 
         Raises ConditionError if rows that they depend on have been changed.
         """
+        self._check_wanted()
         changes = self._ranges if self._rows is None else [*self._ranges, self._rows.change()]
         conditions = self._conditions
         self._rows, self._ranges, self._conditions = None, [], []

@@ -51,6 +51,8 @@ def limited_query(
                 # Again and again: it may not have begun when the first call came.
                 own.interrupt()
 
+    if cancelled():  # Each of many short ones ends before its watcher looks.
+        raise UnavailableError("the query was cancelled")
     try:
         _check_functions(text)
         with connection(limits) as own:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+import pyarrow as pa
+
 from marble.errors import UsageError
 from marble.sql.engine import Parameters, connection, load_duckdb, value_of
 
@@ -38,6 +40,9 @@ _CHANCE: Final = frozenset({"random", "uuid", "uuidv4", "uuidv7", "gen_random_uu
 _AT: Final = re.compile(r"\bat\b", re.IGNORECASE)
 _NO_COLUMN: Final = re.compile(rb"\s*(time\s+zone\b|\()", re.IGNORECASE)
 """What follows an ``at`` that is no column."""
+
+_NUMBERED: Final = re.compile(r"_\d+$")
+"""How a subquery's column ends if another has its name. That of an answer keeps the name."""
 
 
 COMPARISONS: Final = {
@@ -174,6 +179,20 @@ def has_rows(text: str) -> bool:
     return is_query(text) or _Words(load_duckdb(), text).has("returning")
 
 
+def columns_of(query: str, ask: Callable[[str], pa.Table]) -> pa.Schema:
+    """Those of the answer to `query`. `ask` runs queries, and reads no rows for this if it can be helped."""
+    query = readable(query)
+    words = _Words(load_duckdb(), query)
+    if not any(map(words.comes, ("select", "with", "values", "from", "("))):
+        return ask(query).schema
+    body = words.until((";",))
+    schema = ask(f"from (\n{body}\n) limit 0").schema
+    if not any(map(_NUMBERED.search, schema.names)):
+        return schema
+    names = ask(f"describe {body}")["column_name"].to_pylist()
+    return pa.schema([field.with_name(name) for field, name in zip(schema, names, strict=True)])
+
+
 def _kind_of(text: str) -> str:
     """What DuckDB calls the one statement of `text`, or that which it explains: `explain analyze` runs it."""
     if not isinstance(text, str) or len(text) > QUERY_CHARS_MAX:
@@ -232,11 +251,13 @@ class _Words:
         ends = [start for start, _ in found[1:]] + [len(text.encode())]
         # Places are counted in bytes.
         data = text.encode()
-        self._words = [
-            (start, data[start:end].decode())
-            for (start, kind), end in zip(found, ends, strict=True)
-            if kind != duckdb.token_type.comment
-        ]
+        self._words: list[tuple[int, str]] = []
+        for (start, kind), end in zip(found, ends, strict=True):
+            if kind != duckdb.token_type.comment:
+                self._words.append((start, data[start:end].decode()))
+            elif self._words:
+                # It parts the words around it, as a space does.
+                self._words[-1] = self._words[-1][0], self._words[-1][1].rstrip() + " "
         self._data = data
         self._next = 0
 

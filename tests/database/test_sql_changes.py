@@ -185,3 +185,16 @@ def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, mon
         db.sql("update orders set price = price + 10 where price >= 0")
     assert failures == [1] * 3, "the last step has one row"
     assert [row["price"] - row["id"] for row in rows(db)] == [10.0] * 8 + [0.0]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update orders set price = 97-/**/-1 where id = 2",
+        "update orders set price = 98 where price=id--Which?\nand/* This. */id = 2",
+        "insert into orders (id, price) select/**/2, 98 on conflict do update set price = excluded.price",
+    ],
+)
+def test_a_comment_parts_words_as_a_space_does(db: marble.Database, text: str) -> None:
+    db.sql(text)
+    assert [row["price"] for row in rows(db)] == [0, 1, 98, *range(3, 9)]

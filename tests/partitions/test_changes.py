@@ -13,9 +13,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.flight as flight
 import pytest
 from aio.running import run
-from server.cluster import SCHEMA, Cluster, Writer, eventually, rows
+from server.cluster import PATIENT, SCHEMA, Cluster, Writer, eventually, rows
 
 import marble
 import marble.aio
@@ -268,3 +269,10 @@ def test_tables_and_their_partitions_are_listed(tmp_path: Path, capfd: pytest.Ca
     ]
     assert main(["tables", data, "plain"]) == 2
     assert "has no partitions" in capfd.readouterr().err
+
+
+def test_the_changes_of_a_table_are_not_asked_of_who_has_none_of_its_rows(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1, **PATIENT)
+    cluster.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=2).write(rows(0, 4))
+    with pytest.raises(flight.FlightError, match="has 2 partitions"):
+        cluster.get(1, json.dumps({"changes": ["t"], "since": 0, "timeout_ms": 0}).encode())

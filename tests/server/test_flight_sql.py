@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import struct
 import threading
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
@@ -18,6 +20,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
+import marble.database.sql as sql
 import marble.database.sql_changes as sql_changes
 import marble.server.flight_sql as flight_sql
 import marble.transport.wire.flight_sql as wire
@@ -481,3 +484,64 @@ def test_no_rows_of_parameters_change_nothing(connection: adbc.Connection, clust
         cursor.fetchall()
         cursor.executemany(text, one.schema.empty_table())
         assert table.get(1)["n"] == 10
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("select * from people a join people b using (name)", ["id", "name", "id"]),
+        ("select id, id as ID, name as id_1 from people limit 2", ["id", "ID", "id_1"]),
+        ("-- Who?\nselect id, ';' as mark from people -- All.\n; -- That is all;\n;", ["id", "mark"]),
+        ("(select id from people) /* ; */;", ["id"]),
+    ],
+)
+def test_a_query_is_described_as_it_is_answered(connection: adbc.Connection, text: str, names: list[str]) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        found = cursor.fetch_arrow_table()
+    assert found.schema.names == names
+    assert found.num_rows >= 2
+
+
+@pytest.mark.parametrize("spelled", [pa.string_view(), pa.dictionary(pa.uint32(), pa.string())])
+def test_a_replacement_takes_text_as_polars_spells_it(connection: adbc.Connection, spelled: pa.DataType) -> None:
+    with connection.cursor() as cursor:
+        cursor.adbc_ingest("people", pa.table({"id": [7], "city": pa.array(["Oslo"], spelled)}), mode="replace")
+        assert ask(cursor, "from people") == [(7, "Oslo")]
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+@pytest.mark.parametrize(
+    "text", ["update counts set n = n + ? where k = 1", "update counts set n = n * 1 + ? where k = 1", "select ?"]
+)
+def test_rows_of_parameters_are_left_alone_once_they_are_cancelled(
+    cluster: Cluster, connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch, text: str, partitions: int | None
+) -> None:
+    contexts: list[flight.ServerCallContext] = []
+    runs, ended = itertools.count(1), threading.Event()
+    run, run_counting = sql.run, flight_sql.FlightSql._run_counting
+
+    def run_and_cancel(*args: Any) -> pa.Table:
+        found = run(*args)
+        if next(runs) == 3:
+            cursor.adbc_cancel()
+            eventually(contexts[0].is_cancelled, "the node hears of it")
+        return found
+
+    def run_to_end(self: flight_sql.FlightSql, context: Any, *args: Any) -> tuple[pa.Table, int]:
+        contexts.append(context)
+        try:
+            return run_counting(self, context, *args)
+        finally:
+            ended.set()
+
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("counts", pa.schema({"k": pa.int64(), "n": pa.int64()}), ["k"], partitions=partitions)
+        table.write({"k": 1, "n": 0})
+        monkeypatch.setattr(sql, "run", run_and_cancel)
+        monkeypatch.setattr(flight_sql.FlightSql, "_run_counting", run_to_end)
+        with pytest.raises(adbc.Error, match=r"(?i)cancel"):
+            cursor.executemany(text, [(1,)] * 50)
+        assert ended.wait(30)
+        assert next(runs) == 4
+        assert table.get(1)["n"] == (3 if partitions and text.startswith("update") else 0)

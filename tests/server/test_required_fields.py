@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.commands.files import as_python
+from marble.database.shown_values import as_python
 
 VECTOR = pa.list_(pa.field("item", pa.float32(), nullable=False), 2)
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64()), ("vector", VECTOR)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -139,6 +140,23 @@ def test_partitions_are_for_who_may_read_the_table(server: marble.RaftServer) ->
         ask("partitions?table=secret")
     with caught.value as refused:
         assert "there is no such table" in refused.read().decode()
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("interval 1 day", "days=1"),
+        ("['2020-01-01 00:00:00.000000001'::timestamp_ns]", "00:00:00.000000001"),
+        ("{day: date '12000-01-01'}", "12000-01-01"),
+    ],
+)
+def test_values_that_python_cannot_hold_are_shown(server: marble.RaftServer, value: str, text: str) -> None:
+    asked = urllib.request.Request(
+        f"{server.page_url}api/query?sql={urllib.parse.quote(f'select {value} as x')}",
+        headers={"Authorization": "Bearer reader-0123456789"},
+    )
+    with urllib.request.urlopen(asked, timeout=30) as answer:
+        assert text in answer.read().decode()
 
 
 @pytest.mark.parametrize("path", ["tables", "rows?table=orders", "partitions?table=orders", "query?sql=select%201"])
