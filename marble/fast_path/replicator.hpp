@@ -298,7 +298,8 @@ class Replicator final : public GroupEnd {
   // something for it, or may be, until `EndFollowing`.
   bool BeginFollowing(Follower* follower, uint64_t known_at) {
     const std::lock_guard lock(mutex_);
-    if (leader_ && other_ > known_at) return false;
+    // It hears of what changes tables behind its `since`. Of what did so before, only a lent log that goes so far can tell.
+    if (leader_ ? other_ > known_at || follower->since > leader_->last() : follower->since > known_at) return false;
     if (leader_) leader_->recent.Begin(leader_->commit());
     followers_.Add(follower);
     followed_us_ = SteadyUs();

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pyarrow as pa
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.changes import RemoteChanges
@@ -140,6 +140,29 @@ def test_columns_that_change_meanwhile_come_as_from_a_stream(db: Database, table
     follower.changes.close()
     expected = [row for batch in followed.changes(begin, until=last) for row in batch.to_pylist()]
     assert [row for batch in follower.found for row in batch.to_pylist()] == expected
+
+
+def test_who_comes_back_after_the_columns_changed_misses_nothing_though_the_log_is_not_lent(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(**PATIENT)
+    with connect(cluster) as db, connect(cluster) as other:
+        followed = db.create_table("t", SCHEMA, key=["id"])
+        with followed.changes() as before:
+            Follower(before)
+            eventually(lambda: waits_by_call(before), "a call that waits")
+        altered = other.table("t")
+        altered.alter(add={"more": pa.int8()})
+        lending = cluster.servers[cluster.leader()]._started("a test").node._use(0).lending
+        with monkeypatch.context() as unlent:
+            unlent.setattr(lending, "_fits", lambda: False)
+            unlent.setattr(lending, "_useful", lambda: False)
+            follower = Follower(followed.changes(altered.write([{"id": 1, "name": "x", "more": 1}])))
+            eventually(lambda: waits_by_call(follower.changes), "a call that waits again")
+        eventually(lambda: lending.leads, "a log that is lent again")
+        last = altered.write([{"id": 2, "name": "y", "more": 2}])
+        eventually(lambda: follower.last == last, "the change")
+        follower.changes.close()
 
 
 def test_what_was_written_before_the_columns_changed_comes_in_those_of_its_time(db: Database, table: str) -> None:
