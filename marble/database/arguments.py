@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
@@ -12,7 +11,7 @@ import pyarrow as pa
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
-from marble.database.frames import of_frame, with_exact_times
+from marble.database.frames import is_frame, of_frame, with_exact_times
 from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of
 from marble.database.rows import conform_column, conform_keys, conform_rows
@@ -47,10 +46,7 @@ def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) ->
         return rows
     if isinstance(data, Mapping | list | tuple):
         return python_rows(table, [data] if isinstance(data, Mapping) else data)
-    pandas = sys.modules.get("pandas")
-    if pandas is None or isinstance(data, pa.RecordBatch) or not isinstance(data, pandas.DataFrame):
-        return data
-    return of_frame(data, table)
+    return of_frame(data, table) if not isinstance(data, pa.RecordBatch) and is_frame(data) else data
 
 
 def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:

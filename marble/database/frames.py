@@ -62,8 +62,17 @@ def _has_objects(data: object) -> TypeGuard[Any]:
 
 
 def _is_of_pandas(data: object) -> TypeGuard[Any]:
-    pandas = sys.modules.get("pandas")
-    return pandas is not None and isinstance(data, (pandas.Series, pandas.DataFrame))
+    return is_frame(data) or isinstance(data, _pandas_class("Series"))
+
+
+def is_frame(data: object) -> bool:
+    """Whether `data` is a DataFrame of pandas, which is not imported for that."""
+    return isinstance(data, _pandas_class("DataFrame"))
+
+
+def _pandas_class(name: str) -> type | tuple[()]:
+    """For `isinstance`. There may be none yet: another thread may be importing pandas, as PyArrow does by itself."""
+    return getattr(sys.modules.get("pandas"), name, ())
 
 
 def _has_times(type_: pa.DataType) -> bool:

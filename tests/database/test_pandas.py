@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from datetime import date, datetime
 from pathlib import Path
+from types import ModuleType
 
 import pandas as pd
 import pyarrow as pa
@@ -117,3 +119,13 @@ def test_what_would_lose_something_is_refused(orders: marble.Table, changed: dic
     with pytest.raises(UsageError, match=says):
         orders.write(FRAME.assign(**changed))
     assert orders.count_rows() == 0
+
+
+def test_rows_are_written_while_another_thread_imports_pandas(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = pa.table({"id": [1, 2]})
+    with marble.connect(":memory:") as db:
+        table = db.create_table("t", rows.schema, ["id"])
+        monkeypatch.setitem(sys.modules, "pandas", ModuleType("pandas"))
+        with db.transaction() as t:
+            t.write(table, rows)
+        assert table.get_many(rows).num_rows == table.count_rows() == 2
