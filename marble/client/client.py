@@ -120,6 +120,9 @@ T = TypeVar("T")
 OLD_TICKET: Final = "a ticket has", "a ticket for changes has an unknown key"
 """How an older marble begins to refuse who follows tables, or such with ranges of keys."""
 
+NEWER_KEYS: Final = {"partitions": "partitions", "home": "tables that lie together", "keep_before": "keep_before"}
+"""Of a table's definition that an older marble refuses, and what they stand for."""
+
 SCAN_TIMEOUT_S: Final = 3600.0
 """How long a scan may take in all."""
 
@@ -431,18 +434,18 @@ class RemoteBackend:
         **more: object,
     ) -> TableInfo:
         body = {"name": name, "key": list(key), "schema": encode_schema(schema), "options": options_to_json(options)}
-        return decode_table_info(self._leader_client.change("create_table", encode_json(body | more)))
+        try:
+            return decode_table_info(self._leader_client.change("create_table", encode_json(body | more)))
+        except UsageError as error:
+            for key_there, what in NEWER_KEYS.items():
+                if f"unknown key {key_there!r}" in str(error):
+                    raise UsageError(f"the leader runs an older marble, which does not know {what}: {ADVICE}") from None
+            raise
 
     def create_partitioned(
         self, name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, division: Division
     ) -> TableInfo:
-        try:
-            return self._create(name, schema, key, options, partitions=division_to_json(division))
-        except UsageError as error:
-            for unknown, what in (("'partitions'", "partitions"), ("unknown key 'home'", "tables that lie together")):
-                if unknown in str(error):
-                    raise UsageError(f"the leader runs an older marble, which does not know {what}: {ADVICE}") from None
-            raise
+        return self._create(name, schema, key, options, partitions=division_to_json(division))
 
     @in_time
     def partition(self, table: TableInfo, number: int) -> RemotePartition:

@@ -161,8 +161,8 @@ class Database:
         for columns in indexes:
             try:
                 self._index(table.info, columns, dropped=False)
-            except UnavailableError as error:
-                raise OutcomeUnknownError(
+            except (UnavailableError, UsageError) as error:
+                raise (UsageError if isinstance(error, UsageError) else OutcomeUnknownError)(
                     f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
                 ) from error
         table = self.table(name) if indexes else table

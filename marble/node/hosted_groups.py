@@ -6,6 +6,7 @@ The engine thread owns it. `requests`, `machines` and `endpoints` may be read on
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
@@ -13,7 +14,7 @@ from typing import Any
 
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
-from marble.errors import CorruptionError
+from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshots import SnapshotStore
@@ -38,6 +39,8 @@ from marble.runtime.env import Clock, Files, Random
 from marble.runtime.metrics import Metrics
 from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Change, EntryKind, Members, Role, Transition
+
+logger = logging.getLogger("marble.node")
 
 
 class HostedGroups:
@@ -102,6 +105,7 @@ class HostedGroups:
         self._lender = lender
         self._shared: tuple[PendingRequests, ...] = ()
         """Of the groups that all nodes have."""
+        self._refusals: set[str] = set()
         self._behind: dict[int, GroupState] = {}
         """What groups go on from that have ended here in this run."""
 
@@ -161,7 +165,8 @@ class HostedGroups:
     def open_group(self, group: int, machine: TableMachine, genesis: Members, options: NodeOptions) -> None:
         """See `GroupHost`."""
         known = {**options.endpoints, **self.endpoints}
-        self.add(group, machine, genesis, replace(options, endpoints=known), settled=True)
+        driver = self.add(group, machine, genesis, replace(options, endpoints=known), settled=True)
+        driver.gate.others = lambda: self.endpoints
 
     def set_leaving(self, group: int, leaving: bool) -> None:
         """See `GroupHost`."""
@@ -230,7 +235,14 @@ class HostedGroups:
         future: Future[Committed] = promise()
         self._groups.use(group)
         self.requests[group].change_membership(changes, places, Transition.AUTO, future, self._clock.monotonic())
+        future.add_done_callback(self._tell_refusal)
         return future
+
+    def _tell_refusal(self, change: Future[Committed]) -> None:
+        """Log why a partition stays where it is: once, though it is tried with each tick, and maybe by hundreds."""
+        if isinstance(refusal := change.exception(), UsageError) and str(refusal) not in self._refusals:
+            self._refusals.add(str(refusal))
+            logger.warning("a partition cannot move: %s", refusal)
 
     def take_strangers(self, group: int) -> set[int]:
         """See `GroupHost`."""

@@ -9,11 +9,13 @@ is appended and from then on. A node of an older marble cannot apply such an ent
   transition. An older marble does not look at where it stands, the number of a table in an entry that has none.
   In the same way a creation says `FeatureLevel.MANY_TABLES` when there are almost as many tables as an older marble allows.
 - Who has less than the log needs does not come in: a change that would add it is refused, and so are its streams.
+- A partition may have to move to any node. So it waits for the `others` too, if they are known to be older, and takes none of them in
+  before it has told its level.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from marble._core.entry_batch import Proposal
@@ -56,6 +58,8 @@ class FeatureGate:
         self._raft = raft
         self._machine = machine if isinstance(machine, FeatureMachine) else None
         self._level_of = level_of
+        self.others: Callable[[], Collection[int]] = tuple
+        """Of a partition: the nodes of the cluster, members or not."""
         self._proposed = (0, 0)
         """The highest level that this node has let in, and in which term: another leader may have thrown that out of the log."""
 
@@ -111,7 +115,8 @@ class FeatureGate:
         raft, what = self._raft, named(level)
         if raft.log.changes and raft.log.changes[-1] > raft.applied_index:
             raise UnavailableError(f"{what} cannot be used while the members change: retry")
-        for node in raft.members.all:
+        heard = [node for node in self.others() if self._level_of(node) is not None]
+        for node in (*raft.members.all, *heard):
             known = level if node == raft.id else self._level_of(node)
             if known is None:
                 raise UnavailableError(
@@ -124,9 +129,11 @@ class FeatureGate:
         self._proposed = level, raft.term
 
     def check_changes(self, changes: Iterable[Change]) -> None:
-        """Raise UsageError if one of `changes` lets in a node that is known to be too old."""
+        """Raise UsageError if one of `changes` lets in a node that is too old, UnavailableError if it is one of `others` and may be."""
         for change in changes:
             if change.kind is not ChangeKind.REMOVE and change.node not in self._raft.members.all:
                 known = self._level_of(change.node)
+                if known is None and self.needed and change.node in self.others():
+                    raise UnavailableError(f"node {change.node} has not said which marble it runs: start it")
                 if known is not None and known < self.needed:
                     raise UsageError(too_old(change.node, self.needed))

@@ -122,6 +122,20 @@ def test_an_older_marble_cannot_join_any_more() -> None:
     leader.driver.propose_membership(add)
 
 
+def test_a_partition_goes_on_without_a_node_that_is_away_and_takes_it_in_only_when_it_has_told_its_level() -> None:
+    leader = Leader(n2=LATEST_LEVEL, n3=LATEST_LEVEL, n4=0)
+    gate, joining = leader.driver.gate, [Change(ChangeKind.ADD_LEARNER, 4)]
+    gate.others = lambda: (1, 2, 3, 4)
+    with pytest.raises(UsageError, match="node 4 runs an older marble"):
+        gate.check(EntryKind.CONDITIONAL)
+    del leader.levels[4]
+    gate.check(EntryKind.CONDITIONAL)
+    with pytest.raises(UnavailableError, match="node 4 has not said"):
+        gate.check_changes(joining)
+    leader.levels[4] = LATEST_LEVEL
+    gate.check_changes(joining)
+
+
 def test_nobody_who_is_about_to_join_is_forgotten() -> None:
     leader = Leader(n2=LATEST_LEVEL, n3=LATEST_LEVEL, n4=0)
     leader.driver.propose_membership([Change(ChangeKind.ADD_LEARNER, 4)])

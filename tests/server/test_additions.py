@@ -267,6 +267,18 @@ def test_an_update_by_one_entry_leaves_what_reading_the_row_does(
     assert alone > 50
 
 
+def test_partitions_take_no_additions_while_any_node_is_older(make_mixed_cluster: Callable[[int], Cluster]) -> None:
+    """They could not move there any more."""
+    cluster = make_mixed_cluster(8)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("stock", STOCK, ["item"], partitions=3, replicas=2)
+        elsewhere = next(place.number for place in db.partitions("stock") if 3 not in place.nodes)
+        item = next(item for item in map(str, range(100)) if table.partition_of(item) == elsewhere)
+        table.write({"item": item, "count": 9, "note": None})
+        with pytest.raises(UsageError, match="node 3 runs an older marble"), db.transaction() as t:
+            t.add(table, item, {"count": 1})
+
+
 def test_additions_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Callable[[int], Cluster]) -> None:
     """SQL finds another way meanwhile."""
     cluster = make_mixed_cluster(8)

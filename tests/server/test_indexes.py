@@ -167,6 +167,10 @@ def test_indexes_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Calla
         db.create_table("orders", ORDERS, ["id"])
         with pytest.raises(UsageError, match="node 3 runs an older marble: upgrade it"):
             db.create_index("orders", ["customer"])
+        with pytest.raises(
+            UsageError, match=r"'others' is there, and lacks the index .*node 3 runs an older.*exist_ok"
+        ):
+            db.create_table("others", ORDERS, ["id"], index=["customer"])
 
 
 def test_with_asyncio(used: list[bool]) -> None:
