@@ -319,6 +319,9 @@ def judged(
     """
     if rows.num_rows == 0:
         return rows, ()
+    if wanted.is_whole_named and info.name.lower() not in map(str.lower, info.schema.names):
+        # It would have the columns that are added here.
+        raise UsageError(f"table {info.name!r}: a change cannot use the whole row as a value: name its columns")
     shown = pa.table(rows_in_sql(rows, in_sql(info).lookup_schema))
     shown = shown.append_column(ROW, pa.array(range(rows.num_rows), pa.int64()))
     if excluded is not None:

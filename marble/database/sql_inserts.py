@@ -41,8 +41,8 @@ from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import expired_until
 from marble.sql.calls import begin_change
 from marble.sql.engine import Parameters
-from marble.sql.parameters import values_for
-from marble.sql.statements import Conflict, Insert
+from marble.sql.parameters import parameter_names, values_for
+from marble.sql.statements import Conflict, Insert, check_all_used
 from marble.sql.value_lists import alike_rows
 from marble.types import EntryKind
 
@@ -64,13 +64,17 @@ def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) ->
 
 def _inserted(table: Table, statement: Insert, asking: Asking, parameters: Parameters) -> pa.Table:
     """The rows of the statement's query, which has these `parameters`, in the columns of the table."""
-    found = asking.all_tables(statement.query, parameters)
+
+    def ask(part: str) -> pa.Table:
+        return asking.all_tables(part, values_for(part, asking.parameters))
+
     known = {field.name.lower(): field.type for field in table.schema}
     types = [known.get(name.lower()) for name in statement.columns or table.schema.names]
-    lists = {} if found.num_rows < 2 or statement.by_name else alike_rows(statement.query, asking.parameters, types)
+    lists = {} if statement.by_name else alike_rows(statement.query, asking.parameters, types, ask)
     if not lists:
-        return _rows_of(table, statement, found)
-    parts = [_rows_of(table, statement, asking.all_tables(each, values_for(each, asking.parameters))) for each in lists]
+        return _rows_of(table, statement, asking.all_tables(statement.query, parameters))
+    check_all_used(parameters, len(parameter_names(statement.query)), f"insert into {table.name}")
+    parts = [_rows_of(table, statement, ask(each)) for each in lists]
     return take_rows(
         pa.concat_tables(parts), pc.sort_indices(pa.array([at for places in lists.values() for at in places]))
     )

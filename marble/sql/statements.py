@@ -41,6 +41,11 @@ _AT: Final = re.compile(r"\bat\b", re.IGNORECASE)
 _NO_COLUMN: Final = re.compile(rb"\s*(time\s+zone\b|\()", re.IGNORECASE)
 """What follows an ``at`` that is no column."""
 
+_BEHIND_LISTS: Final = ")", "where", "returning", ";"
+
+_OTHER_SPACE: Final = re.compile("[\xa0\u2000-\u200f\u202f\u205f\u2060\u3000\ufeff]")
+"""As they come with text from pages and files. DuckDB's parser takes them for spaces, and its tokenizer for letters."""
+
 _NUMBERED: Final = re.compile(r"_\d+$")
 """How a subquery's column ends if another has its name. That of an answer keeps the name."""
 
@@ -71,6 +76,7 @@ class Rows:
     - ``equal``: columns and the values that they may have, if the condition says nothing else.
     - ``named``: columns that any of these use.
     - ``compared``: columns, one of `COMPARISONS`, and with what they compare so, if the condition says nothing else.
+    - ``is_whole_named``: whether the table's name stands alone in any of these. Unless a column has it too, that is the whole row.
     - ``sums``: for each of ``values`` the column and the integer whose sum it is; None if it is anything else.
     """
 
@@ -81,6 +87,7 @@ class Rows:
     named: tuple[str, ...]
     compared: tuple[tuple[str, str, object], ...] | None = None
     sums: tuple[tuple[str, int] | None, ...] = ()
+    is_whole_named: bool = False
 
     def query(self, *columns: str) -> str:
         """The rows' `columns`, as SQL writes them, and the values behind these."""
@@ -156,6 +163,24 @@ def read_statement(text: str, parameters: Parameters) -> Select | Insert | Delet
 
 
 def readable(text: str) -> str:
+    """`text` so that all parts of DuckDB read it as it is meant."""
+    return _with_at_quoted(_with_plain_spaces(text))
+
+
+def _with_plain_spaces(text: str) -> str:
+    """`text` with no other spaces between its words. Those in quotes stay."""
+    if text.isascii() or _OTHER_SPACE.search(text) is None:
+        return text
+    # Places are counted in bytes.
+    data, plain = text.encode(), _OTHER_SPACE.sub(lambda found: " " * len(found[0].encode()), text)
+    spaced, starts = bytearray(plain.encode()), [start for start, _ in load_duckdb().tokenize(plain)]
+    for start, following in itertools.pairwise([*starts, len(data)]):
+        end = start + len(spaced[start:following].rstrip())
+        spaced[start:end] = data[start:end]
+    return spaced.decode()
+
+
+def _with_at_quoted(text: str) -> str:
     """`text` with quotes around columns called ``at``: DuckDB knows the word only from ``at time zone`` and ``at (version => ...)``."""
     if _AT.search(text) is None:
         return text
@@ -292,6 +317,13 @@ class _Words:
             self._next += 1
         return "".join(word for _, word in self._words[first : self._next]).strip()
 
+    def listed(self, read: Callable[[], T]) -> list[T]:
+        """What `read` gives for each item of a list. A comma may follow the last, too."""
+        items = [read()]
+        while self.take(",") and self._next < len(self._words) and not any(map(self.comes, _BEHIND_LISTS)):
+            items.append(read())
+        return items
+
     def has(self, *wanted: str) -> bool:
         """Whether these words come somewhere, in no brackets."""
         here = self._next
@@ -300,13 +332,17 @@ class _Words:
         self._next = here
         return found
 
-    def number_parameters(self) -> None:
-        """Give each ``?`` its number, so that parts of the statement can be asked by themselves."""
-        numbers = itertools.count(1)
-        self._words = [
-            (start, word.replace("?", f"${next(numbers)}") if word.strip() == "?" else word)
-            for start, word in self._words
-        ]
+    def number_parameters(self) -> int:
+        """Write ``$1`` for ``?1``, and the next number for ``?``, so that parts can be asked by themselves. Returns the highest."""
+        highest = 0
+        for place, ((start, word), (_, behind)) in enumerate(itertools.pairwise([*self._words, (0, "")])):
+            if word in ("?", "$") and behind.strip().isdecimal():
+                highest = max(highest, int(behind))
+                self._words[place] = start, "$"
+            elif word.strip() == "?":
+                highest += 1
+                self._words[place] = start, word.replace("?", f"${highest}")
+        return highest
 
     def rest(self) -> str:
         """All that is left."""
@@ -327,30 +363,35 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
     if not words.has("on", "conflict"):
         query = words.until(("returning",), (";",))
         return Insert(table, columns, by_name, query, Conflict(()) if ignores else None, _returning(words))
-    words.number_parameters()
+    check_all_used(parameters, words.number_parameters(), what)
     query = words.until(("on", "conflict"))
     conflict = _conflict(words, table, parameters, f"{what}, on conflict")
     return Insert(table, columns, by_name, query, conflict, _returning(words))
 
 
+def check_all_used(parameters: Parameters, count: int, what: str) -> None:
+    """Raise UsageError if there are more `parameters` than the `count` of a statement. DuckDB would, if it were asked for all of it."""
+    if isinstance(parameters, Sequence) and len(parameters) > count:
+        raise UsageError(f"{what}: the statement has {count} parameters, and {len(parameters)} values are given")
+
+
 @remembered
 def listed_values(query: str) -> Sequence[Sequence[str]]:
     """The cells of each row, with numbers for their parameters, if `query` is a list of ``values`` and no more; else none."""
-    words, rows = _Words(load_duckdb(), query), list[list[str]]()
+    words, rows, brackets = _Words(load_duckdb(), query), list[list[str]](), 0
     words.number_parameters()
+    while words.take("("):
+        brackets += 1
     while words.take("," if rows else "values", "("):
-        rows.append([words.until((",",), (")",))])
-        while words.take(","):
-            rows[-1].append(words.until((",",), (")",)))
+        rows.append(words.listed(lambda: words.until((",",), (")",))))
         words.take(")")
-    return () if words.rest() else rows
+    words.take(",")
+    return rows if words.take(*")" * brackets) and not words.rest() else ()
 
 
 def _names(words: _Words, what: str) -> tuple[str, ...]:
     """Columns in brackets, of which the first has been taken."""
-    names = [words.name()]
-    while words.take(","):
-        names.append(words.name())
+    names = words.listed(words.name)
     if not words.take(")"):
         raise UsageError(f"{what}: the list of columns has no end")
     return tuple(names)
@@ -405,14 +446,15 @@ def _returning(words: _Words) -> str | None:
 
 def _assignments(words: _Words, what: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Columns and their new values."""
-    columns: list[str] = []
-    values: list[str] = []
-    while not columns or words.take(","):
-        columns.append(words.name())
+
+    def assignment() -> tuple[str, str]:
+        column = words.name()
         if not words.take("="):
             raise UsageError(f"{what}: write `set COLUMN = ...`, one column after the other")
-        values.append(f"({words.until((',',), ('where',), ('returning',), (';',))})")
-    return tuple(columns), tuple(values)
+        return column, f"({words.until((',',), ('where',), ('returning',), (';',))})"
+
+    columns, values = zip(*words.listed(assignment), strict=True)
+    return columns, values
 
 
 def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Parameters, what: str) -> Rows:
@@ -428,7 +470,9 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
         raise UsageError(
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
-    named = tuple(name for each in _of_class(node, "COLUMN_REF") for name in each["column_names"])
+    paths = [each["column_names"] for each in _of_class(node, "COLUMN_REF")]
+    named = tuple(name for path in paths for name in path)
+    is_whole_named = any(len(path) == 1 and path[0].lower() == table.lower() for path in paths)
     used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
     if isinstance(parameters, Sequence) and len(used) < len(parameters):
         # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
@@ -436,7 +480,7 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     equal = where and _equal(where, table, parameters)
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
-    return Rows(table, values, condition, equal, named, compared, sums)
+    return Rows(table, values, condition, equal, named, compared, sums, is_whole_named)
 
 
 def _parsed(query: str, what: str) -> dict[str, Any]:

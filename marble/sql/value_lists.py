@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Final
 
@@ -19,13 +19,17 @@ from marble.sql.statements import listed_values
 
 _PARAMETER: Final = re.compile(r"\$\w+")
 _EXACT: Final = re.compile(r"[+-]?\s*(\d+\.?\d*|\.\d+)")
-_CONSTANT: Final = re.compile(r"'[^']*'|\d+|\s")
-_DAY: Final = re.compile(r"\b(current_date|date|today|make_date)\b")
+_TEXT: Final = re.compile(r"'[^']*'")
 _NULL: Final = ""
 
 
-def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType | None]) -> Mapping[str, Sequence[int]]:
-    """For columns of `types`, the rows of `query` as several lists, each with the places of its rows. Empty if it may stay as it is."""
+def alike_rows(
+    query: str, parameters: Parameters, types: Sequence[pa.DataType | None], ask: Callable[[str], pa.Table]
+) -> Mapping[str, Sequence[int]]:
+    """For columns of `types`, the rows of `query` as several lists, each with the places of its rows. Empty if it may stay as it is.
+
+    `ask` runs a query with some of `parameters`.
+    """
     rows = listed_values(query)
     if len(rows) < 2 or any(len(row) != len(types) for row in rows):
         return {}
@@ -34,7 +38,7 @@ def alike_rows(query: str, parameters: Parameters, types: Sequence[pa.DataType |
         for place, type_ in enumerate(types)
         if type_ is not None and _may_be_rounded(type_)
     ]
-    kinds = [[_kind(row[place], parameters, is_moment) for row in rows] for place, is_moment in judged]
+    kinds = [_kinds([row[place] for row in rows], parameters, is_moment, ask) for place, is_moment in judged]
     mixed = [column for column in kinds if len({*column} - {_NULL}) > 1]
     groups: dict[tuple[str, ...], list[int]] = {}
     for place, kind in enumerate(zip(*mixed, strict=True)):
@@ -48,8 +52,18 @@ def _may_be_rounded(type_: pa.DataType) -> bool:
     return any(kind(type_) for kind in (pt.is_integer, pt.is_floating, pt.is_decimal, pt.is_timestamp))
 
 
-def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str:
+def _kinds(cells: Sequence[str], parameters: Parameters, is_moment: bool, ask: Callable[[str], pa.Table]) -> list[str]:
     """The same for cells that get one type without loss, as far as their column would show it. `is_moment`: in microseconds at most."""
+    kinds = {cell: _kind(cell, parameters, is_moment) for cell in cells}
+    computed = [cell for cell, kind in kinds.items() if kind is None]
+    if computed and len(kinds) > 1:
+        types = ask(f"select [{', '.join(f'typeof({cell})' for cell in computed)}]").column(0)[0].as_py()
+        kinds.update(zip(computed, types, strict=True))
+    return [kinds[cell] or _NULL for cell in cells]
+
+
+def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str | None:
+    """As `_kinds`, of one cell; None if it is computed."""
     if _PARAMETER.fullmatch(cell):
         value = value_of(parameters, cell[1:])
         value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value
@@ -58,8 +72,8 @@ def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str:
         if is_moment:
             return "day" if type(value) is datetime.date else "moment"
         return "exact" if isinstance(value, int | Decimal) else type(value).__name__
-    if (cell := cell.lower()) == "null":
+    if cell.lower() == "null":
         return _NULL
-    if is_moment:
-        return "day" if _DAY.search(cell) else "moment"
-    return "exact" if _EXACT.fullmatch(cell) else _CONSTANT.sub("", cell) or "str"
+    if _TEXT.fullmatch(cell):
+        return "moment" if is_moment else "str"
+    return "exact" if _EXACT.fullmatch(cell) else None

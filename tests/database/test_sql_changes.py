@@ -198,3 +198,16 @@ def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, mon
 def test_a_comment_parts_words_as_a_space_does(db: marble.Database, text: str) -> None:
     db.sql(text)
     assert [row["price"] for row in rows(db)] == [0, 1, 98, *range(3, 9)]
+
+
+def test_spaces_of_pages_and_a_last_comma_are_read_as_duckdb_does(db: marble.Database) -> None:
+    db.sql("\ufeffupdate\xa0orders set city = '\xa0é\u3000',\u2003where id = 2\xa0")
+    assert rows(db)[2]["city"] == "\xa0é\u3000"
+
+
+def test_a_whole_row_is_no_value_but_a_column_may_have_its_table_s_name(db: marble.Database) -> None:
+    with pytest.raises(marble.UsageError, match="cannot use the whole row"):
+        db.sql("update orders set city = to_json(orders)")
+    price = db.create_table("price", pa.schema({"id": pa.int64(), "price": pa.int64()}), ["id"])
+    price.write({"id": 1, "price": 2})
+    assert db.sql("update price set price = price * 2 returning price").to_pylist() == [{"price": 4}]

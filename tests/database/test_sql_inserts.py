@@ -137,3 +137,16 @@ def test_a_row_whose_time_is_over_is_no_conflict_although_nothing_was_written_si
     monkeypatch.setattr(sql_inserts, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + clock_ahead_s * 10**9))
     db.sql("insert into once (id, n) values (1, 2) on conflict do nothing")
     assert table.scan(["n"]).to_table()["n"].to_pylist() == [1 if clock_ahead_s else 2]
+
+
+@pytest.mark.parametrize(
+    ("text", "parameters"),
+    [
+        ("values ($1, ?) on conflict do update set n = excluded.n", ["ink", 99]),
+        ("values ($1, $2) on conflict do update set n = ?", ["ink", 7, 99]),
+        ("values (?2, ?1) on conflict do update set n = ?1", [99, "ink"]),
+    ],
+)
+def test_parameters_are_numbered_as_duckdb_does(db: marble.Database, text: str, parameters: list[object]) -> None:
+    db.sql(f"insert into stock (item, n) {text}", parameters)
+    assert rows(db)[0] == ("ink", 99, "a")

@@ -217,6 +217,16 @@ def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None
         (pa.float64(), ["?", "?", "?"], [0.5, "0.25", np.int64(1)], [0.5, 0.25, 1]),
         (pa.float64(), ["$Half", "'0.25'", "(select 1)"], {"Half": Decimal("0.5")}, [0.5, 0.25, 1]),
         (pa.int64(), ["9007199254740993", "1e3", "-1"], None, [2**53 + 1, 1000, -1]),
+        (pa.int64(), ["nullif(?, 0)", "nullif(?, 0)", "null"], [2**53 + 1, 1.0], [2**53 + 1, 1, None]),
+        (pa.float64(), ["(5)", "('19.99')", "(6)"], None, [5, 19.99, 6]),
+        (pa.float64(), ["'19.99'", "5", "1.5"], None, [19.99, 5, 1.5]),
+        (pa.float64(), ["?2", "?1", "?"], ["0.25", 1, 2], [1, 0.25, 2]),
+        (
+            pa.timestamp("us"),
+            ["last_day(?)", "'2026-01-01 10:30'", "null"],
+            [DAY.date()],
+            [DAY.replace(day=31), DAY.replace(hour=10, minute=30), None],
+        ),
         (pa.list_(pa.int64()), ["[9007199254740993]", "[1e3]", "null"], None, [[2**53 + 1], [1000], None]),
         (
             pa.timestamp("us"),
@@ -235,7 +245,30 @@ def test_no_row_of_values_is_rounded_to_the_type_of_another(
     assert db.table("t").get_many([3, 2, 1])["v"].to_pylist() == expected
 
 
-def test_nor_are_nanoseconds(db: marble.Database) -> None:
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "values (1, 5), (2, '19.99'),",
+        "values (1, 5,), (2, '19.99',);",
+        "((values (1, 5), (2, '19.99')))",
+        "values (1, 5),\xa0(2, '19.99')",
+    ],
+)
+def test_a_list_of_values_is_known_for_one_however_it_is_written(db: marble.Database, rows: str) -> None:
+    table = table_of(db, pa.float64())
+    db.sql(f"insert into t (id, v,) {rows}")
+    assert table.get_many([1, 2])["v"].to_pylist() == [5, 19.99]
+
+
+@pytest.mark.parametrize("ending", ["", " on conflict do nothing"])
+def test_a_value_without_a_parameter_is_refused(db: marble.Database, ending: str) -> None:
+    table = table_of(db, pa.float64())
+    with pytest.raises(UsageError, match="has 2 parameters, and 3 values are given"):
+        db.sql(f"insert into t (id, v) values (2, ?), (3, ?){ending}", [5, "19.99", 7])
+    assert table.count_rows() == 1
+
+
+def test_nanoseconds_are_not_rounded_to_the_type_of_another_row(db: marble.Database) -> None:
     table = table_of(db, pa.timestamp("ns"))
     db.sql("insert into t (id, v) values (1, timestamp '1970-01-01 00:00:01'), (2, '1970-01-01 00:00:00.123456789')")
     assert table.get_many([1, 2])["v"].cast(pa.int64()).to_pylist() == [10**9, 123456789]
