@@ -19,6 +19,7 @@ import pyarrow as pa
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
 from marble.client.endpoints import EndpointTracker
 from marble.errors import MarbleError
+from marble.model.alteration import names_agree
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
@@ -151,6 +152,8 @@ class SmallReads:
         place, calls = self._way(table, request.consistency, self._brief_s if seeks else 0.0)
         if calls is None or (whole and now < place.large_until):
             return None
+        if entries is not None and place.info.id != table.id and not names_agree(table, place.info):
+            return None  # The index is of a column that has another name now.
         schema, columns = place.schema, [*range(len(place.schema))]
         if request.columns is not None:
             columns = [schema.get_field_index(name) for name in request.columns]

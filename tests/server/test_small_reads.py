@@ -365,3 +365,14 @@ def test_a_look_up_of_large_rows_leaves_the_stream_to_others(shared: Cluster) ->
         keys = pa.record_batch([[1] * 20], schema=table.info.key_schema)
         assert db._backend._small_reads.get_many(table.info, keys, "linearizable") is None
         assert table.get_many(keys)["name"].to_pylist() == ["x" * (1 << 20)] * 20
+
+
+def test_the_index_of_a_column_is_not_asked_for_another_that_has_its_name_now(shared: Cluster, table: str) -> None:
+    given = pa.table({"k": range(5000), "a": range(5000), "b": range(1, 5001)})
+    with connect(shared) as db, connect(shared) as other:
+        name = f"{table}_swapped"
+        db.create_table(name, given.schema, ["k"], index=["a"]).write(given)
+        former = db.table(name)
+        other.table(name).alter(rename={"a": "b", "b": "a"})
+        by_call(lambda: former.scan(between=(1, 2)).to_table())
+        assert former.scan(filter=pc.field("a") == 7).to_table()["k"].to_pylist() == [6]
