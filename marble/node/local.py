@@ -454,6 +454,8 @@ class LocalBackend:
         local = request.tables[0].local
         group = LOCAL_GROUP if local else self.group
         machine = self._machine_of(local)
+        if not local:
+            self.await_definition(max(table.id for table in request.tables))
         return LocalChanges(self.node, group, machine, request, lambda: self.confirm(group), beat_s=beat_s)
 
     def _machine_of(self, local: bool) -> TableMachine:

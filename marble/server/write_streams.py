@@ -106,15 +106,19 @@ class WriteStreams:
 
         headers: CallHeaders = context.get_middleware(CallHeaders.KEY) or CallHeaders(True)
         definition, rights = headers.definition(), [*authority(context), *headers.along()]
-        term, lane = 0, OfferStream()
+        term, lane, confirmed_term = 0, OfferStream(), 0
 
         def offer(batch: pa.RecordBatch, stamp: acks.Stamp | None, begins: bool) -> Future[acks.Ack]:
-            nonlocal term, lane
+            nonlocal term, lane, confirmed_term
             if begins:
                 # All that is under way at once belongs to one leadership, so that none of it can pass what was refused.
                 term, lane = self._backend.replica.leading_term, OfferStream()
             if not term:
                 raise self._not_leader()
+            if definition is None and confirmed_term != term:
+                # A name means what it does now, and a new leader may not have applied that.
+                self._backend.confirm()
+                confirmed_term = term
             table = self._meant(name, definition)
             try:
                 if stamp is not None or fits(batch, self._backend.entry_bytes_max):

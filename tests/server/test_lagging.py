@@ -139,6 +139,30 @@ def test_a_new_leader_takes_calls_about_a_table_that_it_does_not_know_yet(
     assert table.scan(list(ROW)).to_table().to_pylist() == [ROW]
 
 
+@changed
+def test_a_new_leader_takes_a_plain_stream_into_the_table_that_has_its_name_now(
+    shared: Cluster, db: marble.Database, old: marble.Table, change: Change
+) -> None:
+    node, leader = shared.follower(), shared.leader()
+    with lagging(shared, node):
+        table = change(db, old)
+        shared.servers[leader].transfer_leadership(node)
+        [ack] = shared.put(node, [table.name], [pa.RecordBatch.from_pylist([ROW], SCHEMA)])
+    assert ack.error_code is None
+    assert table.scan(list(ROW)).to_table().to_pylist() == [ROW]
+
+
+def test_a_follower_gives_its_own_process_the_changes_of_a_table_that_it_does_not_know_yet(
+    shared: Cluster, db: marble.Database, old: marble.Table
+) -> None:
+    node, since = shared.follower(), old.write(ROW)
+    with lagging(shared, node):
+        old.alter(add={"note": pa.string()})
+        last = old.write({**ROW, "note": "n"})
+        changes = shared.servers[node].backend.changes(ChangesRequest((old.info,), since, last))
+        assert [step.index for step in iter(lambda: next(changes, None), None)][-1] == last
+
+
 def test_who_follows_an_altered_table_stays_with_the_leader(
     shared: Cluster, db: marble.Database, old: marble.Table
 ) -> None:
