@@ -319,15 +319,18 @@ def judged(
     """
     if rows.num_rows == 0:
         return rows, ()
-    if wanted.is_whole_named and info.name.lower() not in map(str.lower, info.schema.names):
-        # It would have the columns that are added here.
-        raise UsageError(f"table {info.name!r}: a change cannot use the whole row as a value: name its columns")
     shown = pa.table(rows_in_sql(rows, in_sql(info).lookup_schema))
-    shown = shown.append_column(ROW, pa.array(range(rows.num_rows), pa.int64()))
+    beside = {ROW: pa.array(range(rows.num_rows), pa.int64())}
     if excluded is not None:
         fields = [in_sql(info).lookup_schema.field(name) for name in excluded.schema.names]
-        shown = shown.append_column("excluded", rows_in_sql(excluded, pa.schema(fields)).to_struct_array())
-    found = asking.ask(wanted.query(ROW), asking.parameters, {wanted.table: shown})
+        beside["excluded"] = rows_in_sql(excluded, pa.schema(fields)).to_struct_array()
+    if wanted.is_whole_named:
+        # A second table takes longer, and leaves the row as it is.
+        wanted = dataclasses.replace(wanted, condition=f"positional join _marble_beside {wanted.condition}")
+        tables = {wanted.table: shown, "_marble_beside": pa.table(beside)}
+    else:
+        tables = {wanted.table: pa.table([*shown.columns, *beside.values()], [*shown.schema.names, *beside])}
+    found = asking.ask(wanted.query(ROW), asking.parameters, tables)
     places = found.column(0).combine_chunks()
     if len(places.unique()) < len(places):
         raise UsageError(f"update {info.name}: there are several new values for one row: give one for each")

@@ -167,7 +167,7 @@ def with_leaves(type_: pa.DataType, change: Callable[[pa.DataType], pa.DataType]
         return pa.struct([field.with_type(with_leaves(field.type, change)) for field in type_])
     if pt.is_map(type_):
         return pa.map_(with_leaves(type_.key_type, change), with_leaves(type_.item_type, change))
-    if not pt.is_nested(type_):
+    if not pt.is_nested(type_) or pt.is_union(type_) or pt.is_run_end_encoded(type_):
         return change(type_)
     items = type_.value_field.with_type(with_leaves(type_.value_type, change))
     if pt.is_fixed_size_list(type_):

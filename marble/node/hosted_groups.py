@@ -106,6 +106,7 @@ class HostedGroups:
         self._shared: tuple[PendingRequests, ...] = ()
         """Of the groups that all nodes have."""
         self._refusals: set[str] = set()
+        """Why partitions could not move, as far as that was logged."""
         self._behind: dict[int, GroupState] = {}
         """What groups go on from that have ended here in this run."""
 

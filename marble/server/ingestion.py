@@ -89,7 +89,7 @@ def _creation(
         if column is not None and column not in schema.names:
             what = "time to live" if column == options.ttl_column else "merge operator"
             raise UsageError(f"table {name!r} has a {what} for column {column!r}, which the new rows do not have")
-    schema = pa.schema([field.with_type(with_leaves(field.type, storable)) for field in schema], schema.metadata)
+    schema = pa.schema([_as_stored(field) for field in schema], schema.metadata)
     body = {
         "name": name,
         "key": list(key),
@@ -104,6 +104,12 @@ def _creation(
             division = division_beside(name, schema, key, parts.by, beside)
         body["partitions"] = wire.division_to_json(division)
     return json_values.encode_json(body)
+
+
+def _as_stored(field: pa.Field) -> pa.Field:
+    """`field`, unless it is spelled in a way that no table has, as Polars' text is."""
+    found = with_leaves(field.type, storable)
+    return field if found == with_leaves(field.type, lambda leaf: leaf) else field.with_type(found)
 
 
 def _made(creation: bytes, *, replaces: bool = False) -> Target:

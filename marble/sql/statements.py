@@ -43,11 +43,11 @@ _NO_COLUMN: Final = re.compile(rb"\s*(time\s+zone\b|\()", re.IGNORECASE)
 
 _BEHIND_LISTS: Final = ")", "where", "returning", ";"
 
-_OTHER_SPACE: Final = re.compile("[\xa0\u2000-\u200f\u202f\u205f\u2060\u3000\ufeff]")
+_OTHER_SPACE: Final = re.compile("[\xa0\u2000-\u200b\u202f\u205f\u2060\u3000\ufeff]")
 """As they come with text from pages and files. DuckDB's parser takes them for spaces, and its tokenizer for letters."""
 
 _NUMBERED: Final = re.compile(r"_\d+$")
-"""How a subquery's column ends if another has its name. That of an answer keeps the name."""
+"""DuckDB numbers the columns of a subquery that share a name, `k` and `k_1`, and not those of an answer."""
 
 
 COMPARISONS: Final = {
@@ -76,7 +76,7 @@ class Rows:
     - ``equal``: columns and the values that they may have, if the condition says nothing else.
     - ``named``: columns that any of these use.
     - ``compared``: columns, one of `COMPARISONS`, and with what they compare so, if the condition says nothing else.
-    - ``is_whole_named``: whether the table's name stands alone in any of these. Unless a column has it too, that is the whole row.
+    - ``is_whole_named``: whether the table's name stands alone in any of these, where it may mean the whole row.
     - ``sums``: for each of ``values`` the column and the integer whose sum it is; None if it is anything else.
     """
 
@@ -363,7 +363,9 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
     if not words.has("on", "conflict"):
         query = words.until(("returning",), (";",))
         return Insert(table, columns, by_name, query, Conflict(()) if ignores else None, _returning(words))
-    check_all_used(parameters, words.number_parameters(), what)
+    count = words.number_parameters()
+    if isinstance(parameters, Sequence):
+        check_all_used(parameters, count, what)
     query = words.until(("on", "conflict"))
     conflict = _conflict(words, table, parameters, f"{what}, on conflict")
     return Insert(table, columns, by_name, query, conflict, _returning(words))
@@ -371,7 +373,7 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
 
 def check_all_used(parameters: Parameters, count: int, what: str) -> None:
     """Raise UsageError if there are more `parameters` than the `count` of a statement. DuckDB would, if it were asked for all of it."""
-    if isinstance(parameters, Sequence) and len(parameters) > count:
+    if parameters is not None and len(parameters) > count:
         raise UsageError(f"{what}: the statement has {count} parameters, and {len(parameters)} values are given")
 
 

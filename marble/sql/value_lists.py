@@ -20,7 +20,11 @@ from marble.sql.statements import listed_values
 _PARAMETER: Final = re.compile(r"\$\w+")
 _EXACT: Final = re.compile(r"[+-]?\s*(\d+\.?\d*|\.\d+)")
 _TEXT: Final = re.compile(r"'[^']*'")
+_DIGITS: Final = re.compile(r"-?\d+")
 _NULL: Final = ""
+
+_MOMENTS: Final = {"DATE": "day", "TIMESTAMP": "moment", "TIMESTAMP WITH TIME ZONE": "moment", "VARCHAR": "moment"}
+"""The kinds of DuckDB's types, for a column of moments."""
 
 
 def alike_rows(
@@ -55,11 +59,19 @@ def _may_be_rounded(type_: pa.DataType) -> bool:
 def _kinds(cells: Sequence[str], parameters: Parameters, is_moment: bool, ask: Callable[[str], pa.Table]) -> list[str]:
     """The same for cells that get one type without loss, as far as their column would show it. `is_moment`: in microseconds at most."""
     kinds = {cell: _kind(cell, parameters, is_moment) for cell in cells}
-    computed = [cell for cell, kind in kinds.items() if kind is None]
-    if computed and len(kinds) > 1:
-        types = ask(f"select [{', '.join(f'typeof({cell})' for cell in computed)}]").column(0)[0].as_py()
-        kinds.update(zip(computed, types, strict=True))
+    shapes = {cell: _shape(cell, parameters) for cell, kind in kinds.items() if kind is None}
+    examples = {shape: cell for cell, shape in shapes.items()}
+    if examples and len(kinds) > 1:
+        found = ask(f"select [{', '.join(f'typeof({cell})' for cell in examples.values())}]").column(0)[0].as_py()
+        types = dict(zip(examples, (_MOMENTS.get(each, each) if is_moment else each for each in found), strict=True))
+        kinds.update((cell, types[shape]) for cell, shape in shapes.items())
     return [kinds[cell] or _NULL for cell in cells]
+
+
+def _shape(cell: str, parameters: Parameters) -> str:
+    """The same for cells that are computed alike from values of the same kinds: DuckDB is asked for the type of one."""
+    without_texts = _TEXT.sub("''", cell)
+    return _DIGITS.sub("0", _PARAMETER.sub(lambda found: f"${_kind(found[0], parameters, False)}", without_texts))
 
 
 def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str | None:

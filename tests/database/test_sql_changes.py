@@ -205,9 +205,17 @@ def test_spaces_of_pages_and_a_last_comma_are_read_as_duckdb_does(db: marble.Dat
     assert rows(db)[2]["city"] == "\xa0é\u3000"
 
 
-def test_a_whole_row_is_no_value_but_a_column_may_have_its_table_s_name(db: marble.Database) -> None:
-    with pytest.raises(marble.UsageError, match="cannot use the whole row"):
-        db.sql("update orders set city = to_json(orders)")
-    price = db.create_table("price", pa.schema({"id": pa.int64(), "price": pa.int64()}), ["id"])
-    price.write({"id": 1, "price": 2})
-    assert db.sql("update price set price = price * 2 returning price").to_pylist() == [{"price": 4}]
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("update t set s = to_json(t) where id = 2", '{"id":2,"s":"b"}'),
+        ("update t set s = [t for t in [7]][1]::text where t = {id: 2, s: 'b'}", "7"),
+        ("insert into t values (2, 'c') on conflict do update set s = t['s'] || excluded.s", "bc"),
+    ],
+)
+def test_a_whole_row_has_its_own_columns_alone(db: marble.Database, text: str, expected: str) -> None:
+    rows = pa.table({"id": [1, 2], "s": ["a", "b"]})
+    table = db.create_table("t", rows.schema, ["id"])
+    table.write(rows)
+    db.sql(text)
+    assert table.scan().to_table()["s"].to_pylist() == ["a", expected]

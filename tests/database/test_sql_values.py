@@ -227,6 +227,12 @@ def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None
             [DAY.date()],
             [DAY.replace(day=31), DAY.replace(hour=10, minute=30), None],
         ),
+        (
+            pa.timestamp("us", "UTC"),
+            ["to_timestamp(0)", "'epoch'", "timestamp '1970-01-01'"],
+            None,
+            [dt.datetime.fromtimestamp(0, dt.UTC)] * 3,
+        ),
         (pa.list_(pa.int64()), ["[9007199254740993]", "[1e3]", "null"], None, [[2**53 + 1], [1000], None]),
         (
             pa.timestamp("us"),
@@ -265,6 +271,8 @@ def test_a_value_without_a_parameter_is_refused(db: marble.Database, ending: str
     table = table_of(db, pa.float64())
     with pytest.raises(UsageError, match="has 2 parameters, and 3 values are given"):
         db.sql(f"insert into t (id, v) values (2, ?), (3, ?){ending}", [5, "19.99", 7])
+    with pytest.raises(UsageError, match="has 2 parameters, and 3 values are given"):
+        db.sql("insert into t (id, v) values (2, $a), (3, $b)", {"a": 5, "b": "19.99", "c": 7})
     assert table.count_rows() == 1
 
 
