@@ -115,11 +115,8 @@ class WriteStreams:
                 term, lane = self._backend.replica.leading_term, OfferStream()
             if not term:
                 raise self._not_leader()
-            if definition is None and confirmed_term != term:
-                # A name means what it does now, and a new leader may not have applied that.
-                self._backend.confirm()
-                confirmed_term = term
-            table = self._meant(name, definition)
+            table = self._meant(name, definition, is_current=confirmed_term == term)
+            confirmed_term = term
             try:
                 if stamp is not None or fits(batch, self._backend.entry_bytes_max):
                     return then(write(table, batch, term, stamp, lane), _ack, abroad)
@@ -164,9 +161,14 @@ class WriteStreams:
             )
         return receiver.failure
 
-    def _meant(self, name: str, definition: int | None) -> TableInfo:
-        """The table as its writer knows it. Who names a `definition` has seen it, so one that is not there was dropped."""
+    def _meant(self, name: str, definition: int | None, *, is_current: bool) -> TableInfo:
+        """The table as its writer knows it. Who names a `definition` has seen it, so one that is not there was dropped.
+
+        A name alone means what it does now. `is_current`: this leader is known to have applied what those before it committed.
+        """
         if definition is None:
+            if not is_current:
+                self._backend.confirm()
             return self._table(name)
         self._backend.await_definition(definition)
         try:

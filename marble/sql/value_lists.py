@@ -19,7 +19,7 @@ from marble.sql.statements import listed_values
 
 _PARAMETER: Final = re.compile(r"\$\w+")
 _EXACT: Final = re.compile(r"[+-]?\s*(\d+\.?\d*|\.\d+)")
-_TEXT: Final = re.compile(r"'[^']*'")
+_TEXT: Final = re.compile(r"'[^']*'|\$(\w*)\$.*?\$\1\$", re.DOTALL)
 _DIGITS: Final = re.compile(r"-?\d+")
 _NULL: Final = ""
 
