@@ -115,9 +115,9 @@ class WriteStreams:
                 term, lane = self._backend.replica.leading_term, OfferStream()
             if not term:
                 raise self._not_leader()
-            table = self._meant(name, definition, is_current=confirmed_term == term)
-            confirmed_term = term
             try:
+                table = self._meant(name, definition, is_current=confirmed_term == term)
+                confirmed_term = term
                 if stamp is not None or fits(batch, self._backend.entry_bytes_max):
                     return then(write(table, batch, term, stamp, lane), _ack, abroad)
                 cut = _cut(batch, table, verb, self._backend.entry_bytes_max)
