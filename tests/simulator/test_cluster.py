@@ -57,6 +57,10 @@ def test_no_call_is_forgotten_by_a_leader_that_rebuilds_its_tables() -> None:
     assert simulate(SWARM_FILES, 686254302, 10_000).acknowledged > 10
 
 
+def test_a_follower_that_waited_for_a_file_applies_again_while_its_group_sleeps() -> None:
+    assert simulate(SWARM_FILES, 1311333703, 10_000).acknowledged > 0
+
+
 def test_each_kind_of_change_comes_as_a_call() -> None:
     injected = simulate("calls", 1, STEPS).injected
     kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
