@@ -336,8 +336,10 @@ class Driver:
 
     @property
     def lacks_files(self) -> bool:
-        """Whether files of the machine, or of the snapshot that it would start from, are damaged or missing. `tick` mends that."""
-        # A file may have come, and only a tick lets the entries go on that waited for it.
+        """Whether files of the machine, or of the snapshot that it would start from, are damaged or missing. `tick` mends that.
+
+        One that has come counts until a tick has let the entries go on that waited for it.
+        """
         if self.snapshots is not None and (self.snapshots.outdated or self.snapshots.repair.stalled is not None):
             return True
         return self._healing is not None and bool(self._healing.damaged())

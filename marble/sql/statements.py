@@ -76,8 +76,8 @@ class Rows:
     - ``equal``: columns and the values that they may have, if the condition says nothing else.
     - ``named``: columns that any of these use.
     - ``compared``: columns, one of `COMPARISONS`, and with what they compare so, if the condition says nothing else.
-    - ``is_whole_named``: whether the table's name stands alone in any of these, where it may mean the whole row.
     - ``sums``: for each of ``values`` the column and the integer whose sum it is; None if it is anything else.
+    - ``is_whole_named``: whether the table's name stands alone in the values or the condition, where it may mean the whole row.
     """
 
     table: str
@@ -478,7 +478,7 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
     if isinstance(parameters, Sequence) and len(used) < len(parameters):
         # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
-        return Rows(table, values, condition, None, named)
+        return Rows(table, values, condition, None, named, is_whole_named=is_whole_named)
     equal = where and _equal(where, table, parameters)
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])

@@ -211,11 +211,12 @@ def test_spaces_of_pages_and_a_last_comma_are_read_as_duckdb_does(db: marble.Dat
         ("update t set s = to_json(t) where id = 2", '{"id":2,"s":"b"}'),
         ("update t set s = [t for t in [7]][1]::text where t = {id: 2, s: 'b'}", "7"),
         ("insert into t values (2, 'c') on conflict do update set s = t['s'] || excluded.s", "bc"),
+        ("insert into t values (?, 'c') on conflict do update set s = to_json(t)", '{"id":2,"s":"b"}'),
     ],
 )
 def test_a_whole_row_has_its_own_columns_alone(db: marble.Database, text: str, expected: str) -> None:
     rows = pa.table({"id": [1, 2], "s": ["a", "b"]})
     table = db.create_table("t", rows.schema, ["id"])
     table.write(rows)
-    db.sql(text)
+    db.sql(text, [2] if "?" in text else None)
     assert table.scan().to_table()["s"].to_pylist() == ["a", expected]
