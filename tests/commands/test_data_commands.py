@@ -162,6 +162,53 @@ def test_intervals_are_written_or_refused_in_words(tmp_path: Path) -> None:
         write_file(tmp_path / "a.parquet", rows.schema, iter([rows]))
 
 
+def loaded(tmp_path: Path, file: Path, schema: pa.Schema) -> pa.Table:
+    """What an empty table has after `file` was loaded into it, or has been refused."""
+    with marble.open(tmp_path / "into") as db:
+        db.create_table("t", schema, key=["id"])
+    main(["load", str(tmp_path / "into"), "t", str(file)])
+    with marble.open(tmp_path / "into") as db:
+        return db.table("t").scan().to_table()
+
+
+@pytest.mark.parametrize("ending", ["csv", "jsonl"])
+def test_intervals_and_far_years_are_loaded_as_they_were_exported(tmp_path: Path, ending: str) -> None:
+    days = [*range(-11_000_000, 11_000_000, 9_973), -719_529, -719_528, 2_932_896, 2_932_897, 2_932_956, None]
+    seconds = [None if day is None else day * 86_400 + day % 86_400 for day in days]
+    spans = [None if day is None else (day % 7 - 3, day, -day * 10**9) for day in days]
+    rows = pa.record_batch(
+        {
+            "id": range(len(days)),
+            "day": pa.array(days, pa.date32()),
+            "at": pa.array(seconds, pa.timestamp("s")),
+            "in_oslo": pa.array([each and each * 10**6 + 120 for each in seconds], pa.timestamp("us", "Europe/Oslo")),
+            "ats": pa.array([[each] for each in seconds], pa.list_(pa.timestamp("s"))),
+            "span": pa.array(spans, pa.month_day_nano_interval()),
+            "spans": pa.array([[each] for each in spans], pa.list_(pa.month_day_nano_interval())),
+        }
+    )
+    write_file(tmp_path / f"a.{ending}", rows.schema, iter([rows]))
+    assert loaded(tmp_path, tmp_path / f"a.{ending}", rows.schema).equals(pa.table(rows))
+
+
+@pytest.mark.parametrize(
+    ("type_", "cell"),
+    [
+        (pa.date32(), "10100-02-29"),
+        (pa.date32(), "02024-01-01"),
+        (pa.timestamp("ns"), "12024-01-01"),
+        *((pa.month_day_nano_interval(), cell) for cell in ("[1, 2]", "[1, 2.5, 3]", "[2147483648, 0, 0]", "7")),
+    ],
+    ids=str,
+)
+def test_a_far_day_or_an_interval_that_there_is_not_is_refused(
+    capfd: pytest.CaptureFixture[str], tmp_path: Path, type_: pa.DataType, cell: str
+) -> None:
+    (tmp_path / "a.csv").write_text(f'id,v\n1,"{cell}"\n')
+    assert loaded(tmp_path, tmp_path / "a.csv", pa.schema([("id", pa.int64()), ("v", type_)])).num_rows == 0
+    assert f"line 2, column 'v': '{cell}' is no" in capfd.readouterr().err
+
+
 def test_a_file_that_breaks_off_among_its_rows_is_named(
     capfd: pytest.CaptureFixture[str], data: str, tmp_path: Path
 ) -> None:

@@ -22,6 +22,13 @@ _ZONE: Final = r"(Z|[+-]\d{2}:?\d{2})"
 _DURATION: Final = re.compile(r"(?:(-?\d+) days?,? \+?)?(\d+):(\d\d):(\d\d)(?:\.(\d{1,9}))?$", re.ASCII)
 """As Python and pandas write it."""
 
+_FAR_YEAR: Final = r"^(?P<year>-\d{4,5}|[1-9]\d{4})-"
+"""Before 0 and after 9999: Arrow writes these, and does not read them."""
+
+_CYCLE_YEARS: Final = 400
+_CYCLE_S: Final = 146_097 * 86_400
+"""After so long the calendar repeats itself."""
+
 _ANY_DIGITS: Final = pa.decimal256(76, 38)
 
 
@@ -119,13 +126,27 @@ def _moments(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     """Dates and timestamps. A moment without a zone is one of UTC where the column has zones."""
     zoned = pc.any(pc.match_substring_regex(texts, rf":\d{{2}}.*{_ZONE}$")).as_py()
     unit = type_.unit if pt.is_timestamp(type_) else "s"
-    found = _without_zeros(texts).cast(pa.timestamp(unit, "UTC" if zoned else None))
+    found = _timestamps(_without_zeros(texts), pa.timestamp(unit, "UTC" if zoned else None))
     if pt.is_timestamp(type_):
         return found.cast(type_)
     days = found.cast(type_)
     if not days.cast(found.type).equals(found):
         raise pa.ArrowInvalid("a date has no time of day")
     return days
+
+
+def _timestamps(texts: pa.Array, type_: pa.TimestampType) -> pa.Array:
+    try:
+        return texts.cast(type_)
+    except pa.ArrowInvalid:
+        years = pc.struct_field(pc.extract_regex(texts, _FAR_YEAR), "year").cast(pa.int64())
+        if years.null_count == len(years):
+            raise
+    cycles, rests = divmod(years.fill_null(0).to_numpy(), _CYCLE_YEARS)
+    near = pc.utf8_lpad(pa.array(rests).cast(texts.type), 4, "0")
+    behind = pc.replace_substring_regex(texts, _FAR_YEAR, "")
+    moved = pc.if_else(years.is_valid(), pc.binary_join_element_wise(near, behind, pa.scalar("-", texts.type)), texts)
+    return pc.add_checked(moved.cast(type_), pa.array(cycles * _CYCLE_S, pa.duration("s")))
 
 
 def _times(texts: pa.Array, type_: pa.DataType) -> pa.Array:

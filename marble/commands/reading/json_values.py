@@ -37,6 +37,8 @@ def as_array(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
         return _maps(values, type_)
     if pt.is_nested(type_):
         return _lists(values, type_)
+    if pt.is_interval(type_):
+        return _intervals(values, type_)
     kinds = set(map(type, values)) - {NoneType}
     if kinds & {dict, list} and not is_text(type_):
         raise pa.ArrowInvalid(f"a list or an object is no {type_}")
@@ -108,6 +110,13 @@ def _lists(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
     items = as_array([each for value in values if value for each in value], type_.value_type)
     kind, offset = (pa.LargeListArray, pa.int64()) if pt.is_large_list(type_) else (pa.ListArray, pa.int32())
     return kind.from_arrays(_offsets(values, offset), items, type=type_, mask=_is_null(values))
+
+
+def _intervals(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
+    _check_kind(values, list, type_)
+    if any(value is not None and [*map(type, value)] != [int] * 3 for value in values):
+        raise pa.ArrowInvalid("an interval is a list of its months, days and nanoseconds")
+    return pa.array([None if value is None else tuple(value) for value in values], type_)
 
 
 def _offsets(values: Sequence[Any], type_: pa.DataType) -> pa.Array:

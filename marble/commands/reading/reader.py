@@ -285,7 +285,7 @@ class _Delimited:
 
     def _column(self, texts: pa.Array, spelling: Spelling, field: pa.Field, row: int) -> pa.Array:
         def convert(texts: pa.Array) -> pa.Array:
-            if pt.is_nested(field.type):
+            if pt.is_nested(field.type) or pt.is_interval(field.type):
                 return as_array(parsed(texts), field.type)
             if is_text(field.type) and not self._hints.plain:
                 # What a spreadsheet would have taken for a formula was marked as text.
