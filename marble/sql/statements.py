@@ -356,6 +356,7 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
     table = _table(words)
     what = f"insert into {table}"
     bracketed = any(words.comes("(", first) for first in ("(", "select", "from", "with"))
+    bracketed = bracketed or words.comes("(", "values", "(")
     columns = _names(words, what) if not bracketed and words.take("(") else None
     by_name = words.take("by", "name")
     if not by_name:
@@ -416,6 +417,8 @@ def _table(words: _Words) -> str:
         raise UsageError(
             f"{name}.{words.name()}: tables have no schema before their name; a name with dots stands in quotes"
         )
+    if words.take("as"):
+        raise UsageError(f"{name} as {words.name()}: a table that is changed goes by its own name: leave out `as`")
     return name
 
 

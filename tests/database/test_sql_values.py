@@ -266,6 +266,12 @@ def test_a_list_of_values_is_known_for_one_however_it_is_written(db: marble.Data
     assert table.get_many([1, 2])["v"].to_pylist() == [5, 19.99]
 
 
+def test_values_in_brackets_are_no_list_of_columns(db: marble.Database) -> None:
+    table = table_of(db, pa.float64())
+    db.sql("insert into t (values (1, 5, null), (2, '19.99', null))")
+    assert table.get_many([1, 2])["v"].to_pylist() == [5, 19.99]
+
+
 @pytest.mark.parametrize("ending", ["", " on conflict do nothing"])
 def test_a_value_without_a_parameter_is_refused(db: marble.Database, ending: str) -> None:
     table = table_of(db, pa.float64())
