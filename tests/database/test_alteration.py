@@ -369,6 +369,15 @@ def test_a_program_that_starts_again_writes_dicts_of_former_columns(db: marble.D
             table.write(wrong)
 
 
+def test_a_name_that_another_column_has_taken_means_that_one_in_rows_with_all_present_columns(db: Database) -> None:
+    table = db.create_table("taken", pa.schema([("k", pa.int64()), ("a", pa.int64())]), ["k"])
+    table.alter(rename={"a": "b"})
+    table.alter(add={"a": pa.int64()})
+    db.table("taken").write({"k": 1, "a": 2})
+    db.table("taken").write({"k": 2, "a": 2, "b": None})
+    assert [table.get(1), table.get(2)] == [{"k": 1, "b": 2, "a": None}, {"k": 2, "b": None, "a": 2}]
+
+
 @pytest.mark.parametrize(
     ("lines", "left"),
     [
