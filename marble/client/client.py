@@ -732,7 +732,7 @@ class RemoteBackend:
 
         def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int | None]:
             descriptor = fl.FlightDescriptor.for_path(*path)
-            writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(left))
+            writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(left, definition=table.origin))
             with writer, self._watched(reader, left, endpoint):
                 writer.begin(keys.schema)
                 writer.write_batch(keys)
@@ -788,7 +788,7 @@ class RemoteBackend:
         """The rows as a node gives them, and what ends them early."""
         if (few := self._small_reads.scan(table, request)) is not None:
             return few, few.close
-        reader, batches = self._begin_scan(fl.Ticket(encode_ticket(table.name, request)), request.consistency)
+        reader, batches = self._begin_scan(table, request)
         said = reader.schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
         if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
@@ -804,22 +804,23 @@ class RemoteBackend:
         return Batches(reader.schema.remove_metadata(), batches, index), reader.cancel
 
     def _begin_scan(
-        self, ticket: fl.Ticket, consistency: str
+        self, table: TableInfo, request: ScanRequest
     ) -> tuple[fl.FlightStreamReader, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
+        ticket = fl.Ticket(encode_ticket(table.name, request))
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             # A call's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still. But
             # DoGet itself waits for the first answer, uninterruptibly: ask first whether there is somebody to give it.
             self._watchdog.ping(endpoint, left)
-            reader = self._client(endpoint).do_get(ticket, call_options(SCAN_TIMEOUT_S))
+            reader = self._client(endpoint).do_get(ticket, call_options(SCAN_TIMEOUT_S, definition=table.origin))
             with self._watched(reader, left, endpoint):
                 reader.schema  # noqa: B018
             return endpoint, reader
 
         backoff = Backoff(until(self._options.timeout_s), self._closed)
         while True:
-            endpoint, reader = self._call(begin, self._replicas(consistency))
+            endpoint, reader = self._call(begin, self._replicas(request.consistency))
             try:
                 # Finding them may take longer than one attempt of a call.
                 first = next(self._batches(reader, endpoint), None)

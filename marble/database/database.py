@@ -519,6 +519,8 @@ class Database:
         ------
         UsageError
             `path` exists or cannot be made, or the data are in another process.
+        UnavailableError
+            No majority of a cluster says which writes have returned.
         """
         return self._backend.checkpoint(path)
 

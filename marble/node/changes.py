@@ -101,6 +101,8 @@ class LocalChanges:
         self._machine = machine
         self._outcomes = machine.outcomes
         self._beat_s = beat_s
+        # Without any time to wait, it has just been confirmed.
+        self._catch_up = confirm if request.timeout_s else lambda: node.catch_up(group)
         self._closed = False
         self._attention: deque[contextlib.AbstractContextManager[None]] = deque()
         """What is entered while it rests. Whoever takes it out leaves it."""
@@ -202,7 +204,8 @@ class LocalChanges:
         outcomes, index = self._outcomes, self.index
         assert index is not None
         if time.monotonic() >= self.deadline:
-            self._node.catch_up(self._group)  # All that was acknowledged by now is to come.
+            if not outcomes.ended:
+                self._catch_up()  # All that was acknowledged by now is to come.
             self._until, self.deadline = min(self._until, self._machine.applied_index), math.inf
         if index >= self._until or not self._tables:
             self.complete = True

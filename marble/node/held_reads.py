@@ -45,7 +45,7 @@ def read_settled(
     return view
 
 
-def at_moment(node: Node, group: int, machine: TableMachine, table: int, moment: Moment) -> TableView:
+def at_moment(node: Node, group: int, machine: TableMachine, table: int | str, moment: Moment) -> TableView:
     """The table as it was at `moment`, with all that was decided by then. Raises as `TableMachine.read_moment`."""
     view = machine.read_moment(table, moment)
     if not view.info.held:

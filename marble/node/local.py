@@ -47,6 +47,7 @@ from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.node.changes import LocalChanges
+from marble.node.completeness import partitions_here
 from marble.node.held_reads import at_moment, read_settled
 from marble.node.leases import wait_until_free
 from marble.node.local_writes import LocalWriter
@@ -392,7 +393,7 @@ class LocalBackend:
         view = self.view(table, consistency, at_index, keys)
         return view.get_many(keys), view.index
 
-    def view_moment(self, table: TableInfo, time_us: int) -> TableView:
+    def view_moment(self, table: TableInfo | str, time_us: int) -> TableView:
         """The table as it is when the log's time is `time_us`, with all that was acknowledged before the call. At the leader.
 
         Raises
@@ -409,7 +410,9 @@ class LocalBackend:
         while time.monotonic() + wait_s < deadline:
             with contextlib.suppress(TimeoutError):
                 moment.state.exception(wait_s)
-                return at_moment(self.node, self.group, self.machine, table.id, moment)
+                return at_moment(
+                    self.node, self.group, self.machine, table if isinstance(table, str) else table.id, moment
+                )
             # Nobody writes: an entry that does nothing brings its time.
             self._committed(self.propose(EntryKind.COMMAND, 0, payload.encode_command(b"")))
             wait_s = MOMENT_WAIT_S
@@ -473,7 +476,12 @@ class LocalBackend:
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         self._check_open()
         if self.node.options.cluster_id != EMBEDDED:
-            check_all_here(self.node, self.machine.tables())
+            try:
+                self.confirm_all()
+            except UnavailableError as error:
+                raise UnavailableError(
+                    f"this node may lack acknowledged writes ({error}): retry; RaftServer.checkpoint copies what it has"
+                ) from error
         self.node.catch_up_all()
         return self.node.checkpoints.place(path)
 
@@ -544,6 +552,12 @@ class LocalBackend:
         if index := self._read_index(group):
             self.node.catch_up(group, index)
 
+    def confirm_all(self) -> None:
+        """As `confirm`, of all partitions, too. Raises as `partitions_here`."""
+        self.confirm()
+        for group in partitions_here(self.node, self.machine.tables()):
+            self.confirm(group)
+
     def _read_index(self, group: int) -> int:
         """The entry that must be applied for that."""
         if self.node.decides_alone(group):
@@ -596,19 +610,6 @@ class PartitionBackend(LocalBackend):
 
     def close(self) -> None:
         self._closed = True
-
-
-def check_all_here(node: Node, tables: Sequence[TableInfo]) -> None:
-    """Raise UsageError if other nodes have partitions of `tables` that this one does not hold."""
-    own = node.options.node_id
-    for table in tables:
-        for number in range(0 if table.partitioning is None else table.partitioning.count):
-            group = table.group(number)
-            if group not in node.machines or own not in node.members(group).voters:
-                raise UsageError(
-                    f"node {own} does not hold partition {number} of table {table.name!r}, and a checkpoint has what one node holds: "
-                    "`marble backup grpc://...` copies the whole cluster"
-                )
 
 
 def check_backup(tables: Sequence[TableInfo]) -> None:

@@ -29,10 +29,11 @@ import pyarrow as pa
 from marble._core.entry_batch import Proposal
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
 from marble.database import Database
-from marble.errors import OutcomeUnknownError, UsageError
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.node.local import LocalBackend, check_all_here
+from marble.node.completeness import partitions_here
+from marble.node.local import LocalBackend
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
 from marble.runtime.settling import is_calling_back
@@ -474,11 +475,14 @@ class RaftServer:
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         """Copy what this node has on its disk, by links, in milliseconds, while it goes on; returns the bytes in the copy.
 
+        It first catches up with all that was acknowledged. Without a majority it gives that up after some seconds, and copies what it has.
         `path` is a new directory on the file system of the data directory. ``marble restore`` makes a node of a new cluster
         of it. Raises UsageError if it exists or cannot be made, or if other nodes have partitions that this one does not hold.
         """
         node = self._started("checkpoint").node
-        check_all_here(node, self._machine.tables())
+        with contextlib.suppress(UnavailableError):
+            self.backend.confirm_all()
+        partitions_here(node, self._machine.tables())
         node.catch_up_all()
         return node.checkpoints.place(path)
 

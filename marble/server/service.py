@@ -68,6 +68,7 @@ from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import ACKS_MAX
+from marble.transport.wire.calls import CallHeaders
 from marble.transport.wire.changes import decode_changes_ticket
 from marble.transport.wire.errors import Unsupported, to_flight_error
 from marble.transport.wire.flight_sql import is_sql
@@ -190,7 +191,7 @@ class TablesService:
         self._streams = OpenStreams(STREAMS_MAX, "streams")
         followers = OpenStreams(FOLLOWERS_MAX, "streams of changes")
         self._actions = Actions(backend, self._relays, self._result, self._confirm, watch, self._stopped)
-        self._writes = WriteStreams(backend, self._relays, self._table, self._actions.not_leader)
+        self._writes = WriteStreams(backend, self._relays, self._actions.not_leader)
         self._client_streams = ClientStreams(backend)
         self._changes = ChangeStreams(backend, followers.one, self.check_running)
         self._sql = None if sql is None or partitions is None else FlightSql(backend, self._act, sql, partitions)
@@ -279,6 +280,7 @@ class TablesService:
             raise UsageError(f'DoExchange needs a path of table and verb: [{name!r}, "get"], "upsert" or "delete"')
         still = demand_lasting(context, Access.READ if verb == wire.GET else Access.WRITE, [name])
         if verb == wire.GET:
+            self._await_table(context)
             with self._streams.one():
                 self._look_up(name, still, *_moment(rest), reader, writer)
         elif verb == wire.UPSERT_PARTS:
@@ -312,8 +314,9 @@ class TablesService:
             return self._changes.begin(followed, still)
         asked = decode_ticket(ticket.ticket)
         demand(context, Access.READ, asked.table)
+        self._await_table(context)
         if asked.request.moment is not None:
-            view = self._backend.view_moment(self._table(asked.table), asked.request.moment)
+            view = self._backend.view_moment(check_table_name(asked.table), asked.request.moment)
         else:
             view = self._view(asked.table, asked.request.consistency, asked.request.at_index)
         check_scan(view.info, asked.request.columns, None)
@@ -416,13 +419,11 @@ class TablesService:
             return read_settled(self._node, self._backend.group, self._machine, name, keys)
         return self._machine.read(name, at_index)
 
-    def _table(self, name: str) -> TableInfo:
-        """The table `name`; asks the cluster before it says that there is none."""
-        try:
-            return self._machine.table(name)
-        except UsageError:
-            self._confirm()
-            return self._machine.table(name)
+    def _await_table(self, context: Any) -> None:
+        """Catch up, if a reader says that he means a table that is not here yet: its name may still be another one's."""
+        headers: CallHeaders | None = context.get_middleware(CallHeaders.KEY)
+        if headers is not None and (definition := headers.definition()) is not None:
+            self._backend.await_definition(definition)
 
     def _confirm(self) -> None:
         """Wait until what this node has applied is at least what was committed anywhere when the call came."""

@@ -46,8 +46,6 @@ class WriteStreams:
         The node and its tables.
     relays
         To the leader.
-    table
-        Finds a table by its name.
     not_leader
         Makes the error that names the leader.
     """
@@ -56,13 +54,11 @@ class WriteStreams:
         self,
         backend: LocalBackend,
         relays: Relays,
-        table: Callable[[str], TableInfo],
         not_leader: Callable[[], NotLeaderError],
     ) -> None:
         self._backend = backend
         self._timeout_s = backend.node.options.propose_timeout_s
         self._relays = relays
-        self._table = table
         self._not_leader = not_leader
         self._lock = threading.Lock()
         self._receivers: set[PutReceiver] = set()
@@ -167,9 +163,9 @@ class WriteStreams:
         A name alone means what it does now. `is_current`: this leader is known to have applied what those before it committed.
         """
         if definition is None:
-            if not is_current:
+            if not is_current or name not in self._backend.machine.catalog.by_name:
                 self._backend.confirm()
-            return self._table(name)
+            return self._backend.machine.table(name)
         self._backend.await_definition(definition)
         try:
             present = self._backend.machine.table(name)

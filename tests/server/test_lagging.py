@@ -5,17 +5,20 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import WAIT_S, Cluster, options
+from server.cluster import WAIT_S, Cluster, eventually, options
 
 import marble
 from marble.config import SqlConfig
+from marble.errors import UnavailableError
 from marble.model.changes import OPERATION, ChangesRequest
 from marble.node import engine
 from marble.transport.wire.changes import encode_changes_ticket
@@ -171,3 +174,74 @@ def test_who_follows_an_altered_table_stays_with_the_leader(
     last = old.write({**ROW, "note": "n"})
     assert sum(batch.num_rows for batch in old.changes(first - 1, until=last)) >= 2
     assert db._backend._tracker.candidates()[0] == shared.config.endpoints[shared.leader()]
+
+
+@pytest.mark.parametrize("read", ["get", "scan"])
+def test_a_local_read_is_of_the_table_that_is_meant_and_not_of_a_former_one_with_its_name(
+    shared: Cluster, db: marble.Database, old: marble.Table, read: str
+) -> None:
+    node = shared.follower()
+    old.write(ROW)
+    with marble.connect(f"grpc://{shared.config.endpoints[node]}") as near, lagging(shared, node):
+        table = marble.Table(near._backend, make_anew(db, old).info)
+        if read == "get":
+            assert table.get(1, consistency="local") is None
+        else:
+            assert table.scan(consistency="local").to_table().num_rows == 0
+
+
+def test_a_new_leader_reads_at_a_moment_the_table_that_has_the_name_then(
+    shared: Cluster, db: marble.Database, old: marble.Table
+) -> None:
+    node, leader = shared.follower(), shared.leader()
+    with lagging(shared, node):
+        make_anew(db, old).write(ROW)
+        shared.servers[leader].transfer_leadership(node)
+        ticket = {"table": old.name, "moment": time.time_ns() // 1000 + 500_000}
+        assert shared.client(node).do_get(flight.Ticket(json.dumps(ticket)), options()).read_all().to_pylist() == [ROW]
+
+
+def test_changes_that_end_after_a_time_have_all_that_was_acknowledged_by_then(
+    shared: Cluster, old: marble.Table
+) -> None:
+    node = shared.follower()
+    changes = shared.servers[node].backend.changes(ChangesRequest((old.info,), None, timeout_s=WAIT_S))
+    with lagging(shared, node):
+        last = old.write(ROW)
+        changes.deadline = time.monotonic()
+        assert [step.index for step in iter(lambda: next(changes, None), None) if step.batches] == [last]
+
+
+@pytest.mark.parametrize("by", ["database", "server"])
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_a_checkpoint_at_a_follower_has_all_that_was_acknowledged(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, by: str, partitions: int | None
+) -> None:
+    cluster = make_cluster()
+    node = cluster.follower()
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("pairs", SCHEMA, ["id"], partitions=partitions)
+        eventually(lambda: len(cluster.servers[node].backend.node.machines) > 1 + (partitions or 0), "its partitions")
+        cluster.stop_node(node)
+        table.write([{**ROW, "id": id_} for id_ in range(10)])
+        db.create_table("later", SCHEMA, ["id"], partitions=partitions).write(ROW)
+    cluster.start_node(node)
+    server = cluster.servers[node]
+    (server.database if by == "database" else server).checkpoint(tmp_path / "copy")
+    with marble.open(tmp_path / "copy") as copy:
+        assert [copy.table(name).count_rows() for name in ("pairs", "later")] == [10, 1]
+
+
+def test_without_a_majority_only_the_server_makes_a_checkpoint_of_what_it_has(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    cluster = make_cluster()
+    server = cluster.servers[cluster.leader()]
+    server.database.create_table("pairs", SCHEMA, ["id"]).write(ROW)
+    for node in [node for node, other in cluster.servers.items() if other is not server]:
+        cluster.stop_node(node)
+    with pytest.raises(UnavailableError, match=r"RaftServer\.checkpoint"):
+        server.database.checkpoint(tmp_path / "copy")
+    server.checkpoint(tmp_path / "copy")
+    with marble.open(tmp_path / "copy") as copy:
+        assert copy.table("pairs").get(1) == ROW

@@ -21,7 +21,7 @@ STAMP_HEADER: Final = "marble-stamp"
 """gRPC header of a DoAction: the stamp of what it changes."""
 DEFINITION_HEADER: Final = "marble-definition"
 """gRPC header of a stream of rows: the id that the table had when their columns were learnt. It tells a column from a later one of the same
-name. Without it, names and types decide."""
+name. Without it, names and types decide. Of a read: an id that the node must have heard of before it answers."""
 INCARNATIONS_HEADER: Final = "marble-incarnations"
 """gRPC header of a call: ``ID=INCARNATION``, with commas between, of the nodes as its client first heard of them in a status."""
 
