@@ -17,6 +17,7 @@
 
 #include <atomic>
 #include <chrono>
+#include <ctime>
 #include <condition_variable>
 #include <map>
 #include <memory>
@@ -694,9 +695,15 @@ class Replicator final : public GroupEnd {
   // Far below the hour after which a session that is not used ends (marble/model/sessions.py).
   static constexpr uint64_t kSessionIdleUs = 600'000'000;
 
+  // Also counts the time that the machine is suspended: a group that sleeps is not told the time when that ends.
   static int64_t SteadyUs() {
-    const auto since = std::chrono::steady_clock::now().time_since_epoch();
-    return std::chrono::duration_cast<std::chrono::microseconds>(since).count();
+    timespec now;
+#ifdef CLOCK_BOOTTIME
+    clock_gettime(CLOCK_BOOTTIME, &now);
+#else
+    clock_gettime(CLOCK_MONOTONIC, &now);
+#endif
+    return int64_t{now.tv_sec} * 1'000'000 + now.tv_nsec / 1000;
   }
   // The time of the log, as the engine last told it: no clock of this node's alone.
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }

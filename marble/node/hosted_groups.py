@@ -140,6 +140,7 @@ class HostedGroups:
             self._groups.post,
             random=self._random,
             wall_us=self._clock.wall_us,
+            monotonic_us=self._now_us,
             pace=self._pace,
             lend=self._lender(group),
             level_of=self._level_of,

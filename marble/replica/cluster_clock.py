@@ -23,39 +23,29 @@ TELLING: Final = frozenset({MessageKind.REQUEST_VOTE_RESPONSE, MessageKind.HEART
 
 
 class ClusterClock:
-    """One node's knowledge of the clocks of its group. Pure but for `wall_us`; one thread.
+    """One node's knowledge of the clocks of its group. Pure but for its own clocks; one thread.
 
     Parameters
     ----------
     node
         This node.
-    wall_us
-        Its own clock.
+    wall_us, monotonic_us
+        Its own clock, and one that never jumps. By that those of the others go on, also while the group sleeps and hears nothing.
     """
 
-    def __init__(self, node: int, wall_us: Callable[[], int]) -> None:
+    def __init__(self, node: int, wall_us: Callable[[], int], monotonic_us: Callable[[], int]) -> None:
         self._node = node
         self._wall_us = wall_us
-        self._now_us = 0
+        self._monotonic_us = monotonic_us
         self._heard: dict[int, tuple[int, int]] = {}
-        """By node: its clock, and `tick`'s at the first tick after that was heard."""
+        """By node: its clock, and `monotonic_us` when that was heard."""
         self._known: Sequence[int] = ()
         """The last voters of whom a majority had told their clocks."""
-        self._new: set[int] = set()
-        """Heard since the last tick. This process may have stood still since that one, and their clocks tell how long already."""
-
-    def tick(self, now_us: int) -> None:
-        """Time goes on: microseconds of a clock that never jumps."""
-        self._now_us = max(self._now_us, now_us)
-        for node in self._new:
-            self._heard[node] = self._heard[node][0], self._now_us
-        self._new.clear()
 
     def hear(self, message: Message) -> None:
         """Learn from what `TELLING` messages bring."""
         if message.kind in TELLING:
-            self._heard[message.sender] = message.log_index, self._now_us
-            self._new.add(message.sender)
+            self._heard[message.sender] = message.log_index, self._monotonic_us()
 
     def tell(self, messages: Iterable[Message]) -> list[Message]:
         """`messages`, on their way out, with this node's clock where it belongs."""
@@ -76,10 +66,10 @@ class ClusterClock:
 
     def _reached(self, voters: Sequence[int], own: int) -> int | None:
         """What the clocks of a majority of `voters` have reached, if so many are known."""
-        clocks = [own] if self._node in voters else []
+        clocks, now_us = [own] if self._node in voters else [], self._monotonic_us()
         for voter in voters:
             if voter != self._node and voter in self._heard:
                 told, at = self._heard[voter]
-                clocks.append(told + self._now_us - at if told else own)
+                clocks.append(told + now_us - at if told else own)
         majority = len(voters) // 2 + 1
         return sorted(clocks, reverse=True)[majority - 1] if len(clocks) >= majority else None

@@ -60,16 +60,25 @@ class Compactor:
         """Whether no job is out."""
         return self._out is None
 
+    @property
+    def is_due(self) -> bool:
+        """Whether `take_job` has one."""
+        return self._next_job() is not None
+
     def take_job(self) -> CompactJob | None:
         """What is to be done next; None if there is nothing, or a job is out."""
+        job = self._next_job()
+        self._out = job or self._out
+        return job
+
+    def _next_job(self) -> CompactJob | None:
         if self._machine is None or self._out is not None:
             return None
         if self._machine.compaction_due:
-            if not self._rest:
-                self._out = CompactJob(self._group, self._machine, self._pace)
-        elif self._healing is not None and (self._hurried or (self._scrub_ticks and not self._scrub_wait)):
-            self._out = ScrubJob(self._group, self._machine, self._healing, self._scrub_after, self._pace)
-        return self._out
+            return None if self._rest else CompactJob(self._group, self._machine, self._pace)
+        if self._healing is not None and (self._hurried or (self._scrub_ticks and not self._scrub_wait)):
+            return ScrubJob(self._group, self._machine, self._healing, self._scrub_after, self._pace)
+        return None
 
     def check_all(self) -> None:
         """Check all files, one after the other, from now on: one of them may be damaged, and nobody has noticed."""

@@ -99,8 +99,8 @@ class Driver:
     configured, replicated
         Where nodes are reached, by their ids: as this node's configuration says, and, which counts more, as the log or a
         snapshot said.
-    wall_us
-        This node's clock; what time it is for entries, all clocks together say (`marble.replica.cluster_clock`).
+    wall_us, monotonic_us
+        This node's clocks; what time it is for entries, all clocks together say (`marble.replica.cluster_clock`).
     pace
         Slows down the writing of snapshots and of the machine's files.
     scrub_ticks
@@ -124,6 +124,7 @@ class Driver:
         configured: Mapping[int, str] | None = None,
         replicated: Mapping[int, str] | None = None,
         wall_us: Callable[[], int] = lambda: 0,
+        monotonic_us: Callable[[], int] = lambda: 0,
         pace: Pace | None = None,
         scrub_ticks: int = 0,
         lending: Lending | None = None,
@@ -149,7 +150,7 @@ class Driver:
         if self.snapshots is not None:
             self._sender.offer = self.snapshots.offer
         self._log = log
-        self._clock = ClusterClock(raft.id, wall_us)
+        self._clock = ClusterClock(raft.id, wall_us, monotonic_us)
         self._configured = dict(configured or {})
         self._replicated = dict(replicated or {})
         self._peers: dict[int, str] = {}
@@ -292,7 +293,6 @@ class Driver:
             self.raft.heard_leader()
         if busy or self._passed_ticks >= PASSED_TICKS_MAX or not self.raft.pass_tick(now_us):
             return False
-        self._clock.tick(now_us)
         self._passed_ticks += 1
         return True
 
@@ -300,7 +300,6 @@ class Driver:
         """One tick of the clock; see `Raft.tick`."""
         ticks, self._passed_ticks = self._passed_ticks + 1, 0
         self._sender.post_late()
-        self._clock.tick(now_us)
         self._full_ticks = self._full_ticks + 1 if lacks_space and self.raft.role is Role.LEADER else 0
         if self._full_ticks == FULL_TICKS:
             self._try_others()
@@ -310,6 +309,13 @@ class Driver:
         if self.snapshots is not None:
             for peer in self.snapshots.tick(ticks):
                 self.raft.report_snapshot(peer, False)
+
+    def slept(self, ticks: int) -> bool:
+        """So many ticks have passed of which it got none. Comes without `enter`. Returns whether there is work with files by now."""
+        self.compactor.tick(ticks)
+        if self.snapshots is not None:
+            self.snapshots.age(ticks)
+        return self.compactor.is_due or (self.snapshots is not None and self.snapshots.overdue)
 
     def _try_others(self) -> None:
         """Give the others an entry to write. A leader whose disk is full refuses all, and would never learn that theirs are not."""

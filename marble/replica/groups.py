@@ -5,7 +5,8 @@ Rule 1: a group that nothing has touched since the last turn is not looked at. W
 Rule 2: what all groups send to one peer in a turn is handed to the transport in one call, groups in ascending order.
 Rule 3: a group that sleeps gets no ticks. In their place a node tells each peer with one NODE_BEAT that it is alive, for all
 groups that sleep under its lead. When that falls silent for an election timeout, or tells of a new life of its sender (which
-has forgotten whom it leads), the groups that follow it wake, and count time for themselves again.
+has forgotten whom it leads), the groups that follow it wake, and count time for themselves again. What is due with their
+files they are told a few at a time.
 Rule 4: nobody answers those beats. So a node that knows no leader of group 0 for long, and may be cut off, wakes what it leads.
 
 Pure like the driver: no thread, no clock.
@@ -37,7 +38,7 @@ ASKED_MAX: Final = 256
 """Who asks does so again: what is more than this is passed over."""
 
 FILES_LOOKED_AT: Final = 64
-"""Of so many groups that sleep it is asked at a time whether they lack files: a thousand of them cost no more."""
+"""Of so many groups that sleep the files are looked after at a time: a thousand of them cost no more."""
 
 LOGS_LOOKED_AT: Final = 128
 """To shorten the log takes a look at each group: so many for each heartbeat interval, on average."""
@@ -115,7 +116,9 @@ class Groups:
         self._ailing: set[int] = set()
         """Those that sleep and lack a file: they get ticks all the same, or nobody would fetch it."""
         self._unasked: list[int] = []
-        """Those that sleep and were not asked yet whether they lack a file, this time round."""
+        """Those that sleep and whose files were not looked after yet, this time round."""
+        self._counted: dict[int, int] = {}
+        """All that sleep, and up to which tick they know how much time has passed."""
         self._beats: dict[int, _PeerHeartbeats] = {}
         self._ticks = self._leaderless_ticks = 0
         self._extended = False
@@ -140,6 +143,7 @@ class Groups:
         self._touched.discard(group)
         self._unsettled.discard(group)
         self._ailing.discard(group)
+        self._counted.pop(group, None)
         self._held.discard(group)
         if self.memory is not None:
             self.memory.forget(group)
@@ -218,7 +222,7 @@ class Groups:
         if lacks_space:
             self._wake(self._node_id)  # Others may have to lead them.
         if self._ticks % self._election_ticks == 0:
-            self._find_ailing()
+            self._look_after_files()
             if self.memory is not None:  # Files may be written by now that could not be before.
                 self._touched |= self.memory.spill(self._drivers)
         for group in sorted(self._awake | self._ailing):
@@ -239,12 +243,19 @@ class Groups:
         if self._leaderless_ticks == 2 * self._election_ticks:
             self._wake(self._node_id)
 
-    def _find_ailing(self) -> None:
+    def _look_after_files(self) -> None:
         if not self._unasked:
-            self._unasked = [group for groups in self._asleep.values() for group in groups]
-        asked = {*self._unasked[-FILES_LOOKED_AT:], *self._ailing} & self._drivers.keys()
+            self._unasked = [*self._counted]
+        asked = {*self._unasked[-FILES_LOOKED_AT:], *self._ailing} & self._counted.keys()
         del self._unasked[-FILES_LOOKED_AT:]
-        self._ailing = {group for group in asked - self._awake if self._drivers[group].lacks_files}
+        for group in asked:
+            self._count_sleep(group)
+        self._ailing = {group for group in asked if self._drivers[group].lacks_files}
+
+    def _count_sleep(self, group: int) -> None:
+        ticks, self._counted[group] = self._ticks - self._counted[group], self._ticks
+        if group not in self._ailing and self._drivers[group].slept(ticks):
+            self._touched.add(group)
 
     def report_unreachable(self, peer: int) -> None:
         """The link to `peer` was lost."""
@@ -429,9 +440,12 @@ class Groups:
         if not raft.quiesced:
             if group not in self._awake:
                 self._awake.add(group)
+                self._count_sleep(group)
+                del self._counted[group]
                 self._forget_sleep(group)
         elif group in self._awake:
             self._awake.discard(group)
+            self._counted[group] = self._ticks
             self._followers = None
             if raft.leader != NO_NODE:
                 self._asleep.setdefault(raft.leader, set()).add(group)

@@ -370,6 +370,11 @@ class Snapshots:
     def tick(self, ticks: int = 1) -> list[int]:
         """So many ticks have passed, only the last while this was `busy`. Returns peers that fetch no longer what they were offered."""
         self.repair.tick(installing=self.installing)
+        self.age(ticks)
+        return self.transfer.tick(self._raft.progress)
+
+    def age(self, ticks: int) -> None:
+        """That part of `tick` which concerns no peer."""
         self._refused_ticks = max(0, self._refused_ticks - ticks)
         if not self._refused_ticks:
             self.renewing = False
@@ -379,7 +384,6 @@ class Snapshots:
                 self._garbage_ticks = 0
                 if self._write is None and (self.outdated or self._has_garbage(self._healing)):
                     self.want(renew=True)
-        return self.transfer.tick(self._raft.progress)
 
     def _has_garbage(self, machine: HealingMachine) -> bool:
         """Whether so much is kept for old snapshots alone that a new one is worth its while."""

@@ -162,6 +162,7 @@ class SimulatedProcess:
             ),
             replicated=recovered.endpoints,
             wall_us=self.clock.wall_us,
+            monotonic_us=self.clock.monotonic_us,
             pace=None if plan.tables is None else lambda nbytes: self.tables.meanwhile(self.replicas[group]),
             lending=None
             if borrower is None

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 import pyarrow as pa
+import pytest
 from calm_cluster import cluster
 from server.cluster import Cluster, eventually
 
+import marble
+from marble.replica import cluster_clock
 from marble.testing.loop import SECOND
 
 SCHEMA = pa.schema([("id", pa.int64())])
@@ -46,3 +50,34 @@ def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
         wait(1)
         seen |= {(id_ % 2 == 0, nodes[id_].core(group).quiesced) for id_, group in woken}
     assert seen == {(True, True), (False, False)}
+
+
+def test_the_first_entry_after_a_sleep_has_the_time_of_then() -> None:
+    """Else its rows would expire, and its lease end, with the next entry."""
+    calm, behind_us = cluster(1), []
+    end = calm.loop.now + 60 * SECOND
+    while calm.loop.now < end:
+        calm.loop.step()
+    for node in calm.nodes.values():
+        hosted = node.process.hosted
+        led = [group for group in hosted.requests.keys() - hosted.awake if hosted.leads(group)]
+        behind_us += [node.wall_us() - hosted.requests[group].driver._time_us() for group in led]
+    assert set(behind_us) == {0}
+
+
+def test_a_lease_that_wakes_it_counts_from_then(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_clock, "SLACK_US", 10_000)
+    made = make_cluster()
+    with marble.connect("grpc://" + ",".join(made.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        table = db.create_table("events", SCHEMA, ["id"], partitions=1)
+        table.write({"id": 1})
+        group, nodes = table.info.group(0), [server._started("").node for server in made.servers.values()]
+        eventually(lambda: all(node.call(lambda raft: raft.quiesced, group).result() for node in nodes), "sleep")
+        slept = time.time()
+        eventually(lambda: time.time() > slept + 3, "some seconds of it")
+        with db.lease("one", table=table, partition=0):
+            for node in nodes:
+                node.catch_up(group)
+            assert max(node.machines[group].time_us for node in nodes) / 1e6 > slept + 1

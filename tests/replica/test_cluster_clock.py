@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
@@ -18,9 +19,9 @@ TIMED = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us"))])
 NOW = 1_800_000_000 * SECOND
 
 
-def clock(own: int, *others: int) -> ClusterClock:
-    """Node 1's, which has heard from nodes 2 and up."""
-    made = ClusterClock(1, lambda: own)
+def clock(own: int, *others: int, passed: Sequence[int] = ()) -> ClusterClock:
+    """Node 1's, which has heard from nodes 2 and up. `passed`: the times that it has waited, to be added to."""
+    made = ClusterClock(1, lambda: own, lambda: sum(passed))
     for node, wall_us in enumerate(others, start=2):
         made.hear(Message(MessageKind.HEARTBEAT_RESPONSE, node, 1, 1, log_index=wall_us))
     return made
@@ -33,19 +34,18 @@ def test_one_wrong_clock_moves_nothing(off: int) -> None:
 
 
 def test_clocks_go_on_between_heartbeats() -> None:
-    made = clock(NOW + YEAR, NOW, NOW)
-    made.tick(5 * SECOND)
-    made.tick(95 * SECOND)
+    passed = [5 * SECOND]
+    made = clock(NOW + YEAR, NOW, NOW, passed=passed)
+    passed.append(90 * SECOND)
     assert made.time_us((1, 2, 3)) == NOW + 90 * SECOND + SLACK_US
 
 
 def test_a_process_that_stood_still_counts_no_time_twice() -> None:
-    made = clock(NOW + YEAR)
-    made.tick(0)
-    # It has stood still for an hour, and hears from clocks that went on before it looks at its own.
+    passed = [0]
+    made = clock(NOW + YEAR, NOW, NOW, passed=passed)
+    passed.append(3600 * SECOND)
     for node in (2, 3):
         made.hear(Message(MessageKind.HEARTBEAT_RESPONSE, node, 1, 1, log_index=NOW + 3600 * SECOND))
-    made.tick(3600 * SECOND)
     assert made.time_us((1, 2, 3)) == NOW + 3600 * SECOND + SLACK_US
 
 
@@ -55,18 +55,17 @@ def test_nodes_that_tell_no_time_leave_it_to_the_leader() -> None:
 
 
 def test_members_that_have_just_come_leave_time_as_it_was() -> None:
-    made = clock(NOW + YEAR, NOW, NOW)
-    made.tick(0)
+    passed = [0]
+    made = clock(NOW + YEAR, NOW, NOW, passed=passed)
     assert made.time_us((1, 2, 3)) == NOW + SLACK_US
-    made.tick(5 * SECOND)
+    passed.append(5 * SECOND)
     assert made.time_us((1, 4, 5)) == NOW + 5 * SECOND + SLACK_US
 
 
 def test_nor_do_they_make_a_pause_count_twice() -> None:
-    """The process stood still for an hour since its last tick, and the clocks that it has heard since tell that already."""
-    made = clock(NOW + YEAR, NOW, NOW)
+    """The process stood still for an hour, and the clocks that it has heard since tell that already."""
+    made = clock(NOW + YEAR, NOW, NOW, passed=[3600 * SECOND])
     assert made.time_us((1, 2, 3)) == NOW + SLACK_US
-    made.tick(3600 * SECOND)
     assert made.time_us((1, 4, 5)) == NOW + SLACK_US
 
 
