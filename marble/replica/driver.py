@@ -206,9 +206,9 @@ class Driver:
         sizes = [proposal.nbytes for proposal in proposals]
         if self.lending is not None and self.lending.takes_proposals():
             self.raft.check_proposal(sizes)
-            return self.lending.propose(proposals, self._time_us())
+            return self.lending.propose(proposals, self.time_us())
         first = self.raft.propose(sizes)
-        self._staged.add(entry_batch.build(self.group, first.index, first.term, proposals, self._time_us()))
+        self._staged.add(entry_batch.build(self.group, first.index, first.term, proposals, self.time_us()))
         return first
 
     def propose_membership(
@@ -387,7 +387,7 @@ class Driver:
     def settle(self) -> None:
         """It has been given all that there was: see `marble.replica.lending.Lending.settle`."""
         if self.lending is not None:
-            self.lending.settle(self._time_us)
+            self.lending.settle(self.time_us)
 
     def has_ready(self) -> bool:
         """Whether `begin` would do anything."""
@@ -414,7 +414,7 @@ class Driver:
         for event in ready.events:
             if event.noop_index:
                 noop = Proposal(EntryKind.NOOP, 0, None)
-                self._staged.add(entry_batch.build(self.group, event.noop_index, event.term, [noop], self._time_us()))
+                self._staged.add(entry_batch.build(self.group, event.noop_index, event.term, [noop], self.time_us()))
         for proposed in ready.memberships:
             self._staged.add(self._membership_entry(proposed))
         entries = self._staged.take(ready.append)
@@ -558,7 +558,8 @@ class Driver:
         self.snapshots.install(meta, number)
         self._committed_end = meta.index + 1
 
-    def _time_us(self) -> int:
+    def time_us(self) -> int:
+        """What time it is for entries that this node takes in."""
         return self._clock.time_us(self.raft.members.voters)
 
     def _membership_entry(self, proposed: MembershipProposed) -> pa.RecordBatch:
@@ -568,7 +569,7 @@ class Driver:
         members = proposed.members
         payload = encode_members(members, {node: known[node] for node in members.all if node in known})
         proposal = Proposal(EntryKind.MEMBERSHIP, 0, payload)
-        return entry_batch.build(self.group, proposed.index, proposed.term, [proposal], self._time_us())
+        return entry_batch.build(self.group, proposed.index, proposed.term, [proposal], self.time_us())
 
 
 def _acknowledges(message: Message) -> bool:

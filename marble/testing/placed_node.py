@@ -42,7 +42,7 @@ from marble.testing.ledger import Violation
 from marble.testing.loop import SECOND, Loop
 from marble.testing.network import LOST_US
 from marble.transport.wire.codec import Envelope
-from marble.types import Members
+from marble.types import Members, Role
 
 TICK_US: Final = 100_000
 
@@ -239,6 +239,9 @@ class PlacedProcess:
             drivers = run_turn(self.groups, self.log)
             for driver in drivers:
                 self.hosted.requests[driver.group].publish()
+                # All clocks agree here. What is dated earlier ends too soon, be it a row or a lease.
+                if driver.raft.role is Role.LEADER and (behind_us := self.node.wall_us() - driver.time_us()):
+                    raise Violation(f"node {self.node.id} dates entries of group {driver.group} {behind_us} µs back")
             before = len(self.hosted.requests)
             self.partitions.look()
             self.groups.settle()

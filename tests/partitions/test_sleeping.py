@@ -52,22 +52,10 @@ def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
     assert seen == {(True, True), (False, False)}
 
 
-def test_the_first_entry_after_a_sleep_has_the_time_of_then() -> None:
-    """Else its rows would expire, and its lease end, with the next entry."""
-    calm, behind_us = cluster(1), []
-    end = calm.loop.now + 60 * SECOND
-    while calm.loop.now < end:
-        calm.loop.step()
-    for node in calm.nodes.values():
-        hosted = node.process.hosted
-        led = [group for group in hosted.requests.keys() - hosted.awake if hosted.leads(group)]
-        behind_us += [node.wall_us() - hosted.requests[group].driver._time_us() for group in led]
-    assert set(behind_us) == {0}
-
-
 def test_a_lease_that_wakes_it_counts_from_then(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Else it would end with the next entry, as would rows that expire."""
     monkeypatch.setattr(cluster_clock, "SLACK_US", 10_000)
     made = make_cluster()
     with marble.connect("grpc://" + ",".join(made.config.endpoints.values()), timeout_s=WAIT_S) as db:
