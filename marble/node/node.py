@@ -40,6 +40,7 @@ from marble.node.pending_requests import PendingRequests
 from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of
 from marble.raft.core import Raft
 from marble.replica.checkpoint import Checkpoints
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.feature_gate import same_marble
 from marble.replica.futures import Committed, Offer, OfferStream, check_proposal, promise
@@ -172,15 +173,8 @@ class Node:
             """For the transport: which directories this node and the others have."""
             self._log = Log.open(files, log_options)
             stack.callback(self._log.close)
-            self._groups = Groups(
-                options.node_id,
-                self._send,
-                options.heartbeat_ticks,
-                options.election_ticks,
-                self._random.randrange(1, 1 << 62),
-                LogLength(self._log, 2 * options.log_bytes_kept, options.changes_bytes_kept),
-                None if options.memory is None else MemtableMemory(options.memory.memtable_bytes),
-            )
+            self._clocks = NodeClocks(options.node_id, self._clock.wall_us, self._now_us)
+            self._groups = self._new_groups()
             closing = threading.Event()
             self._hosted = self._host(closing)
             self._requests = self._hosted.requests
@@ -206,6 +200,19 @@ class Node:
         if make is None or not isinstance(catalog, TableMachine):
             return None
         return PartitionGroups(self._hosted, catalog, make, self.options, self._files, self._log.groups)
+
+    def _new_groups(self) -> Groups:
+        options = self.options
+        return Groups(
+            options.node_id,
+            self._send,
+            options.heartbeat_ticks,
+            options.election_ticks,
+            self._random.randrange(1, 1 << 62),
+            LogLength(self._log, 2 * options.log_bytes_kept, options.changes_bytes_kept),
+            None if options.memory is None else MemtableMemory(options.memory.memtable_bytes),
+            self._clocks,
+        )
 
     def _host(self, closing: threading.Event) -> HostedGroups:
         levels = _levels_of(self._transport)
@@ -266,6 +273,10 @@ class Node:
     def members(self, group: int = GROUP) -> Members:
         """Who takes part in `group`, as of the engine's last turn."""
         return self.requests(group).members
+
+    def time_us(self, group: int = GROUP) -> int:
+        """What time it is by the clocks of the voters of `group`, as this node would date an entry."""
+        return self._clocks.time_us(self.members(group).voters) or self._clocks.own_us
 
     @property
     def is_running(self) -> bool:
@@ -493,6 +504,11 @@ class Node:
         pending = self.requests(group).pending
         self._post(group, lambda: pending.add_applied(future, index, self._clock.monotonic()), future)
         return future
+
+    def catch_up_with_log(self, group: int) -> None:
+        """As `catch_up`, with all entries that are here now, committed or not."""
+        last = self._engine.answer(self.call(lambda raft: raft.last_index, group), self.options.read_timeout_s)
+        self.catch_up(group, last)
 
     def catch_up_all(self) -> None:
         """As `catch_up`, for all groups: what is copied of this node's files then has all that it has answered."""
@@ -749,6 +765,7 @@ class Node:
 
     def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
+        status["time_us"] = driver.time_us()
         status["incarnations"] = self.incarnations.texts(self.options.node_id, map(int, status["nodes"]))
         if brief:
             return status

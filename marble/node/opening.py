@@ -14,6 +14,7 @@ from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import Pace, StateMachine
 from marble.node.options import NodeOptions
 from marble.raft.core import Raft, RaftConfig
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.feature_gate import same_marble
 from marble.replica.lending import Lending
@@ -68,8 +69,7 @@ def open_driver(
     post: Callable[[int, list[Envelope]], bool],
     *,
     random: Random,
-    wall_us: Callable[[], int],
-    monotonic_us: Callable[[], int],
+    clocks: NodeClocks | None,
     pace: Pace | None,
     lend: Callable[[Raft], Lending] | None = None,
     level_of: Callable[[int], int | None] = same_marble,
@@ -131,8 +131,7 @@ def open_driver(
         policy=policy,
         configured=options.endpoints,
         replicated=recovered.endpoints,
-        wall_us=wall_us,
-        monotonic_us=monotonic_us,
+        clocks=clocks,
         pace=pace,
         scrub_ticks=round(options.scrub_interval_s * 1000 / options.tick_ms),
         lending=None if lend is None else lend(raft),

@@ -53,7 +53,7 @@ class MessageKind(enum.IntEnum):
     SNAPSHOT_PIECE = 16
     """That piece; all numbers as in the question. ``reject``: there is no such snapshot any more, or no such file."""
     NODE_BEAT = 17
-    """One for all quiesced groups that the sender leads; ``context`` names this life of the sender."""
+    """One for all quiesced groups that the sender leads; ``context`` names this life of the sender. 0: it only tells its clock."""
     PROPOSAL = 18
     """What the sender wants to have in the log of the group, as the row that it would be. Who does not lead passes it over."""
     CONFIRM = 19

@@ -32,7 +32,7 @@ from marble.model.machine import HealingMachine, Pace, StateMachine
 from marble.raft.core import Raft
 from marble.raft.messages import MembershipProposed, Message, MessageKind, ReadState, RoleChanged
 from marble.raft.terms import VOTE_REQUESTS
-from marble.replica.cluster_clock import ClusterClock
+from marble.replica.cluster_clock import ClusterClock, NodeClocks
 from marble.replica.compactor import Compactor
 from marble.replica.feature_gate import FeatureGate, same_marble
 from marble.replica.jobs import Applied, ApplyJob, Due, FileJob, Log, MachineJob, RebuildJob, RestoreJob, WriteJob
@@ -99,8 +99,8 @@ class Driver:
     configured, replicated
         Where nodes are reached, by their ids: as this node's configuration says, and, which counts more, as the log or a
         snapshot said.
-    wall_us, monotonic_us
-        This node's clocks; what time it is for entries, all clocks together say (`marble.replica.cluster_clock`).
+    clocks
+        Those of all nodes, which together say what time it is for entries. None: it is always 0.
     pace
         Slows down the writing of snapshots and of the machine's files.
     scrub_ticks
@@ -123,8 +123,7 @@ class Driver:
         policy: SnapshotPolicy | None = None,
         configured: Mapping[int, str] | None = None,
         replicated: Mapping[int, str] | None = None,
-        wall_us: Callable[[], int] = lambda: 0,
-        monotonic_us: Callable[[], int] = lambda: 0,
+        clocks: NodeClocks | None = None,
         pace: Pace | None = None,
         scrub_ticks: int = 0,
         lending: Lending | None = None,
@@ -150,7 +149,8 @@ class Driver:
         if self.snapshots is not None:
             self._sender.offer = self.snapshots.offer
         self._log = log
-        self._clock = ClusterClock(raft.id, wall_us, monotonic_us)
+        self._clocks = clocks or NodeClocks(raft.id, int, int)
+        self._clock = ClusterClock(self._clocks)
         self._configured = dict(configured or {})
         self._replicated = dict(replicated or {})
         self._peers: dict[int, str] = {}
@@ -279,7 +279,7 @@ class Driver:
         if message is not None:
             if message.kind in VOTE_REQUESTS and message.sender not in self.raft.members.all:
                 self.strangers.add(message.sender)
-            self._clock.hear(message)
+            self._clocks.hear(message)
             self.raft.step(message)
             refused = message.kind is MessageKind.INSTALL_SNAPSHOT_RESPONSE and message.reject
             leads = self.raft.role is Role.LEADER and message.term == self.raft.term
@@ -377,7 +377,7 @@ class Driver:
                 else each
                 for each in messages
             ]
-        self._sender.post(self._clock.tell(messages))
+        self._sender.post(self._clocks.tell(messages))
 
     def enter(self) -> None:
         """Something is to be given to this driver: see `marble.replica.lending.Lending.enter`."""

@@ -8,8 +8,10 @@ groups that sleep under its lead. When that falls silent for an election timeout
 has forgotten whom it leads), the groups that follow it wake, and count time for themselves again. What is due with their
 files they are told a few at a time.
 Rule 4: nobody answers those beats. So a node that knows no leader of group 0 for long, and may be cut off, wakes what it leads.
+Rule 5: a beat tells its sender's clock. Other nodes get one for that alone, which names no life, and comes so seldom that an older marble
+finds its sender silent all the same.
 
-Pure like the driver: no thread, no clock.
+Pure like the driver: no thread, and no clock of its own.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.terms import VOTE_REQUESTS
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, Log, MachineJob
 from marble.replica.lending import Borrower
@@ -33,6 +36,9 @@ from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Role
 
 J = TypeVar("J")
+
+NO_LIFE: Final = 0
+"""In a beat that stands for no group."""
 
 ASKED_MAX: Final = 256
 """Who asks does so again: what is more than this is passed over."""
@@ -78,6 +84,8 @@ class Groups:
         Keeps their log short. None: it gets as long as their own policies let it.
     memory
         Bounds what their memtables take. None: each is bounded for itself.
+    clocks
+        Those that the drivers share. None: beats tell none.
     """
 
     def __init__(
@@ -89,8 +97,10 @@ class Groups:
         life: int,
         length: LogLength | None = None,
         memory: MemtableMemory | None = None,
+        clocks: NodeClocks | None = None,
     ) -> None:
         self.memory = memory
+        self.clocks = clocks
         self._node_id = node_id
         self._send = send
         self._heartbeat_ticks = heartbeat_ticks
@@ -231,6 +241,9 @@ class Groups:
         self._ticks += 1
         if self._ticks % self._heartbeat_ticks == 0:
             self._send_beats()
+            self._follow_clocks()
+        if self._ticks % (2 * self._election_ticks) == 0:
+            self._tell_clock()
         if self._ticks % (self._heartbeat_ticks * (1 + len(self._drivers) // LOGS_LOOKED_AT)) == 0:
             self.shorten_log()
         for leader in sorted(self._asleep):
@@ -275,6 +288,10 @@ class Groups:
                 self.use(driver.group).raft.report_way_lost(peer)
 
     def _hear(self, beat: Message) -> None:
+        if self.clocks is not None:
+            self.clocks.hear(beat)
+        if beat.context == NO_LIFE:
+            return
         beats = self._beats.setdefault(beat.sender, _PeerHeartbeats())
         reborn = beats.life not in (0, beat.context)
         beats.life, beats.silent_ticks = beat.context, 0
@@ -282,13 +299,30 @@ class Groups:
             self._wake(beat.sender)
 
     def _send_beats(self) -> None:
+        self._beat(self._sleeping_followers(), self._life)
+
+    def _tell_clock(self) -> None:
+        nodes = self._drivers[0].raft.members.all if 0 in self._drivers else ()
+        if self.clocks is not None and self._node_id in nodes:
+            self._beat(sorted({*nodes} - {self._node_id, *self._sleeping_followers()}), NO_LIFE)
+
+    def _follow_clocks(self) -> None:
+        """Who borrows the log of a group that sleeps goes on from the time that he was told last."""
+        if self.clocks is not None and self.clocks.take_step():
+            for group in sorted(self._asleep.get(self._node_id, ())):
+                self.use_alone(group)
+
+    def _beat(self, peers: Iterable[int], life: int) -> None:
+        beats = [Message(MessageKind.NODE_BEAT, self._node_id, peer, 0, context=life) for peer in peers]
+        for beat in beats if self.clocks is None else self.clocks.tell(beats):
+            self.post(beat.to, [Envelope(0, beat)])
+
+    def _sleeping_followers(self) -> list[int]:
         if self._followers is None:
             leading = self._asleep.get(self._node_id, set())
             peers = {peer for group in leading for peer in self._drivers[group].raft.members.all}
             self._followers = sorted(peers - {self._node_id})
-        for peer in self._followers:
-            beat = Message(MessageKind.NODE_BEAT, self._node_id, peer, 0, context=self._life)
-            self._outgoing.setdefault(peer, []).append(Envelope(0, beat))
+        return self._followers
 
     def _wake(self, leader: int) -> None:
         self._followers = None

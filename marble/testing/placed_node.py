@@ -28,6 +28,7 @@ from marble.node.node import GROUP
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import CROWD, PartitionGroups
 from marble.raft.core import Raft
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.futures import Committed, Offer
 from marble.replica.groups import Groups, run_turn
 from marble.replica.identity import bind
@@ -100,9 +101,9 @@ class PlacedProcess:
         if self.log.report.lost_durable_bytes:
             raise Violation(f"node {node.id}: {self.log.report.lost_durable_bytes} bytes that were durable are gone")
         node.life += 1
-        self.groups = Groups(
-            node.id, self._send, 2, 10, node.life, LogLength(self.log, LOG_BYTES_MAX), MemtableMemory(MEMORY_BYTES_MAX)
-        )
+        length, memory = LogLength(self.log, LOG_BYTES_MAX), MemtableMemory(MEMORY_BYTES_MAX)
+        clocks = NodeClocks(node.id, node.wall_us, lambda: loop.now)
+        self.groups = Groups(node.id, self._send, 2, 10, node.life, length, memory, clocks)
         self.offering: set[int] = set()
         self.borrowers: dict[int, SimulatedReplicator] = {}
         self.handover: Handover | None = None

@@ -188,6 +188,8 @@ class Plan:
     it: planted bugs and former faults need the others' histories as they are."""
     row_reads: bool = False
     """A read at such a leader waits only until the writes of its row are applied. Few plans have it, for the same reason."""
+    clock_beats: bool = False
+    """All nodes tell each other their clocks, and not only followers their leaders. One has it."""
     all_calls: bool = False
     """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. One has it."""
     at_leaders: float = 0.5
@@ -424,7 +426,7 @@ SCENARIOS: Final[dict[str, Plan]] = {
         replace(_ONE, name="stopped", clocks=ClockFaults(jumps=0, pauses=0.15, pause_us=6_000 * MILLISECOND)),
         replace(_ONE, name="silent-peer", clocks=ClockFaults(jumps=0, pauses=0.15, pause_us=60_000 * MILLISECOND)),
         replace(_ONE, name="slow-disk", disk=DiskFaults(slow=0.5, slow_us=1_000 * MILLISECOND)),
-        replace(_ONE, name="wrong-clock", clocks=ClockFaults(jumps=0, astray=0.5, pauses=0)),
+        replace(_ONE, name="wrong-clock", clocks=ClockFaults(jumps=0, astray=0.5, pauses=0), clock_beats=True),
         # A real node waits while its disk is full. Here nothing can wait: the node ends, and somebody starts it again when there is room.
         replace(_ONE, name="full-disk", disk=DiskFaults(slow=0, full=0.1)),
     )

@@ -24,6 +24,7 @@ from marble.lsm import payload
 from marble.model.features import GATED, LEVEL_OF, FeatureLevel
 from marble.model.machine import FeatureMachine
 from marble.raft.core import Raft
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed, PendingFutures, promise
 from marble.replica.groups import Groups, Write, sync
@@ -107,6 +108,7 @@ class SimulatedProcess:
         self._kernel = kernel
         self._borrowers: dict[int, SimulatedReplicator] = {}
         plan = context.plan
+        self._clocks = NodeClocks(number, clock.wall_us, clock.monotonic_us)
         self._groups = Groups(
             number,
             self._send,
@@ -115,6 +117,7 @@ class SimulatedProcess:
             life + 1,
             LogLength(log, LOG_BYTES_MAX),
             MemtableMemory(MEMORY_BYTES_MAX),
+            self._clocks if plan.clock_beats else None,
         )
         self._unsynced: list[Write] = []
         self._purge = False
@@ -161,8 +164,7 @@ class SimulatedProcess:
                 patience_ticks=plan.election_ticks,
             ),
             replicated=recovered.endpoints,
-            wall_us=self.clock.wall_us,
-            monotonic_us=self.clock.monotonic_us,
+            clocks=self._clocks,
             pace=None if plan.tables is None else lambda nbytes: self.tables.meanwhile(self.replicas[group]),
             lending=None
             if borrower is None

@@ -20,6 +20,7 @@ from marble.lsm.machine import TableMachine
 from marble.raft.config import RaftConfig
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
+from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.groups import Groups, run_turn
 from marble.replica.log_length import LogLength
@@ -95,7 +96,7 @@ class Peer:
                     policy=self._policy,
                     configured={self.id: f"host{self.id}:1"},
                     replicated=recovered.endpoints,
-                    wall_us=lambda: 7,
+                    clocks=NodeClocks(self.id, lambda: 7, int),
                 )
             )
         self.turn()

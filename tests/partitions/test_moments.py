@@ -102,7 +102,7 @@ def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monk
 
     def tell(self: LocalBackend) -> dict[str, Any]:
         said = status(self)
-        times.append(said["wall_us"])
+        times.append(said["time_us"])
         return said
 
     def view_moment(self: LocalBackend, table: TableInfo, time_us: int) -> TableView:

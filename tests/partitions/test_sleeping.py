@@ -47,8 +47,11 @@ def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
         wait(0.1)
         nodes = {node.id: node.process.hosted for node in calm.nodes.values()}
         woken = [(id_, group) for id_, node in nodes.items() for group in node.awake if group and node.leads(group)]
+        cores = [nodes[id_].core(group) for id_, group in woken]
+        # None sleeps while a follower lacks entries.
+        level = [raft for raft in cores if all(each.match_index == raft.last_index for each in raft.progress.values())]
         wait(1)
-        seen |= {(id_ % 2 == 0, nodes[id_].core(group).quiesced) for id_, group in woken}
+        seen |= {(raft.id % 2 == 0, raft.quiesced) for raft in level}
     assert seen == {(True, True), (False, False)}
 
 

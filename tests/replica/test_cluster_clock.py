@@ -12,7 +12,7 @@ import pytest
 from server.cluster import Cluster
 
 from marble.raft.messages import Message, MessageKind
-from marble.replica.cluster_clock import SLACK_US, ClusterClock
+from marble.replica.cluster_clock import SLACK_US, ClusterClock, NodeClocks
 
 SECOND, YEAR = 1_000_000, 365 * 24 * 3600 * 1_000_000
 TIMED = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us"))])
@@ -21,10 +21,10 @@ NOW = 1_800_000_000 * SECOND
 
 def clock(own: int, *others: int, passed: Sequence[int] = ()) -> ClusterClock:
     """Node 1's, which has heard from nodes 2 and up. `passed`: the times that it has waited, to be added to."""
-    made = ClusterClock(1, lambda: own, lambda: sum(passed))
+    made = NodeClocks(1, lambda: own, lambda: sum(passed))
     for node, wall_us in enumerate(others, start=2):
         made.hear(Message(MessageKind.HEARTBEAT_RESPONSE, node, 1, 1, log_index=wall_us))
-    return made
+    return ClusterClock(made)
 
 
 @pytest.mark.parametrize("off", [YEAR, -YEAR])
@@ -45,7 +45,7 @@ def test_a_process_that_stood_still_counts_no_time_twice() -> None:
     made = clock(NOW + YEAR, NOW, NOW, passed=passed)
     passed.append(3600 * SECOND)
     for node in (2, 3):
-        made.hear(Message(MessageKind.HEARTBEAT_RESPONSE, node, 1, 1, log_index=NOW + 3600 * SECOND))
+        made._clocks.hear(Message(MessageKind.HEARTBEAT_RESPONSE, node, 1, 1, log_index=NOW + 3600 * SECOND))
     assert made.time_us((1, 2, 3)) == NOW + 3600 * SECOND + SLACK_US
 
 
@@ -84,7 +84,7 @@ def test_rows_live_on_while_the_leader_s_clock_is_a_year_ahead(tmp_path: Path) -
     with cluster.servers[leader].database as db:
         table = db.create_table("t", TIMED, ["id"], ttl=timedelta(hours=1), ttl_column="at", ttl_stamped=True)
         table.write(pa.table({"id": [1]}))
-        own = next(iter(node._groups))._clock  # Not by `use`, which is the engine thread's.
+        own = node._clocks
         before = own._wall_us
         own._wall_us = lambda: before() + YEAR
         table.write(pa.table({"id": [2]}))
@@ -93,3 +93,9 @@ def test_rows_live_on_while_the_leader_s_clock_is_a_year_ahead(tmp_path: Path) -
         table.write(pa.table({"id": [3]}))
         assert table.scan(["id"]).to_table()["id"].to_pylist() == [1, 2, 3]
     cluster.stop()
+
+
+def test_a_beat_without_a_clock_leaves_what_is_known_of_an_older_node() -> None:
+    made = clock(NOW + YEAR, NOW, NOW)
+    made._clocks.hear(Message(MessageKind.NODE_BEAT, 2, 1, 0, context=7))
+    assert made.time_us((1, 2, 3)) == NOW + SLACK_US
