@@ -32,6 +32,10 @@ from marble.types import SnapshotMeta
 GARBAGE_TICKS: Final = 20
 """How often it is looked how much old snapshots keep, and a refused snapshot made anew at most."""
 
+RETRY_TICKS: Final = 100
+RETRY_TICKS_MAX: Final = 6400
+"""What the disk has refused is tried again after so long, also if nobody writes; after twice as long each time."""
+
 
 class Snapshots:
     """Owned by the driver of the group, and its thread.
@@ -102,6 +106,8 @@ class Snapshots:
         self._install: Message | None = None
         self._restore: tuple[int, RestoreJob] | None = None
         self._garbage_ticks = 0
+        self._retry_ticks = self._retry_wait = 0
+        """How long the last wait after a failure of the disk was, and what is left of it; 0 if all is well."""
         self._refused_ticks = 0
         """How long ago a peer refused what it was offered, counted down."""
 
@@ -216,6 +222,10 @@ class Snapshots:
         """`job` has run."""
         check(job is self._out, "a job on snapshots finished that is not out")
         self._out = None
+        if isinstance(job, CollectJob | WriteJob) and isinstance(job.error, OSError):
+            self._retry_wait = self._retry_ticks = min(max(RETRY_TICKS, 2 * self._retry_ticks), RETRY_TICKS_MAX)
+        elif isinstance(job, CollectJob):
+            self._retry_wait = self._retry_ticks = 0
         if isinstance(job, CollectJob):
             return
         if isinstance(job, WriteJob):
@@ -375,6 +385,10 @@ class Snapshots:
 
     def age(self, ticks: int) -> None:
         """That part of `tick` which concerns no peer."""
+        if self._retry_wait:
+            self._retry_wait = max(0, self._retry_wait - ticks)
+            if not self._retry_wait:
+                self.want(renew=True)  # Files are removed behind a snapshot.
         self._refused_ticks = max(0, self._refused_ticks - ticks)
         if not self._refused_ticks:
             self.renewing = False

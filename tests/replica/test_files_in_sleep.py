@@ -12,7 +12,7 @@ from replica.test_healing import stored
 from marble.replica.compactor import REST_TICKS, SCRUBS_MIN, Compactor
 from marble.replica.groups import Groups
 from marble.replica.jobs import CompactJob, ScrubJob
-from marble.replica.snapshots import GARBAGE_TICKS
+from marble.replica.snapshots import GARBAGE_TICKS, RETRY_TICKS
 
 QUIESCE_TICKS = 6
 
@@ -49,10 +49,31 @@ def sleep(ring: Ring, ticks: int) -> list[CompactJob]:
     return done
 
 
-def test_a_compaction_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, "no space is left")
+def full(*_: object, **__: object) -> None:
+    raise OSError(errno.ENOSPC, "no space is left")
 
+
+@pytest.mark.parametrize("refused", ["write", "collect"])
+def test_a_snapshot_or_a_removal_that_failed_is_tried_again_ever_more_seldom(
+    monkeypatch: pytest.MonkeyPatch, refused: str
+) -> None:
+    ring, tried = with_files(), []
+    before = set(ring[1].files.list("tables"))
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            ring[1].stores[0] if refused == "write" else ring[1].machines[0],
+            refused,
+            lambda *_, **__: full(tried.append(1)),
+        )
+        ring[1].driver.request_snapshot()
+        sleep(ring, 5 * RETRY_TICKS)
+    assert len(tried) == 3
+    sleep(ring, 4 * RETRY_TICKS)
+    assert ring[1].raft.snapshot.index == ring[1].raft.applied_index
+    assert len(before & set(ring[1].files.list("tables"))) < len(before) / 2
+
+
+def test_a_compaction_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     ring = with_files()
     with monkeypatch.context() as patch:
         patch.setattr(ring[1].machines[0], "compact", full)

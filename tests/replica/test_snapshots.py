@@ -352,10 +352,10 @@ def test_a_snapshot_on_request_is_taken_at_once() -> None:
 
 def test_a_full_disk_gives_no_snapshot_and_does_no_harm() -> None:
     ring = ring_with_rows(10)
-    driver = ring[1].driver
-    store = ring[1].stores[0]
+    store, tried = ring[1].stores[0], []
 
     def full(*arguments: object, **options: object) -> None:
+        tried.append(arguments)
         raise OSError(28, "No space left on device")
 
     store.write = full
@@ -363,7 +363,7 @@ def test_a_full_disk_gives_no_snapshot_and_does_no_harm() -> None:
         ring[1].propose(write(key))
         ring.settle()
     assert ring[1].raft.snapshot is None
-    assert any(isinstance(each, OSError) for each in [*driver.take_outcome().snapshots, OSError()])
+    assert tried
     del store.write
     ring.write(20, first=25)
     assert ring[1].raft.snapshot is not None
