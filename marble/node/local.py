@@ -47,7 +47,7 @@ from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.node.changes import LocalChanges
-from marble.node.completeness import partitions_here
+from marble.node.checkpointing import place_whole
 from marble.node.held_reads import at_moment, read_settled
 from marble.node.leases import wait_until_free
 from marble.node.local_writes import LocalWriter
@@ -406,7 +406,7 @@ class LocalBackend:
         self._confirm_lead()
         moment = self.machine.moments.wait_for(time_us)
         deadline = time.monotonic() + MOMENT_TIMEOUT_S
-        wait_s = max(0.0, time_us / 1e6 - time.time())
+        wait_s = max(0, time_us - self.node.time_us(self.group)) / 1e6
         while time.monotonic() + wait_s < deadline:
             with contextlib.suppress(TimeoutError):
                 moment.state.exception(wait_s)
@@ -421,7 +421,7 @@ class LocalBackend:
     def announce_moment(self, table: str, time_us: int) -> bool:
         """Let `view_moment` find that state, of all tables here, also when it is over. At the leader; raises as that."""
         self._confirm_lead()
-        if time_us / 1e6 > time.time() + MOMENT_TIMEOUT_S:
+        if time_us - self.node.time_us(self.group) > MOMENT_TIMEOUT_S * 1e6:
             raise self._clock_is_behind()
         self.machine.moments.announce(time_us)
         return True
@@ -475,15 +475,15 @@ class LocalBackend:
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         self._check_open()
-        if self.node.options.cluster_id != EMBEDDED:
-            try:
-                self.confirm_all()
-            except UnavailableError as error:
-                raise UnavailableError(
-                    f"this node may lack acknowledged writes ({error}): retry; RaftServer.checkpoint copies what it has"
-                ) from error
-        self.node.catch_up_all()
-        return self.node.checkpoints.place(path)
+        if self.node.options.cluster_id == EMBEDDED:
+            self.node.catch_up_all()
+            return self.node.checkpoints.place(path)
+        try:
+            return place_whole(self.node, self.machine, self.confirm, path)
+        except UnavailableError as error:
+            raise UnavailableError(
+                f"this node may lack what was acknowledged ({error}): retry; RaftServer.checkpoint copies what it has"
+            ) from error
 
     def close(self) -> None:
         self._closed = True
@@ -551,12 +551,6 @@ class LocalBackend:
         group = self.group if group is None else group
         if index := self._read_index(group):
             self.node.catch_up(group, index)
-
-    def confirm_all(self) -> None:
-        """As `confirm`, of all partitions, too. Raises as `partitions_here`."""
-        self.confirm()
-        for group in partitions_here(self.node, self.machine.tables()):
-            self.confirm(group)
 
     def _read_index(self, group: int) -> int:
         """The entry that must be applied for that."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from marble.errors import CorruptionError, UsageError
@@ -172,10 +172,10 @@ class Checkpoints:
                 self._files.rename(fresh, LAST_BACKUP_FILE)
                 self.last_backup_us = made_us
 
-    def place(self, target: str | os.PathLike[str]) -> int:
+    def place(self, target: str | os.PathLike[str], check: Callable[[], None] = lambda: None) -> int:
         """Make a checkpoint in a new directory on the file system of the data directory; returns the bytes in it.
 
-        Raises UsageError if it cannot be there, and as `write_checkpoint`.
+        Raises UsageError if it cannot be there, as `write_checkpoint`, and what `check` does, which comes when all is copied.
         """
         if not isinstance(self._files, SystemFiles):
             raise UsageError("a database in memory has no files that could be linked: write a scan into another one")
@@ -184,6 +184,7 @@ class Checkpoints:
         with self._lock:
             name, listed = self._write()
             try:
+                check()
                 self._files.move_out(f"{CHECKPOINTS}/{name}", target)
             except BaseException:
                 self._files.remove_tree(f"{CHECKPOINTS}/{name}")

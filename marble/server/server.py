@@ -32,7 +32,7 @@ from marble.database import Database
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.node.completeness import partitions_here
+from marble.node.checkpointing import place_as_it_is, place_whole
 from marble.node.local import LocalBackend
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
@@ -480,11 +480,10 @@ class RaftServer:
         of it. Raises UsageError if it exists or cannot be made, or if other nodes have partitions that this one does not hold.
         """
         node = self._started("checkpoint").node
-        with contextlib.suppress(UnavailableError):
-            self.backend.confirm_all()
-        partitions_here(node, self._machine.tables())
-        node.catch_up_all()
-        return node.checkpoints.place(path)
+        try:
+            return place_whole(node, self._machine, self.backend.confirm, path)
+        except UnavailableError:
+            return place_as_it_is(node, self._machine, path)
 
     # -- watching it -------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,10 @@ import marble
 from marble.config import SqlConfig
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION, ChangesRequest
+from marble.model.partitioning import Division
+from marble.model.table_options import TableOptions
 from marble.node import engine
+from marble.replica import checkpoint
 from marble.transport.wire.changes import encode_changes_ticket
 
 SCHEMA = pa.schema([("id", pa.int64()), ("left", pa.string()), ("right", pa.string())])
@@ -245,3 +248,24 @@ def test_without_a_majority_only_the_server_makes_a_checkpoint_of_what_it_has(
     server.checkpoint(tmp_path / "copy")
     with marble.open(tmp_path / "copy") as copy:
         assert copy.table("pairs").get(1) == ROW
+
+
+def test_a_checkpoint_has_the_partitions_of_a_table_that_comes_about_while_it_is_made(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster()
+    server, write, copies = cluster.servers[cluster.follower()], checkpoint.write_checkpoint, []
+    leader, division = cluster.servers[cluster.leader()].backend, Division(2, ("id",), 3)
+
+    def write_late(*arguments: Any) -> Any:
+        if not copies:
+            leader.create_partitioned("pairs", SCHEMA, ["id"], TableOptions(), division)
+            server.backend.confirm()
+        copies.append(arguments)
+        return write(*arguments)
+
+    monkeypatch.setattr(checkpoint, "write_checkpoint", write_late)
+    server.database.checkpoint(tmp_path / "copy")
+    assert len(copies) == 2
+    with marble.open(tmp_path / "copy") as copy:
+        assert copy.table("pairs").count_rows() == 0
