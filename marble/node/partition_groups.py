@@ -80,6 +80,10 @@ SILENT_TICKS: Final = 30
 LAG_MAX: Final = 1000
 """Who lacks no more entries than this may get a vote."""
 
+NEAR_ENTRIES: Final = 1000
+NEAR_BYTES: Final = 4 << 20
+"""Who lacks no more than this may get the lead."""
+
 DECIDE_TIMEOUT_S: Final = 30.0
 """How long a proposal may stay undecided: as long as a client tries to have it carried out."""
 
@@ -707,7 +711,7 @@ def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
 
 
 def _hand_over(host: GroupHost, group: int, *to: int) -> None:
-    """Let one of these nodes lead, if it could at once: whoever was away has lost what it led."""
+    """Let one of these nodes lead, if it could in a moment: whoever was away has lost what it led."""
     raft = host.core(group)
     if host.lacks_space and raft.commit_index < raft.last_index:
         return  # A majority may be unable to write its votes.
@@ -715,9 +719,18 @@ def _hand_over(host: GroupHost, group: int, *to: int) -> None:
         progress = raft.progress.get(node)
         if progress is None or node not in raft.voters:
             continue
-        if progress.recent_active and progress.match_index == raft.last_index:
+        if progress.recent_active and _is_near(raft, progress.match_index):
             host.use(group).transfer_leadership(node)
             return
+
+
+def _is_near(raft: Raft, match_index: int) -> bool:
+    """Whether a follower has the rest in a moment, for which writes wait. While they go on, a slower one never has all."""
+    first = match_index + 1
+    if first > raft.last_index:
+        return True
+    lacks_few = first >= max(raft.log.first_index, raft.last_index - NEAR_ENTRIES)
+    return lacks_few and raft.log.bytes(first, raft.last_index + 1) <= NEAR_BYTES
 
 
 def remove_files(files: Files, group: int, *directories: str) -> None:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from calm_cluster import cluster
 
+from marble._core.entry_batch import Proposal
+from marble.lsm.payload import encode_command
 from marble.node.node import GROUP
+from marble.replica.futures import promise
 from marble.testing.loop import SECOND
-from marble.types import Role
+from marble.types import EntryKind, Role
 
 GAP_US = SECOND // 10
 """For how long a group may have nobody who takes writes, on simulated time. Elections begin after a second."""
@@ -49,3 +52,26 @@ def test_all_may_stop_at_once() -> None:
         calm.loop.step()
     assert calm.loop.now - before < SECOND
     calm.until("all are back", 2 * len(calm.nodes))
+
+
+def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_though_that_is_slow() -> None:
+    calm = cluster(1)
+    process = next(iter(calm.nodes.values())).process
+    group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
+    planned, other = place.voters[:2]
+    calm.loop.after(0, lambda: calm.leader(group).hosted.use(group).transfer_leadership(other))
+    deliver, end = calm._deliver, calm.loop.now + 30 * SECOND
+
+    def trickle() -> None:
+        if (leader := calm.leader(group)) is not None:
+            leader.write(group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+        calm.loop.after(20_000, trickle)
+
+    calm._deliver = lambda to, envelopes: calm.loop.after(50_000 * (to == planned), deliver, to, envelopes)
+    calm.loop.after(500_000, trickle)
+    leaders = []
+    while leaders[-2:] != [other, planned]:
+        assert calm.loop.now < end, leaders
+        calm.loop.step()
+        if (leader := calm.leader(group)) is not None and leaders[-1:] != [leader.node.id]:
+            leaders.append(leader.node.id)
