@@ -75,6 +75,8 @@ class RemoteChanges:
         Up to which entry the node at an endpoint has applied, at least.
     seek
         Lets `tracker` know who leads, if that can be found out within so many seconds.
+    check_end
+        Raises if the client was closed for a reason that is not to look like the end of the changes.
     """
 
     def __init__(
@@ -88,6 +90,7 @@ class RemoteChanges:
         wait: Wait = lambda _: None,
         applied: Callable[[str], int] = lambda _: 0,
         seek: Callable[[float], None] = lambda _: None,
+        check_end: Callable[[], None] = lambda: None,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -103,6 +106,7 @@ class RemoteChanges:
         self._tracker = tracker or EndpointTracker(())
         self._applied = applied
         self._seek = seek
+        self._check_end = check_end
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
@@ -180,7 +184,7 @@ class RemoteChanges:
                 return None
             except (MarbleError, *STREAM_ERRORS) as failure:
                 if self._closed.is_set() or self._client_closed.is_set():
-                    return None
+                    break
                 try:
                     self._lose(from_flight_error(failure))
                 except MarbleError:
@@ -191,7 +195,10 @@ class RemoteChanges:
             self.index, self._backoff = step.index, None
             self._waits()  # Now: nobody may ask for the next step for long.
             return step
+        was_open = not self._closed.is_set()
         self.close()
+        if was_open:
+            self._check_end()
         return None
 
     def _waits(self) -> bool:

@@ -195,6 +195,8 @@ class RemoteBackend:
         self._nodes_known: tuple[Mapping[str, str], float] = {}, 0.0
         self._catalog_known: tuple[object, list[TableInfo]] = None, []
         """The last list of all tables, with its mark: each statement of SQL and each transaction of a task asks."""
+        self._dropped: str | None = None
+        """Of a partition: the table with which it ends."""
         self._catalog_decoder = CatalogDecoder()
         self._shapes: dict[int, tuple[TableInfo, Sequence[IndexShape]]] = {}
         self._refreshed = self._sought = -REFRESH_S
@@ -500,6 +502,8 @@ class RemoteBackend:
             return bool(as_object(self._leader_client.change("index_table", body))["changed"])
 
     def drop_table(self, table: TableInfo) -> int:
+        if self._group:
+            self._dropped = table.name
         return int(as_object(self._leader_client.change("drop_table", encode_json({"name": table.name})))["index"])
 
     @in_time
@@ -862,7 +866,12 @@ class RemoteBackend:
             wait,
             self._applied,
             self._seek_now_and_then,
+            self._check_not_dropped,
         )
+
+    def _check_not_dropped(self) -> None:
+        if self._dropped is not None:
+            raise table_dropped(self._dropped)
 
     def _seek_now_and_then(self, timeout_s: float) -> None:
         """Ask who leads, unless somebody has just done so: hundreds may want to know."""

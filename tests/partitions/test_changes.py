@@ -276,3 +276,12 @@ def test_the_changes_of_a_table_are_not_asked_of_who_has_none_of_its_rows(make_c
     cluster.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=2).write(rows(0, 4))
     with pytest.raises(flight.FlightError, match="has 2 partitions"):
         cluster.get(1, json.dumps({"changes": ["t"], "since": 0, "timeout_ms": 0}).encode())
+
+
+def test_following_ends_in_an_error_when_the_same_client_drops_the_table(make_cluster: Callable[..., Cluster]) -> None:
+    with marble.connect("grpc://" + ",".join(make_cluster().config.endpoints.values())) as db:
+        table = db.create_table("orders", SCHEMA, ["id"], partitions=PARTITIONS)
+        with table.changes() as changes:
+            db.drop_table("orders")
+            with pytest.raises(UsageError, match="dropped"):
+                list(changes)
