@@ -771,7 +771,7 @@ class Table:
         until
             End with this entry; or with a snapshot, which is of the present.
         timeout_s
-            After so many seconds, end with the changes that there are then. 0: those that there are now.
+            After so many seconds, end with the changes that there are then, which a majority must confirm. 0: those that there are now.
         snapshot
             Where `since` is None, or older than what the log keeps, begin with the rows that the table has: a ``delete_range`` of
             everything, then a ``write`` for each row, all with the index of that state. Of merged columns these are the results.

@@ -222,11 +222,11 @@ class Snapshots:
         """`job` has run."""
         check(job is self._out, "a job on snapshots finished that is not out")
         self._out = None
-        if isinstance(job, CollectJob | WriteJob) and isinstance(job.error, OSError):
+        if isinstance(job, CollectJob | WriteJob) and isinstance(job.error, OSError) and not self._retry_wait:
             self._retry_wait = self._retry_ticks = min(max(RETRY_TICKS, 2 * self._retry_ticks), RETRY_TICKS_MAX)
-        elif isinstance(job, CollectJob):
-            self._retry_wait = self._retry_ticks = 0
         if isinstance(job, CollectJob):
+            if job.error is None:
+                self._retry_wait = self._retry_ticks = 0
             return
         if isinstance(job, WriteJob):
             updates, self._update = job is self._update, None

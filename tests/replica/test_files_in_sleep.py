@@ -65,9 +65,12 @@ def test_a_snapshot_or_a_removal_that_failed_is_tried_again_ever_more_seldom(
             refused,
             lambda *_, **__: full(tried.append(1)),
         )
-        ring[1].driver.request_snapshot()
+        for _ in range(5):  # What is asked for meanwhile makes no wait longer.
+            ring[1].driver.snapshots.want(renew=True)
+            sleep(ring, 1)
+        tried.clear()
         sleep(ring, 5 * RETRY_TICKS)
-    assert len(tried) == 3
+    assert len(tried) == 2
     sleep(ring, 4 * RETRY_TICKS)
     assert ring[1].raft.snapshot.index == ring[1].raft.applied_index
     assert len(before & set(ring[1].files.list("tables"))) < len(before) / 2

@@ -7,6 +7,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from marble.model.partitioning import Division
 from marble.model.table_options import TableOptions
 from marble.node import engine
 from marble.replica import checkpoint
+from marble.runtime.settling import is_calling_back
 from marble.transport.wire.changes import encode_changes_ticket
 
 SCHEMA = pa.schema([("id", pa.int64()), ("left", pa.string()), ("right", pa.string())])
@@ -269,3 +271,25 @@ def test_a_checkpoint_has_the_partitions_of_a_table_that_comes_about_while_it_is
     assert len(copies) == 2
     with marble.open(tmp_path / "copy") as copy:
         assert copy.table("pairs").count_rows() == 0
+
+
+@pytest.mark.parametrize("by", ["database", "server"])
+def test_a_callback_of_a_write_makes_a_checkpoint_without_waiting_for_its_own_thread(
+    shared: Cluster, old: marble.Table, tmp_path: Path, by: str
+) -> None:
+    server, made = shared.servers[shared.leader()], Future()
+    table, source = server.database.table(old.name), server.database if by == "database" else server
+
+    def make(_: object) -> None:
+        try:
+            made.set_result(is_calling_back() and source.checkpoint(tmp_path / "copy"))
+        except marble.MarbleError as error:
+            made.set_exception(error)
+
+    while True:  # One that has ended before calls back on this thread.
+        table.write_async(ROW).add_done_callback(make)
+        if made.result(WAIT_S):
+            break
+        made = Future()
+    with marble.open(tmp_path / "copy") as copy:
+        assert copy.table(old.name).get(1) == ROW
