@@ -78,11 +78,10 @@ SILENT_TICKS: Final = 30
 """Who has not been heard for so long has stopped, or is away."""
 
 LAG_MAX: Final = 1000
-"""Who lacks no more entries than this may get a vote."""
+"""Who lacks no more entries than this may get a vote, or the lead."""
 
-NEAR_ENTRIES: Final = 1000
-NEAR_BYTES: Final = 4 << 20
-"""Who lacks no more than this may get the lead."""
+LAG_BYTES_MAX: Final = 4 << 20
+"""Of those that who gets the lead may lack."""
 
 DECIDE_TIMEOUT_S: Final = 30.0
 """How long a proposal may stay undecided: as long as a client tries to have it carried out."""
@@ -268,6 +267,9 @@ class PartitionGroups:
         """Groups that were let sleep early, perhaps between two looks at those that are awake."""
         self._silent: dict[tuple[int, int], int] = {}
         """Group and node of members that are to go, and for how many ticks nothing was heard of them."""
+        self._matched: dict[tuple[int, int], int] = {}
+        self._matched_before: dict[tuple[int, int], int] = {}
+        """Group and node of members that are to lead, and up to which entry they had the log in this tick, and in the last one."""
         self._planned: object = None
         """For which tables and nodes there was nothing to move."""
         self._promises = FloatPromises(host, options.tick_ms)
@@ -411,6 +413,7 @@ class PartitionGroups:
         if self._restless or self._changing:
             self._changing = {group: future for group, future in self._changing.items() if not future.done()}
         were_leaving, self._leaving = self._leaving, set()
+        self._matched_before, self._matched = self._matched, {}
         for group in sorted(self._restless & self._running.keys() - self._ended.keys()):
             followed = self._follow(group)
             if self._care(group, self._places[group].voters) and followed:
@@ -588,7 +591,7 @@ class PartitionGroups:
             return False
         if not here:
             # It hears no more of what is to be. The others do, and will remove it here, too.
-            _hand_over(self._host, group, *(node for node in raft.voters if node != raft.id))
+            self._hand_over(group, *(node for node in raft.voters if node != raft.id))
             return False
         strangers = self._host.take_strangers(group) - set(members.all)
         if strangers:
@@ -599,7 +602,7 @@ class PartitionGroups:
             if voters[0] == raft.id or (raft.quiesced and giver in (NO_NODE, raft.id)):
                 return True
             if self._ticks - since >= KEEP_TICKS:
-                _hand_over(self._host, group, *(node for node in (voters[0], giver) if node != raft.id))
+                self._hand_over(group, *(node for node in (voters[0], giver) if node != raft.id))
             return False
         if raft.quiesced:
             self._host.use(group).wake()  # Nobody who sleeps is known to be there.
@@ -608,8 +611,24 @@ class PartitionGroups:
         if changes:
             self._change(group, changes)
         elif raft.id not in voters and not set(voters) - set(members.voters):
-            _hand_over(self._host, group, *voters)
+            self._hand_over(group, *voters)
         return False
+
+    def _hand_over(self, group: int, *to: int) -> None:
+        """Let one of these nodes lead, if it could in a moment: whoever was away has lost what it led. To be asked with each tick."""
+        raft = self._host.core(group)
+        if self._host.lacks_space and raft.commit_index < raft.last_index:
+            return  # A majority may be unable to write its votes.
+        for node in to:
+            progress = raft.progress.get(node)
+            if progress is None or node not in raft.voters or not progress.recent_active:
+                continue
+            match_index = self._matched[group, node] = progress.match_index
+            # While writes go on, a slower node never has all. They wait for it from here on, so it must be seen to get on.
+            gets_on = match_index > self._matched_before.get((group, node), match_index)
+            if match_index == raft.last_index or (gets_on and _lacks_little(raft, match_index)):
+                self._host.use(group).transfer_leadership(node)
+                return
 
     def _giver(self, group: int) -> int:
         """Who leads the partition that gives a part of its keys to this one, if one does: while the first of their nodes is away, it is to
@@ -710,27 +729,9 @@ def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
     return CAMPAIGN_TICKS * (nodes * ((1 << attempt) - 1) + place * (1 << attempt))
 
 
-def _hand_over(host: GroupHost, group: int, *to: int) -> None:
-    """Let one of these nodes lead, if it could in a moment: whoever was away has lost what it led."""
-    raft = host.core(group)
-    if host.lacks_space and raft.commit_index < raft.last_index:
-        return  # A majority may be unable to write its votes.
-    for node in to:
-        progress = raft.progress.get(node)
-        if progress is None or node not in raft.voters:
-            continue
-        if progress.recent_active and _is_near(raft, progress.match_index):
-            host.use(group).transfer_leadership(node)
-            return
-
-
-def _is_near(raft: Raft, match_index: int) -> bool:
-    """Whether a follower has the rest in a moment, for which writes wait. While they go on, a slower one never has all."""
-    first = match_index + 1
-    if first > raft.last_index:
-        return True
-    lacks_few = first >= max(raft.log.first_index, raft.last_index - NEAR_ENTRIES)
-    return lacks_few and raft.log.bytes(first, raft.last_index + 1) <= NEAR_BYTES
+def _lacks_little(raft: Raft, match_index: int) -> bool:
+    first, end = match_index + 1, raft.last_index + 1
+    return first >= max(raft.log.first_index, end - LAG_MAX) and raft.log.bytes(first, end) <= LAG_BYTES_MAX
 
 
 def remove_files(files: Files, group: int, *directories: str) -> None:

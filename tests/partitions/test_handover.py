@@ -10,7 +10,8 @@ from marble.lsm.payload import encode_command
 from marble.node.node import GROUP
 from marble.replica.futures import promise
 from marble.testing.loop import SECOND
-from marble.types import EntryKind, Role
+from marble.transport.wire.codec import Envelope
+from marble.types import NO_NODE, EntryKind, Role
 
 GAP_US = SECOND // 10
 """For how long a group may have nobody who takes writes, on simulated time. Elections begin after a second."""
@@ -54,24 +55,32 @@ def test_all_may_stop_at_once() -> None:
     calm.until("all are back", 2 * len(calm.nodes))
 
 
-def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_though_that_is_slow() -> None:
+@pytest.mark.parametrize("planned_is", ["slow", "stuck"])
+def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_if_that_gets_on(planned_is: str) -> None:
     calm = cluster(1)
     process = next(iter(calm.nodes.values())).process
     group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
     planned, other = place.voters[:2]
-    calm.loop.after(0, lambda: calm.leader(group).hosted.use(group).transfer_leadership(other))
-    deliver, end = calm._deliver, calm.loop.now + 30 * SECOND
+    deliver, end = calm._deliver, calm.loop.now + 20 * SECOND
+
+    def hinder(to: int, envelopes: list[Envelope]) -> None:
+        if to == planned and planned_is == "stuck":  # As with a disk that hangs: it answers heartbeats.
+            envelopes = [each for each in envelopes if each.group != group or each.batch is None]
+        calm.loop.after(50_000 * (to == planned), deliver, to, envelopes)
 
     def trickle() -> None:
         if (leader := calm.leader(group)) is not None:
             leader.write(group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
-        calm.loop.after(20_000, trickle)
+        calm.loop.after(25_000 if planned_is == "slow" else 2 * SECOND, trickle)  # Its lag stays small.
 
-    calm._deliver = lambda to, envelopes: calm.loop.after(50_000 * (to == planned), deliver, to, envelopes)
+    calm._deliver = hinder
+    calm.loop.after(0, lambda: calm.leader(group).hosted.use(group).transfer_leadership(other))
     calm.loop.after(500_000, trickle)
-    leaders = []
-    while leaders[-2:] != [other, planned]:
-        assert calm.loop.now < end, leaders
+    states = set()
+    while calm.loop.now < end:
         calm.loop.step()
-        if (leader := calm.leader(group)) is not None and leaders[-1:] != [leader.node.id]:
-            leaders.append(leader.node.id)
+        if (leader := calm.leader(group)) is not None:
+            states.add((leader.node.id, leader.hosted.core(group).transferee))
+    assert (other, NO_NODE) in states
+    assert ((other, planned) in states) == (planned_is == "slow"), "writes wait for it"
+    assert calm.leader(group).node.id == (planned if planned_is == "slow" else other)
