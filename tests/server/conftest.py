@@ -55,6 +55,7 @@ def make_mixed_cluster(
             cluster.start_node(node)
         if cluster.leader() == 3:
             cluster.servers[3].transfer_leadership(1)
+        cluster.await_level(3)
         return cluster
 
     return make

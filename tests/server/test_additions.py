@@ -290,5 +290,6 @@ def test_additions_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Cal
         assert db.sql("update stock set count = count - 1 where item = 'pen'")["index"][0].as_py()
         cluster.stop_node(3)
         cluster.start_node(3)
+        cluster.await_level(3)
         take(db, "pen")
         assert table.get("pen")["count"] == 7
