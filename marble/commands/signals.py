@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import sys
 import threading
 import weakref
 from collections.abc import Iterator
@@ -34,7 +35,11 @@ def signals_raise() -> Iterator[None]:
 
     What a handler raises within a finalizer, or within some native code, is dropped. Then the signal comes again.
     """
-    ended, main = Event(), threading.get_ident()
+    ended, main, complain = Event(), threading.get_ident(), sys.unraisablehook
+
+    def complain_of_others(dropped: sys.UnraisableHookArgs) -> None:
+        if not isinstance(dropped.exc_value, Stopped | _Interrupted):
+            complain(dropped)
 
     def repeat(number: int) -> None:
         if not ended.wait(AGAIN_S):
@@ -59,9 +64,11 @@ def signals_raise() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         numbers = []  # No other one hears signals.
     before = {number: signal.signal(number, stop) for number in numbers}
+    sys.unraisablehook = complain_of_others
     try:
         yield
     finally:
         ended.set()
+        sys.unraisablehook = complain
         for number, handler in before.items():
             signal.signal(number, handler)

@@ -35,3 +35,4 @@ def test_one_that_comes_within_a_finalizer_is_not_lost(number: signal.Signals) -
     command = [sys.executable, "-P", "-c", PROGRAM, str(int(number))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.splitlines() == ["cleaned up", "stopped"]
+    assert done.stderr == ""
