@@ -393,7 +393,7 @@ class LocalBackend:
         view = self.view(table, consistency, at_index, keys)
         return view.get_many(keys), view.index
 
-    def view_moment(self, table: TableInfo | str, time_us: int) -> TableView:
+    def view_moment(self, table: int | str, time_us: int) -> TableView:
         """The table as it is when the log's time is `time_us`, with all that was acknowledged before the call. At the leader.
 
         Raises
@@ -410,9 +410,7 @@ class LocalBackend:
         while time.monotonic() + wait_s < deadline:
             with contextlib.suppress(TimeoutError):
                 moment.state.exception(wait_s)
-                return at_moment(
-                    self.node, self.group, self.machine, table if isinstance(table, str) else table.id, moment
-                )
+                return at_moment(self.node, self.group, self.machine, table, moment)
             # Nobody writes: an entry that does nothing brings its time.
             self._committed(self.propose(EntryKind.COMMAND, 0, payload.encode_command(b"")))
             wait_s = MOMENT_WAIT_S
@@ -437,7 +435,7 @@ class LocalBackend:
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if request.moment is not None:
-            return _scan(self.view_moment(table, request.moment), table, request)
+            return _scan(self.view_moment(table.id, request.moment), table, request)
         return _scan(self.view(table, request.consistency, request.at_index), table, request)
 
     def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:

@@ -81,7 +81,7 @@ LAG_MAX: Final = 1000
 """Who lacks no more entries than this may get a vote, or the lead."""
 
 LAG_BYTES_MAX: Final = 4 << 20
-"""Of those that who gets the lead may lack."""
+"""Who lacks more bytes of entries gets no lead: writes wait until he has them."""
 
 DECIDE_TIMEOUT_S: Final = 30.0
 """How long a proposal may stay undecided: as long as a client tries to have it carried out."""

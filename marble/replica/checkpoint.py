@@ -183,12 +183,12 @@ class Checkpoints:
             raise UsageError(f"{os.fspath(target)} exists already: choose another place")
         with self._lock:
             name, listed = self._write()
-            try:
-                check()
-                self._files.move_out(f"{CHECKPOINTS}/{name}", target)
-            except BaseException:
-                self._files.remove_tree(f"{CHECKPOINTS}/{name}")
-                raise
+        try:
+            check()  # It may wait, and backups that are being read need the lock.
+            self._files.move_out(f"{CHECKPOINTS}/{name}", target)
+        except BaseException:
+            self._files.remove_tree(f"{CHECKPOINTS}/{name}")
+            raise
         return sum(listed.values())
 
     def _write(self) -> tuple[str, dict[str, int]]:

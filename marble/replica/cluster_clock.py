@@ -41,13 +41,15 @@ class NodeClocks:
         self._ahead_us: dict[int, int | None] = {}
         """By node: how far its clock is ahead of `monotonic_us`. None: it tells none."""
         self._noted_us: dict[int, int] = {}
-        """The same, and of this node's own, when `take_step` last said so."""
+        """The same, and of this node's own, when `take_jump` last said so."""
 
     def hear(self, message: Message) -> None:
         """Learn from what `TELLING` messages bring."""
-        if message.kind in TELLING and message.log_index:
+        if message.kind not in TELLING:
+            return
+        if message.log_index:
             self._ahead_us[message.sender] = message.log_index - self._monotonic_us()
-        elif message.kind in TELLING and message.kind is not MessageKind.NODE_BEAT:
+        elif message.kind is not MessageKind.NODE_BEAT:  # An older marble may tell it with the others alone.
             self._ahead_us[message.sender] = None
 
     def tell(self, messages: Iterable[Message]) -> list[Message]:
@@ -57,7 +59,7 @@ class NodeClocks:
             for each in messages
         ]
 
-    def take_step(self) -> bool:
+    def take_jump(self) -> bool:
         """Whether a clock has been set, or is new, since this last said so."""
         ahead_us = {node: each for node, each in self._ahead_us.items() if each is not None}
         ahead_us[self._node] = self._wall_us() - self._monotonic_us()

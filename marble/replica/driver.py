@@ -149,7 +149,7 @@ class Driver:
         if self.snapshots is not None:
             self._sender.offer = self.snapshots.offer
         self._log = log
-        self._clocks = clocks or NodeClocks(raft.id, int, int)
+        self._clocks = clocks or NodeClocks(raft.id, lambda: 0, lambda: 0)
         self._clock = ClusterClock(self._clocks)
         self._configured = dict(configured or {})
         self._replicated = dict(replicated or {})

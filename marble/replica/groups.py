@@ -127,7 +127,7 @@ class Groups:
         """Those that sleep and lack a file: they get ticks all the same, or nobody would fetch it."""
         self._unasked: list[int] = []
         """Those that sleep and whose files were not looked after yet, this time round."""
-        self._counted: dict[int, int] = {}
+        self._sleep_counted_at: dict[int, int] = {}
         """All that sleep, and up to which tick they know how much time has passed."""
         self._beats: dict[int, _PeerHeartbeats] = {}
         self._ticks = self._leaderless_ticks = 0
@@ -153,7 +153,7 @@ class Groups:
         self._touched.discard(group)
         self._unsettled.discard(group)
         self._ailing.discard(group)
-        self._counted.pop(group, None)
+        self._sleep_counted_at.pop(group, None)
         self._held.discard(group)
         if self.memory is not None:
             self.memory.forget(group)
@@ -258,15 +258,15 @@ class Groups:
 
     def _look_after_files(self) -> None:
         if not self._unasked:
-            self._unasked = [*self._counted]
-        asked = {*self._unasked[-FILES_LOOKED_AT:], *self._ailing} & self._counted.keys()
+            self._unasked = [*self._sleep_counted_at]
+        asked = {*self._unasked[-FILES_LOOKED_AT:], *self._ailing} & self._sleep_counted_at.keys()
         del self._unasked[-FILES_LOOKED_AT:]
         for group in asked:
             self._count_sleep(group)
         self._ailing = {group for group in asked if self._drivers[group].lacks_files}
 
     def _count_sleep(self, group: int) -> None:
-        ticks, self._counted[group] = self._ticks - self._counted[group], self._ticks
+        ticks, self._sleep_counted_at[group] = self._ticks - self._sleep_counted_at[group], self._ticks
         if group not in self._ailing and self._drivers[group].slept(ticks):
             self._touched.add(group)
 
@@ -308,7 +308,7 @@ class Groups:
 
     def _follow_clocks(self) -> None:
         """Who borrows the log of a group that sleeps goes on from the time that he was told last."""
-        if self.clocks is not None and self.clocks.take_step():
+        if self.clocks is not None and self.clocks.take_jump():
             for group in sorted(self._asleep.get(self._node_id, ())):
                 self.use_alone(group)
 
@@ -475,11 +475,11 @@ class Groups:
             if group not in self._awake:
                 self._awake.add(group)
                 self._count_sleep(group)
-                del self._counted[group]
+                del self._sleep_counted_at[group]
                 self._forget_sleep(group)
         elif group in self._awake:
             self._awake.discard(group)
-            self._counted[group] = self._ticks
+            self._sleep_counted_at[group] = self._ticks
             self._followers = None
             if raft.leader != NO_NODE:
                 self._asleep.setdefault(raft.leader, set()).add(group)

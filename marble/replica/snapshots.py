@@ -106,7 +106,7 @@ class Snapshots:
         self._install: Message | None = None
         self._restore: tuple[int, RestoreJob] | None = None
         self._garbage_ticks = 0
-        self._retry_ticks = self._retry_wait = 0
+        self._backoff_ticks = self._ticks_to_retry = 0
         """How long the last wait after a failure of the disk was, and what is left of it; 0 if all is well."""
         self._refused_ticks = 0
         """How long ago a peer refused what it was offered, counted down."""
@@ -222,11 +222,11 @@ class Snapshots:
         """`job` has run."""
         check(job is self._out, "a job on snapshots finished that is not out")
         self._out = None
-        if isinstance(job, CollectJob | WriteJob) and isinstance(job.error, OSError) and not self._retry_wait:
-            self._retry_wait = self._retry_ticks = min(max(RETRY_TICKS, 2 * self._retry_ticks), RETRY_TICKS_MAX)
+        if isinstance(job, CollectJob | WriteJob) and isinstance(job.error, OSError) and not self._ticks_to_retry:
+            self._ticks_to_retry = self._backoff_ticks = min(max(RETRY_TICKS, 2 * self._backoff_ticks), RETRY_TICKS_MAX)
         if isinstance(job, CollectJob):
             if job.error is None:
-                self._retry_wait = self._retry_ticks = 0
+                self._ticks_to_retry = self._backoff_ticks = 0
             return
         if isinstance(job, WriteJob):
             updates, self._update = job is self._update, None
@@ -385,9 +385,9 @@ class Snapshots:
 
     def age(self, ticks: int) -> None:
         """That part of `tick` which concerns no peer."""
-        if self._retry_wait:
-            self._retry_wait = max(0, self._retry_wait - ticks)
-            if not self._retry_wait:
+        if self._ticks_to_retry:
+            self._ticks_to_retry = max(0, self._ticks_to_retry - ticks)
+            if not self._ticks_to_retry:
                 self.want(renew=True)  # Files are removed behind a snapshot.
         self._refused_ticks = max(0, self._refused_ticks - ticks)
         if not self._refused_ticks:

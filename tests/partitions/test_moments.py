@@ -105,7 +105,7 @@ def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monk
         times.append(said["time_us"])
         return said
 
-    def view_moment(self: LocalBackend, table: TableInfo, time_us: int) -> TableView:
+    def view_moment(self: LocalBackend, table: int | str, time_us: int) -> TableView:
         times.append(time_us)
         return view(self, table, time_us)
 

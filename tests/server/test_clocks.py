@@ -52,7 +52,7 @@ def test_a_partition_that_sleeps_hears_that_the_clocks_were_set(
         for _ in range(3):
             table.write({"id": 1})
         all_groups = [server.backend.node._groups for server in cluster.servers.values()]
-        eventually(lambda: all(table.info.group(0) in groups._counted for groups in all_groups), "sleep")
+        eventually(lambda: all(table.info.group(0) in groups._sleep_counted_at for groups in all_groups), "sleep")
         for node in cluster.servers:
             set_clock(cluster, node, 600)
 
