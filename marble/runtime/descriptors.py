@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from marble.errors import UnavailableError
+
 T = TypeVar("T")
 
 WANTED: Final = 65_536
@@ -25,6 +27,9 @@ WAIT_S: Final = 30.0
 
 LOOK_AGAIN_S: Final = 0.01
 """The kernel tells nobody when one becomes free."""
+
+GRPC_BEGINS_WITH: Final = 4
+"""Two to wait on, and two that wake these."""
 
 relievers: Final[list[Callable[[], object]]] = []
 """Called when there is none left, on any thread: they free some, if they can."""
@@ -83,6 +88,17 @@ def patiently(opening: Callable[[], T]) -> T:
         for relieve in [*relievers]:
             relieve()
         time.sleep(LOOK_AGAIN_S)
+
+
+def check_enough_for_grpc() -> None:
+    """Raise UnavailableError unless gRPC can begin, as it does with the only channel or server of a process. It would abort."""
+    with contextlib.ExitStack() as taken:
+        try:
+            for _ in range(GRPC_BEGINS_WITH):
+                taken.callback(os.close, os.eventfd(0))
+        except OSError as error:
+            if are_lacking(error):
+                raise UnavailableError(f"too many files are open to make a connection: {advice()}") from None
 
 
 def advice() -> str:

@@ -82,6 +82,15 @@ class Thread(threading.Thread):
     def start(self) -> None:
         patiently(self._start_once)
 
+    @undisturbed
+    def start_if_possible(self) -> None:
+        """For who must not wait. Unless it `has_begun` then, there is no thread just now, and it may be tried again."""
+        try:
+            self._start_once()
+        except RuntimeError as error:
+            if not is_lacking(error):
+                raise
+
     def _start_once(self) -> None:
         try:
             super().start()

@@ -40,7 +40,7 @@ from typing import Any, Final, Protocol
 
 from marble.config import HttpConfig, format_endpoint, parse_endpoint
 from marble.errors import MarbleError, UnauthenticatedError, UnavailableError, UsageError
-from marble.runtime import forks
+from marble.runtime import descriptors, forks
 from marble.runtime.ports import said_of
 from marble.web import prometheus
 from marble.web.health import as_json, is_live, is_ready
@@ -211,6 +211,16 @@ class _Listener(http.server.HTTPServer):
         self.socket.bind(self.server_address)
         self.server_address = self.socket.getsockname()
         self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
+
+    def get_request(self) -> tuple[socket.socket, Any]:
+        try:
+            return super().get_request()
+        except OSError as error:
+            if descriptors.are_lacking(error):
+                time.sleep(
+                    descriptors.LOOK_AGAIN_S
+                )  # The caller stays in the queue, and the base class looks again at once.
+            raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
         with self._lock:

@@ -70,6 +70,29 @@ with marble.open(sys.argv[1]) as db:
     print(db.table("t").count_rows())
 """
 
+CLIENT = """
+import resource, sys
+import marble
+
+def refused(call):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    try:
+        call()
+    except marble.UnavailableError as error:
+        print(error)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+endpoint = sys.argv[1].removeprefix("grpc://")
+with marble.connect(sys.argv[1], timeout_s=1) as db:
+    refused(db.status)
+    db._backend._clients.pool.get(endpoint)
+    db._backend._clients.renew(endpoint)  # As after a break: gRPC would end with its only channel.
+    refused(db.status)
+with marble.connect(sys.argv[1]) as db:
+    print(db.tables())
+"""
+
 
 @contextmanager
 def limited(directory: Path, count: int, limits: str) -> Iterator[tuple[Nodes, str]]:
@@ -158,3 +181,15 @@ def test_a_database_outlasts_a_program_that_takes_all_descriptors(tmp_path: Path
     )
     assert (done.returncode, done.stdout) == (0, "11\n"), done.stderr
     assert "a file waits to be opened: this process may have 128 open files" in done.stderr
+
+
+def test_a_client_without_descriptors_says_so_and_its_program_lives_on(tmp_path: Path) -> None:
+    with limited(tmp_path, 1, str(LIMIT)) as (_, url):
+        done = subprocess.run(
+            [sys.executable, "-P", "-c", CLIENT, url], capture_output=True, text=True, timeout=DEADLINE_S
+        )
+    assert done.returncode == 0, done.stderr
+    first, later, tables = done.stdout.splitlines()
+    assert "too many files are open to make a connection: this process may have 3 open files" in first
+    assert "no connection can be opened: this process may have 3 open files" in later
+    assert tables == "[]"

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import http.client
 import importlib.metadata
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import pyarrow as pa
@@ -23,6 +26,7 @@ import marble
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, TokensConfig, parse_config
 from marble.errors import UnavailableError, UsageError
 from marble.node.status import versions
+from marble.runtime import descriptors
 from marble.runtime.metrics import EDGES, Metrics
 from marble.server.server import create_raft_server
 from marble.transport.security.files import Security
@@ -434,3 +438,19 @@ def test_the_embedded_database_has_a_page_too(tmp_path: Path) -> None:
 
 def test_edges_are_decimal() -> None:
     assert {1e-6, 0.001, 0.1, 1.0, 1000.0} < set(EDGES)
+
+
+def test_a_caller_for_whom_there_is_no_descriptor_is_not_tried_without_a_pause(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accept, pauses = socket.socket.accept, []
+
+    def refuse(listener: socket.socket) -> Any:
+        if listener is port.server._listener.socket and not pauses:
+            raise OSError(errno.EMFILE, "Too many open files")
+        return accept(listener)
+
+    monkeypatch.setattr(socket.socket, "accept", refuse)
+    monkeypatch.setattr("marble.web.http.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    assert port.ask("/metrics")[0] == 200
+    assert pauses == [descriptors.LOOK_AGAIN_S]

@@ -16,6 +16,7 @@ from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble.errors import InvariantError, UsageError
 from marble.raft.messages import Message, MessageKind
+from marble.runtime import threads
 from marble.runtime.env import SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import FlightCarrier
@@ -417,3 +418,25 @@ def test_packets_that_cannot_be_made_are_no_fault_of_the_stream(monkeypatch: pyt
     finally:
         one.stop()
         two.stop()
+
+
+@pytest.mark.parametrize("lacking", ["marble-link-1-2", "marble-echo-1-2"])
+def test_a_link_that_finds_no_thread_goes_on_when_there_is_one(monkeypatch: pytest.MonkeyPatch, lacking: str) -> None:
+    """For longer than a start waits. Each lane begins with its first message, on the engine's thread."""
+    start, refused = threading.Thread.start, []
+
+    def refuse(thread: threading.Thread) -> None:
+        if thread.name.startswith(lacking) and refused.count(thread.name) < 3:
+            refused.append(thread.name)
+            raise RuntimeError(threads.LACKING)
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    monkeypatch.setattr(threads, "WAIT_S", 0.0)
+    pair = Pair()
+    try:
+        wait_until(lambda: pair.one.send(2, [append(1)]))
+        assert pair.inbox.take().message.kind is MessageKind.APPEND_ENTRIES
+        assert len(refused) >= 3
+    finally:
+        pair.stop()

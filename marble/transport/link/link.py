@@ -220,13 +220,15 @@ class Link:
         return self._queues[lane].queued_bytes
 
     def watch(self, now: float) -> float:
-        """Break streams off whose other end has not answered for long (`TransportOptions.silent_quick_s`).
+        """Break streams off whose other end has not answered for long (`TransportOptions.silent_quick_s`); begin those that had no thread.
 
         Seconds until the next look.
         """
         silent_s, most_s = self._keepalive.waited_s(now), self._options.silent_peer_s
         quick = self._keepalive.overdue(now, self._options.silent_quick_s, most_s)
         for lane, writer in self._writers.items():
+            if writer.lacks_thread:
+                writer.start()
             silent = silent_s > most_s if lane is Lane.MESSAGES else quick
             if silent or writer.greeting_s(now) > most_s:
                 writer.break_off(f"no answer for {max(silent_s, writer.greeting_s(now)):.1f} s")

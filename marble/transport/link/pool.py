@@ -16,6 +16,7 @@ import pyarrow.flight as fl
 
 from marble.config import parse_endpoint
 from marble.errors import UnavailableError
+from marble.runtime import descriptors
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.calls import GROUP_HEADER, INCARNATIONS_HEADER, CallOptions, connect
 
@@ -43,6 +44,8 @@ class ClientPool:
         self._used = credentials()
         self._lock = threading.Lock()
         self._clients: dict[str, fl.FlightClient] = {}
+        self._last: fl.FlightClient | None = None
+        """Keeps gRPC running while there is no other: it may find no descriptors to begin again."""
         self._chosen: dict[str, tuple[str, float]] = {}
         self._called: dict[str, str] = {}
         self._closed = False
@@ -67,12 +70,22 @@ class ClientPool:
             if self._closed:
                 raise UnavailableError("the connections are closed")
             if (now := self._credentials()) != self._used:
-                self._used, self._clients = now, {}
+                self._used = now
+                self._drop(*self._clients)
             client = self._clients.get(address)
             if client is None:
+                if not self._clients and self._last is None:
+                    descriptors.check_enough_for_grpc()
                 client = self._clients[address] = connect(address, self._used)
+                self._last = None
             self._called[address] = endpoint
             return client
+
+    def _drop(self, *addresses: str) -> None:
+        for address in addresses:
+            dropped = self._clients.pop(address, None)
+            if dropped is not None and not self._clients:
+                self._last = dropped
 
     def _choose(self, endpoint: str) -> str:
         addresses = endpoint.split(",")
@@ -90,15 +103,14 @@ class ClientPool:
     def renew(self, endpoint: str) -> None:
         """Connect anew with the next call: the connection that there is may stand still. Streams on it go on."""
         with self._lock:
-            for address in {endpoint, *endpoint.split(",")}:
-                self._clients.pop(address, None)
+            self._drop(endpoint, *endpoint.split(","))
 
     def forget(self, client: fl.FlightClient) -> str | None:
         """As `renew`, of the node that `client` calls: its endpoint, as `get` had it, or None if others have taken its place already."""
         with self._lock:
             for address, each in self._clients.items():
                 if each is client:
-                    del self._clients[address]
+                    self._drop(address)
                     # With the next call it is seen where it takes connections now.
                     endpoint = self._called.pop(address, address)
                     self._chosen.pop(endpoint, None)
@@ -112,7 +124,7 @@ class ClientPool:
         """
         with self._lock:
             self._closed = True
-            self._clients = {}
+            self._clients, self._last = {}, None
 
 
 class GroupClients:

@@ -26,7 +26,7 @@ from marble.errors import InvariantError, ProtocolError, UnauthenticatedError, U
 from marble.runtime.env import Clock, Random
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
-from marble.runtime.threads import Thread
+from marble.runtime.threads import Thread, has_begun, is_lacking
 from marble.transport.link.carrier import Carrier, Stream
 from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
@@ -159,7 +159,8 @@ class StreamWriter:
         suffix = "" if lane is Lane.CONTROL else f"-{lane.name.lower()}"
         suffix += f"-{number}" if number else ""
         self._thread = Thread(f"marble-link-{node}-{peer}{suffix}", self._run)
-        self._started = False
+        self.lacks_thread = False
+        """Whether `start` has found none, and is to be called again."""
 
     @property
     def connected(self) -> bool:
@@ -171,14 +172,14 @@ class StreamWriter:
         return self._connected.wait(timeout_s)
 
     def start(self) -> None:
-        """Begin, unless it has begun or ended before."""
-        if self._started:
+        """Begin, unless it has begun or ended before. Never waits: the engine calls it."""
+        if has_begun(self._thread):
             return
         with self._lock:
-            if self._started or self._stopping.is_set():
+            if has_begun(self._thread) or self._stopping.is_set():
                 return
-            self._started = True
-            self._thread.start()
+            self._thread.start_if_possible()
+            self.lacks_thread = not has_begun(self._thread)
 
     def poke(self) -> None:
         """Try again now instead of after the pause: something says that the peer is back."""
@@ -248,7 +249,9 @@ class StreamWriter:
                     self._connected.clear()
                     lasted_s = self._context.clock.monotonic() - opened_at
                     self._forget(stream)
-            except (*STREAM_ERRORS, ProtocolError) as error:
+            except (*STREAM_ERRORS, ProtocolError, RuntimeError) as error:
+                if isinstance(error, RuntimeError) and not is_lacking(error):
+                    raise
                 if self._ending:
                     break
                 self._broken.add()
@@ -328,17 +331,17 @@ class StreamWriter:
             self._greeting_at = self._context.clock.monotonic()
             own = (ONLY if self._only else 0) | (0 if self._context.is_named(self.peer) else WAY_BACK)
             self.features = self._context.handshake.call(self.peer, self._lane, stream, own)
+            if self._keepalive is not None and self.features & ECHO:
+                self._keepalive.begin(self._context.clock.monotonic())
+                self._start_listener(stream, partial(self._echoed, self._keepalive))
+            elif self._hooks is not None and self.features & SPREAD:
+                self._active_hooks = self._hooks
+                self._start_listener(stream, self._hooks.heard)
         except BaseException:
             self._forget(stream)
             raise
         finally:
             self._greeting_at = None
-        if self._keepalive is not None and self.features & ECHO:
-            self._keepalive.begin(self._context.clock.monotonic())
-            self._start_listener(stream, partial(self._echoed, self._keepalive))
-        elif self._hooks is not None and self.features & SPREAD:
-            self._active_hooks = self._hooks
-            self._start_listener(stream, self._hooks.heard)
         self.queue.accept()
         self._connected.set()
         self._attempts = 0
@@ -378,8 +381,9 @@ class StreamWriter:
 
     def _start_listener(self, stream: Stream, heard: Callable[[bytes], None]) -> None:
         name = self._thread.name.replace("marble-link", "marble-echo")
-        self._listener = Thread(name, partial(self._listen, stream, heard))
-        self._listener.start()
+        listener = Thread(name, partial(self._listen, stream, heard))
+        listener.start()
+        self._listener = listener
 
     def _echoed(self, keepalive: Keepalive, _: bytes) -> None:
         self._on_answer()

@@ -180,6 +180,7 @@ class PortListener:
         self._seen = self._gone = 0
         self._thread: threading.Thread | None = None
         descriptors.raise_limit()
+        descriptors.check_enough_for_grpc()
         try:
             self._server = self._open(endpoint)
         except _ERRORS as error:

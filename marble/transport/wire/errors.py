@@ -30,7 +30,7 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
-from marble.runtime import threads
+from marble.runtime import descriptors, threads
 from marble.transport.security.tls_errors import explain
 
 
@@ -50,6 +50,9 @@ TOO_LONG_ON_THE_WAY: Final = "a proxy on the way takes no request as long as thi
 _NO_THREAD: Final = f"the node can start no more threads: {threads.ADVICE}"
 _EXHAUSTED: Final = "Server Threadpool Exhausted"
 """What gRPC answers then, in place of the handler."""
+
+_NO_DESCRIPTOR: Final = "socket: Too many open files"
+"""What gRPC says if this process lacks one."""
 
 _PREFIX: Final = re.compile(r"^Flight \w+ \w+ error, with message: ")
 _CONTEXT: Final = re.compile(r" (?:gRPC client debug|Client) context: ")
@@ -208,6 +211,8 @@ def cause_of(error: BaseException) -> str:
     if (explained := explain(text)) is not None:
         return explained
     text = _PREFIX.sub("", _CONTEXT.split(text)[0]).strip()
+    if _NO_DESCRIPTOR in text:
+        return f"no connection can be opened: {descriptors.advice()}"
     for pattern, words in _CAUSES:
         if pattern.search(text):
             return words
