@@ -76,7 +76,7 @@ from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.partitioning import Division
-from marble.model.refusals import table_dropped
+from marble.model.refusals import TABLE_DROPPED, table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -400,7 +400,8 @@ class RemoteBackend:
                 followed += 1
                 candidates = [named, *(each for each in candidates if each != named)]
         tracker.leader = None
-        if lasting is not None and not hope:
+        # A node that was removed never hears that a table went.
+        if lasting is not None and (not hope or TABLE_DROPPED in str(lasting)):
             raise lasting
         return None, no_leader(tracker.candidates(), silent, unreached)
 
@@ -686,8 +687,8 @@ class RemoteBackend:
             return None
 
         def ask(endpoint: str, left: float) -> int:
-            descriptor = fl.FlightDescriptor.for_path(table.name)
-            return int(self._client(endpoint).get_flight_info(descriptor, call_options(left)).total_records)
+            descriptor, options = fl.FlightDescriptor.for_path(table.name), call_options(left, definition=table.origin)
+            return int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
 
         return self._call(ask)
 
@@ -888,7 +889,7 @@ class RemoteBackend:
     @in_time
     def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:
         """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
-        without: dict[str, UsageError] = {}
+        without: set[str] = set()
         if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
             self._seek_leader(until(self._options.timeout_s))
 
@@ -907,10 +908,11 @@ class RemoteBackend:
                     error = UsageError(f"{endpoint} runs an older marble, which does not know such changes: {ADVICE}")
                 elif not is_too_old(error):
                     raise error from None
-                assert isinstance(error, UsageError)
-                without[endpoint] = error
-                if all(each in without or self._tracker.is_silent(each) for each in self._tracker.candidates()):
+                # Who is asked again shows that all have had their turn: nodes without the partition say neither.
+                others = (each for each in self._tracker.candidates() if each != endpoint)
+                if endpoint in without or all(each in without or self._tracker.is_silent(each) for each in others):
                     raise error from None
+                without.add(endpoint)
                 raise UnavailableError(str(error)) from None
             return endpoint, reader
 
@@ -982,6 +984,7 @@ class RemoteBackend:
                 "connect there"
             )
         if self._closed.is_set() or (begins and self._closing):
+            self._check_not_dropped()
             raise UsageError("the connection is closed")
 
     def _open_puts(self) -> list[WriteStream]:
@@ -1010,7 +1013,9 @@ class RemoteBackend:
                 self._tracker.leader = None  # It passes everything on, so that no call would find that out.
 
     def _look_around(self) -> None:
-        """No node that is known could help: others may be known elsewhere."""
+        """No node that is known could help: others may be known elsewhere, also by one that was removed."""
+        if not self._tracker.presence.named and not self._tracker.is_silent(self._tracker.candidates()[0]):
+            self._refresh()
         self._tracker.learn_from_others()
 
     def _client(self, endpoint: str) -> fl.FlightClient:

@@ -789,7 +789,7 @@ class Partitions:
             return self._alike(table, lambda: self._begin_at(table, scans, ask, moment))
         ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * len(scans))
         while True:
-            status = self._catalog.status()  # An older node tells only its own clock.
+            status = self.part(table, scans[0][0]).backend.status()  # An older node tells only its own clock.
             moment = int(status.get("time_us") or status["wall_us"]) + ahead_us
             try:
                 return self._begin_scans(table, [(number, replace(each, moment=moment)) for number, each in scans], ask)

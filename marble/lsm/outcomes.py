@@ -103,6 +103,8 @@ class Outcomes:
         Whether the machine is to keep it over restarts, if it has files.
     ended
         Whether no more entries will be applied.
+    halted
+        Why none come until somebody sees to it, if that is so.
     opened
         The entry with which a table began to answer for its keys, or for a range of them, by the first id of the table: all before it were
         copies. See `opened_with`.
@@ -116,6 +118,7 @@ class Outcomes:
         self.floor = 0
         self.last = 0
         self.ended = False
+        self.halted = ""
         self.opened: dict[int, int] = {}
         self._time_us = 0
         self._news = Condition()
@@ -316,15 +319,18 @@ class Outcomes:
         False if nothing of that came about within `timeout_s` seconds.
         """
         with self._news:
-            return self._news.wait_for(lambda: self.last > index or self.ended or given_up(), timeout_s)
+            return self._news.wait_for(lambda: self._is_news(index) or given_up(), timeout_s)
 
     def call_after(self, index: int, wake: Callable[[], None]) -> None:
         """As `wait`, without a thread: call `wake` once, which waits for nobody. It may be for nothing."""
         with self._news:
-            if self.last > index or self.ended:
+            if self._is_news(index):
                 wake()
             else:
                 self._resting.append(wake)
+
+    def _is_news(self, index: int) -> bool:
+        return self.last > index or self.ended or bool(self.halted)
 
     def _tell(self) -> None:
         self._news.notify_all()
@@ -335,6 +341,13 @@ class Outcomes:
         """Let all who wait see whether they have given up."""
         with self._news:
             self._tell()
+
+    def halt(self, why: str) -> None:
+        """No entries come for now, for this reason; "": they may again."""
+        with self._news:
+            if why != self.halted:
+                self.halted = why
+                self._tell()
 
     def end(self) -> None:
         """No more entries will be applied."""

@@ -20,13 +20,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core import entry_batch
-from marble.errors import InvariantError, UsageError
+from marble.errors import InvariantError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import TableChanges, changes_in
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
 from marble.model.changes import DROP, NOT_KEPT, ChangesRequest, ChangeStep, check_before
 from marble.model.key_ranges import KeySpan
+from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
 from marble.types import INDEX_MAX, EntryKind
 
@@ -133,6 +134,9 @@ class LocalChanges:
             for info in request.tables
             if (known := self._known(info, begin)) is not None
         }
+        for info in request.tables if request.since is None else ():
+            if info.id not in self._tables:
+                raise table_dropped(info.name)  # Who names no entry has not seen it go, and no `drop` would tell him.
         self._state: Iterator[ChangeStep] = iter(())
         self.index = since
         if not self._tables:
@@ -159,7 +163,8 @@ class LocalChanges:
     def is_behind(self) -> bool:
         if self.index is None or self.index >= self._until or time.monotonic() >= self.deadline:
             return True
-        return self._closed or self._outcomes.ended or not self._tables or self._node.is_elsewhere
+        outcomes = self._outcomes
+        return self._closed or outcomes.ended or bool(outcomes.halted) or not self._tables or self._node.is_elsewhere
 
     def rest(self, wake: Callable[[], None]) -> bool:
         if self.index is None or self.is_behind:
@@ -222,6 +227,8 @@ class LocalChanges:
         if index < (last := outcomes.last):
             self._state = self._alter(index + 1)
             return next(self._state, None) or self._read(index + 1, min(last, self._until) + 1)
+        if why := outcomes.halted:
+            raise UnavailableError(why)
         left_s = None if self.deadline == math.inf else max(0.0, self.deadline - time.monotonic())
         beats = self._beat_s is not None and (left_s is None or self._beat_s < left_s)
         with self._node.attentive(self._group):

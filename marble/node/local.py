@@ -568,6 +568,11 @@ class LocalBackend:
         if definition >= self.machine.catalog.next_id:
             self.confirm()
 
+    def check_meant(self, present: TableInfo, definition: int | None) -> None:
+        """Raise UsageError if a caller means a former table of that name: he has chosen this partition by how that was divided."""
+        if self.group != GROUP and definition is not None and definition < present.origin:
+            raise table_dropped(present.name)
+
     def _committed(self, future: Future[Committed], timeout_s: float | None = None) -> Committed:
         try:
             return future.result(

@@ -131,6 +131,7 @@ class PendingRequests:
         self._snapshots: list[tuple[int, Future[int]]] = []
         """Who waits for a snapshot, and what had been applied when it was asked for."""
         self._changed = Condition()
+        self._note_membership()
 
     @property
     def leader_endpoint(self) -> str | None:
@@ -333,12 +334,23 @@ class PendingRequests:
             self._sole = self.members.all == (self._options.node_id,)
         for event in outcome.events:
             self._note(event)
+        if outcome.members_changed or outcome.events:
+            self._note_membership()
         self.alone = self._sole and 0 != self.leading_term == self._applied_term
         for answer in outcome.snapshots:
             self._answer_snapshots(answer)
         if self._handovers:
             self._check_handovers()
         return outcome
+
+    def _note_membership(self) -> None:
+        """Who reads or follows tables at a node that no leader will ever speak to is to know why."""
+        own, machine = self._options.node_id, self.driver.machine
+        left_out = self.driver.group < FIRST_GROUP and self.leader == NO_NODE and own not in self.members.all
+        why = f"node {own} is no member of the cluster: it was removed, or is not added yet; ask another one"
+        self.pending.halted = why if left_out else ""
+        if isinstance(machine, TableMachine):
+            machine.outcomes.halt(self.pending.halted)
 
     def _answer_snapshots(self, answer: int | Exception) -> None:
         # One that was being written when another was asked for is not the one that was asked for.

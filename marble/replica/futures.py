@@ -141,6 +141,8 @@ class PendingFutures:
         ask_again_ticks: int,
         confirm_timeout_s: float | None = None,
     ) -> None:
+        self.halted = ""
+        """Why no leader will confirm a read, if that is known."""
         self._write_timeout_s = write_timeout_s
         self._read_timeout_s = read_timeout_s
         self._confirm_timeout_s = read_timeout_s if confirm_timeout_s is None else confirm_timeout_s
@@ -273,7 +275,8 @@ class PendingFutures:
 
     def _unconfirmed(self) -> UnavailableError:
         return UnavailableError(
-            f"no leader confirmed the read within {self._confirm_timeout_s:g} s: this node may be cut off; ask another one"
+            self.halted
+            or f"no leader confirmed the read within {self._confirm_timeout_s:g} s: this node may be cut off, or removed; ask another one"
         )
 
     def _begin(self, read: _Read) -> None:

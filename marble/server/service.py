@@ -280,9 +280,9 @@ class TablesService:
             raise UsageError(f'DoExchange needs a path of table and verb: [{name!r}, "get"], "upsert" or "delete"')
         still = demand_lasting(context, Access.READ if verb == wire.GET else Access.WRITE, [name])
         if verb == wire.GET:
-            self._await_table(context)
+            meant = self._await_table(context)
             with self._streams.one():
-                self._look_up(name, still, *_moment(rest), reader, writer)
+                self._look_up(name, meant, still, *_moment(rest), reader, writer)
         elif verb == wire.UPSERT_PARTS:
             wire.check_texts(reader.schema)
             with self._streams.one():
@@ -314,11 +314,12 @@ class TablesService:
             return self._changes.begin(followed, still)
         asked = decode_ticket(ticket.ticket)
         demand(context, Access.READ, asked.table)
-        self._await_table(context)
+        meant = self._await_table(context)
         if asked.request.moment is not None:
             view = self._backend.view_moment(check_table_name(asked.table), asked.request.moment)
         else:
             view = self._view(asked.table, asked.request.consistency, asked.request.at_index)
+        self._backend.check_meant(view.info, meant)
         check_scan(view.info, asked.request.columns, None)
         reader = scan_view(view, asked.request, READ_BATCH_BYTES_MAX)
         said = {wire.INDEX_KEY: view.index, wire.DEFINITION_KEY: view.info.id}
@@ -326,7 +327,14 @@ class TablesService:
         return flight.GeneratorStream(schema, self._rows(reader))
 
     def _look_up(
-        self, name: str, still: Callable[[], None], consistency: str, at_index: int | None, reader: Any, writer: Any
+        self,
+        name: str,
+        meant: int | None,
+        still: Callable[[], None],
+        consistency: str,
+        at_index: int | None,
+        reader: Any,
+        writer: Any,
     ) -> None:
         schema: pa.Schema | None = None
         wire.check_texts(reader.schema)
@@ -337,6 +345,7 @@ class TablesService:
             if keys is None or keys.num_rows > KEYS_MAX:
                 raise UsageError(f"table {name!r}: look up 1 to {KEYS_MAX} keys with each batch")
             view = self._view(name, consistency, at_index, keys)
+            self._backend.check_meant(view.info, meant)
             rows = view.get_many(conform_keys(keys, view.info))
             if schema is None:
                 writer.begin(rows.schema)
@@ -377,7 +386,9 @@ class TablesService:
             return self._flight_sql(context).get_flight_info(context, descriptor)
         name, _, _ = _path(descriptor, ())
         demand(context, Access.READ, name)
-        return self._info(self._view(name, "linearizable"))
+        view = self._view(name, "linearizable")
+        self._backend.check_meant(view.info, self._await_table(context))
+        return self._info(view)
 
     @_answering
     def get_schema(self, context: Any, descriptor: flight.FlightDescriptor) -> flight.SchemaResult:
@@ -419,11 +430,13 @@ class TablesService:
             return read_settled(self._node, self._backend.group, self._machine, name, keys)
         return self._machine.read(name, at_index)
 
-    def _await_table(self, context: Any) -> None:
-        """Catch up, if a reader says that he means a table that is not here yet: its name may still be another one's."""
+    def _await_table(self, context: Any) -> int | None:
+        """The id of the table that a reader says he means, once that is here: its name may still be another one's."""
         headers: CallHeaders | None = context.get_middleware(CallHeaders.KEY)
-        if headers is not None and (definition := headers.definition()) is not None:
+        definition = None if headers is None else headers.definition()
+        if definition is not None:
             self._backend.await_definition(definition)
+        return definition
 
     def _confirm(self) -> None:
         """Wait until what this node has applied is at least what was committed anywhere when the call came."""

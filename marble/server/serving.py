@@ -103,7 +103,7 @@ class WorkerTables(NodeClient):
         node = self._near.backend
         if node is None:
             raise UnavailableError(
-                "other workers run all nodes of this machine, so that this one cannot lead partitions"
+                "other workers run all nodes of this machine that were not removed, so that this one cannot lead partitions"
             )
         try:
             node.prefer(table, numbers)

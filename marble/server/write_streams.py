@@ -19,7 +19,6 @@ import pyarrow as pa
 from marble.database.entries import fits, parts
 from marble.database.rows import check_valid, conform_keys, conform_rows
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
 from marble.node.engine import NodeStoppedError
 from marble.node.local import ANSWER_MARGIN_S, LocalBackend, then
@@ -171,9 +170,7 @@ class WriteStreams:
             present = self._backend.machine.table(name)
         except UsageError:
             raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
-        if self._backend.group and definition < present.origin:
-            # Its writer has chosen this partition by how the former table was divided.
-            raise table_dropped(name)
+        self._backend.check_meant(present, definition)
         return _as_learnt(present, definition)
 
     @contextlib.contextmanager

@@ -213,6 +213,8 @@ def test_a_dropped_table_says_so_and_another_of_its_name_is_another(tmp_path: Pa
         # It ends by itself.
         assert [each for batch in old.changes(0) for each in batch[OPERATION].to_pylist()] == ["write", "drop"]
         assert [change[2] for change in operations(new)] == [2]
+        with pytest.raises(UsageError, match="has been dropped"):
+            old.changes()
     with marble.open(tmp_path) as db:
         assert [change[0] for change in operations(Table(db._backend, old_info))] == ["write", "drop"]
 

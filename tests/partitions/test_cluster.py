@@ -228,3 +228,11 @@ def test_each_node_says_how_many_partitions_it_leads(make_cluster: Make) -> None
     cluster = make_cluster()
     cluster.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=4).write(rows(0, 60))
     eventually(lambda: sum(cluster.act(node, "status")["partitions_led"] for node in (1, 2, 3)) == 4, "four leaders")
+
+
+def test_a_partition_says_that_its_table_was_dropped(db: marble.Database) -> None:
+    part = db.create_table("t", SCHEMA, ["id"], partitions=1).partition(0)
+    assert part.count_rows() == 0
+    db.drop_table("t")
+    with pytest.raises(UsageError, match="has been dropped"):
+        part.count_rows()

@@ -219,3 +219,13 @@ def test_other_words_are_refused(tmp_path: Path) -> None:
         for arguments in ({"at": "then"}, {"at": "now", "at_index": 3}):
             with pytest.raises(UsageError, match='at is "now" or None'):
                 table.scan(**arguments)  # type: ignore[arg-type]
+
+
+def test_a_moment_needs_no_node_that_the_client_was_given(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3)
+    given = cluster.follower()
+    with marble.connect(f"grpc://{cluster.config.endpoints[given]}", timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2)
+        table.write(some_rows([1, 2, 3], 0))
+        cluster.stop_node(given)
+        assert table.scan(at="now").to_table().num_rows == 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -184,3 +185,28 @@ def test_tables_lie_together_when_all_nodes_know_how(make_mixed_cluster: Callabl
         t.write(orders, [{"customer": 1, "id": 2}])
         t.write(offsets, [{"customer": 1, "source": "shop", "offset": 2}])
     assert orders.count_rows() == 2
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "local"])
+def test_who_has_a_dropped_one_does_not_read_the_next_of_its_name(
+    cluster: Cluster, db: marble.Database, consistency: Any
+) -> None:
+    """It may be divided by another column."""
+    _, former = create(db)
+    take(db, 0)
+    reads = [
+        lambda: former.get((1, "shop"), consistency=consistency),
+        lambda: former.get_many([(1, "shop")], consistency=consistency),
+        lambda: former.scan(consistency=consistency).to_table(),
+        lambda: former.scan(at="now").to_table(),
+        former.count_rows,
+    ]
+    assert all(read() for read in reads)
+    other = cluster.servers[1].database
+    other.drop_table("offsets")
+    other.create_table("offsets", OFFSETS, ["customer", "source"], together_with="orders")
+    for server in cluster.servers.values():
+        assert server.database.table("offsets").count_rows() == 0
+    for read in reads:
+        with pytest.raises(UsageError, match="'offsets' that was meant has been dropped"):
+            read()

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import shutil
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -181,6 +182,53 @@ def test_who_follows_changes_leaves_a_node_that_was_drained_and_removed(
             eventually(lambda: cluster.servers[first].get_leader_endpoint() is None, "that it misses its leader")
             table.write(rows(0, 1))
             assert next(changes).num_rows == 1
+
+
+def test_a_program_hears_that_its_own_node_was_removed(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    removed = cluster.leader()  # A follower may not be told.
+    table = cluster.servers[removed].database.create_table("t", SCHEMA, ["id"])
+    why = f"node {removed} is no member"
+    with ThreadPoolExecutor(1) as pool, table.changes() as changes:
+        waiting = pool.submit(next, changes)
+        cluster.servers[removed].remove_node(removed)
+        with pytest.raises(UnavailableError, match=why):
+            waiting.result(WAIT_S)
+    with pytest.raises(UnavailableError, match=why):
+        table.get(1)
+
+
+def test_a_removed_node_that_runs_on_keeps_no_client_from_the_others(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    removed = cluster.follower()
+    left, *others = (
+        f"grpc://{cluster.config.endpoints[node]}" for node in [removed, *cluster.servers.keys() - {removed}]
+    )
+    with marble.connect(others[0], timeout_s=10) as db, marble.connect(others[1]) as other:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2)
+        table.write(rows(0, 20))
+        assert main(["members", others[0], f"--drain={removed}", f"--remove={removed}"]) == 0
+        with marble.connect(left, timeout_s=WAIT_S) as late:
+            assert [each.name for each in late.tables()] == ["t"]
+        other.drop_table("t")
+        for node in cluster.servers.keys() - {removed}:
+            eventually(lambda node=node: cluster.servers[node].get_cluster_status()["partitions"] == 0, "their end")
+        with pytest.raises(UsageError, match="has been dropped"):
+            table.write(rows(0, 20))
+
+
+def test_changes_that_are_too_old_say_so_though_a_node_says_neither(make_cluster: MakeCluster) -> None:
+    """As one does that has given a partition up."""
+    cluster = make_cluster(1, snapshot_distance=20, changes_bytes_max=0)
+    cluster.join_node(2)
+    with marble.connect(f"grpc://{cluster.config.endpoints[1]},{cluster.joined[2]}", timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        first = table.write(rows(0, 1))
+        for _ in range(60):
+            table.write(rows(0, 1))
+        cluster.act(1, "snapshot")
+        with pytest.raises(UsageError, match="are not kept any more"):
+            table.changes(first, timeout_s=0)
 
 
 def _accepted(change: Callable[[], int]) -> int:
