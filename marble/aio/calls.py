@@ -27,6 +27,7 @@ from marble.errors import ConditionError, MarbleError, UnavailableError, UsageEr
 from marble.model.requests import TableChange, TableCondition
 from marble.runtime.deadlines import within
 from marble.runtime.pool import Pool
+from marble.runtime.threads import ADVICE, LACKING, is_lacking
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -43,6 +44,8 @@ LONG_THREADS: Final = 32
 
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Batches up to this size are checked and sent on the loop's own thread: that takes less than a millisecond."""
+
+_NO_THREAD: Final = f"{LACKING}, so nothing was done: {ADVICE}"
 
 
 class Calls:
@@ -94,11 +97,22 @@ class Calls:
         self, pool: ThreadPoolExecutor, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> Future[T]:
         self.check_open()
+        submitting, submitted = threading.Lock(), False
+
+        def call() -> T:
+            with submitting:
+                if not submitted:
+                    raise UnavailableError(_NO_THREAD)  # The pool has kept the job for which it found no thread.
+            return function(*args, **kwargs)
+
         try:
-            return pool.submit(function, *args, **kwargs)
-        except RuntimeError:
+            with submitting:
+                future = pool.submit(call)
+                submitted = True
+        except RuntimeError as error:
             self.check_open()  # Another thread was faster.
-            raise
+            raise UnavailableError(_NO_THREAD) if is_lacking(error) else error from None
+        return future
 
     async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` on a shared thread. Cancelled before its turn, it is not called; after that it goes on to its end."""

@@ -67,7 +67,7 @@ class FollowedStreams:
 
     def follow_later(self, number: int, begin: Callable[[], ChangeStream]) -> None:
         """Follow partition `number` by what `begin` returns, which may take long."""
-        _start(partial(self._begin, number, begin))
+        self._start(number, partial(self._begin, number, begin))
 
     def next(self) -> Found | None:
         """What is found next, in any partition; None when this is closed. `go_on` follows a step."""
@@ -132,14 +132,20 @@ class FollowedStreams:
     def _ask(self, number: int) -> None:
         """Have a thread fetch the next step."""
         if not self._streams[number].is_behind:
-            _start(partial(self._fetch, number))
+            self._start(number, partial(self._fetch, number))
             return
         with self._lock:
             self._behind.append(number)
             if self._sharing == SHARED_THREADS:
                 return
             self._sharing += 1
-        _start(self._fetch_behind)
+        self._start(number, self._fetch_behind)
+
+    def _start(self, number: int, work: Callable[[], None]) -> None:
+        try:
+            Thread("marble-partition-changes", work).start()
+        except RuntimeError as error:
+            self._found.put(Found(number, error))  # Or the others would go on as if this partition had no changes.
 
     def _fetch_behind(self) -> None:
         while True:
@@ -151,7 +157,7 @@ class FollowedStreams:
             if self._streams[number].is_behind:
                 self._fetch(number)
             else:
-                _start(partial(self._fetch, number))  # Its node has fallen silent meanwhile.
+                self._start(number, partial(self._fetch, number))  # Its node has fallen silent meanwhile.
 
     def _begin(self, number: int, begin: Callable[[], ChangeStream]) -> None:
         try:
@@ -170,7 +176,3 @@ class FollowedStreams:
             self._found.put(Found(number, error))
         else:
             self._found.put(Found(number, step, ranges))
-
-
-def _start(work: Callable[[], None]) -> None:
-    Thread("marble-partition-changes", work).start()

@@ -101,7 +101,7 @@ class Lease:
         self._on_lost = on_lost
         self._held_until = 0.0
         self._stop = Event()
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
         self._process = os.getpid()
         owner = f"{socket.gethostname()}:{self._process}"
         self._request = LeaseRequest(LeaseAction.TAKE, name, secrets.randbits(63) + 1, int(ttl_s * 1_000_000), owner)
@@ -123,7 +123,7 @@ class Lease:
         try:
             self._take()
             self._thread = Thread(f"marble-lease-{self.name}", self._renew)
-            later.add(self._thread, self._ttl_s / RENEWALS)
+            later.add(self._thread, self._ttl_s / RENEWALS, self._go_unrenewed)
         except BaseException as error:
             if isinstance(error, OutcomeUnknownError) or not isinstance(error, MarbleError):
                 self._give_up()
@@ -214,6 +214,15 @@ class Lease:
                 pause_s = max(0.0, min(AGAIN_S, self._held_until - time.monotonic()))
         else:
             return
+        self._lose()
+
+    def _go_unrenewed(self) -> None:
+        """There is no thread that renews it."""
+        thread = self._thread
+        if thread is not None and time.monotonic() >= self._held_until and later.cancel(thread):
+            self._lose()
+
+    def _lose(self) -> None:
         self.lost.set()
         logger.error("lease %r is lost: another may have it from now on", self.name)
         if self._on_lost is not None:

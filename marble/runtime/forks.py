@@ -16,6 +16,7 @@ import os
 import weakref
 
 from marble.errors import UsageError
+from marble.runtime import threads
 from marble.runtime.grpc_logs import hide_grpc_logs
 
 _held: dict[int, tuple[int, int]] = {}
@@ -45,6 +46,8 @@ def use_grpc() -> None:
     """As `check_grpc`, and from now on children have none."""
     global _grpc_used
     check_grpc()
+    if not _grpc_used:
+        threads.patiently(threads.check_enough_for_grpc)
     hide_grpc_logs()
     _grpc_used = True
 

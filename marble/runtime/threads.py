@@ -30,6 +30,9 @@ LOOK_AGAIN_S: Final = 0.02
 LACKING: Final = "can't start new thread"
 """Python's words, and those of `marble/transport/http2/flight_client.hpp`."""
 
+GRPC_BEGINS_WITH: Final = 10
+"""Those of gRPC itself, and of a channel or a server."""
+
 ADVICE: Final = "raise the limit on threads (`ulimit -u`, TasksMax of systemd, a container's limit on pids)"
 
 _log = logging.getLogger("marble.client")
@@ -98,6 +101,21 @@ class Thread(threading.Thread):
             if is_lacking(error):  # From Python 3.13 on it could not be tried again as it is.
                 super().__init__(name=self.name, daemon=self.daemon)
             raise
+
+
+def check_enough_for_grpc() -> None:
+    """Raise RuntimeError unless gRPC can begin now, which would abort the process."""
+    tried, done = [], Event()
+    try:
+        for _ in range(GRPC_BEGINS_WITH):
+            tried.append(Thread("marble-trial", done.wait))
+            tried[-1].start_if_possible()
+            if not has_begun(tried[-1]):
+                raise RuntimeError(f"{LACKING}: {ADVICE}")
+    finally:
+        done.set()
+        for thread in filter(has_begun, tried):
+            thread.join()
 
 
 def set_aside(name: str, work: Callable[[], object]) -> None:

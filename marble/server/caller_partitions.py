@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final, Self
 
@@ -26,6 +26,7 @@ from marble.model.joint_changes import JointStep
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend, PartitionBackend
+from marble.runtime.pool import Pool
 from marble.transport.security.files import TOKEN_HEADER, Credentials
 from marble.transport.wire.calls import GROUP_HEADER, call_options
 from marble.types import EntryKind
@@ -48,7 +49,7 @@ END_S: Final = 1.0
 class _Client(RemotePartition):
     """One partition for one caller. It writes by actions: streams would stay open at the leaders, one for each caller and partition."""
 
-    writers: ThreadPoolExecutor
+    writers: Pool
 
     def writer(self, table: TableInfo) -> None:
         """It has no streams."""
@@ -142,7 +143,7 @@ class CallerPartitions:
         self._timeout_s = min(TIMEOUT_S, timeout_s)
         self._lock = threading.Lock()
         self._callers: dict[str | None, _Caller] | None = {}
-        self._writers = ThreadPoolExecutor(WRITES_MAX, "marble-partition-write")
+        self._writers = Pool("marble-partition-write", WRITES_MAX)
 
     @contextlib.contextmanager
     def of(self, authorization: str | None) -> Iterator[Partitions]:
@@ -207,7 +208,8 @@ class CallerPartitions:
         with self._lock:
             callers, self._callers = list((self._callers or {}).values()), None
         _end(callers)
-        self._writers.shutdown()
+        self._writers.end()
+        self._writers.join()
 
 
 def _end(callers: list[_Caller]) -> None:

@@ -24,7 +24,7 @@ from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_calling_back
-from marble.runtime.threads import Thread
+from marble.runtime.threads import ADVICE, LACKING, Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 from marble.transport.stream import limits
 
@@ -120,7 +120,8 @@ class OrderedWrites:
                     write = _Write(number, batch, [future], deadline)
                     send = self._way() if self._thread is None else None
                     if send is None:
-                        self._mend()
+                        if not self._mend():
+                            raise UnavailableError(f"{LACKING}, so nothing was written: {ADVICE}")
                         self._waiting_bytes += batch.nbytes
                         self._waiting.append(write)
                         return future
@@ -182,10 +183,14 @@ class OrderedWrites:
         if not self._under_way:
             self._state.notify_all()
 
-    def _mend(self) -> None:
+    def _mend(self) -> bool:
+        """Have a thread for what waits. False: there is none just now, and the engine, which may be calling, must not wait for one."""
         if self._thread is None:
-            self._thread = Thread("marble-partition-writes", self._run)
-            self._thread.start()
+            self._thread = thread = Thread("marble-partition-writes", self._run)
+            thread.start_if_possible()
+            if not has_begun(thread):
+                self._thread = None
+        return self._thread is not None
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -208,12 +213,11 @@ class OrderedWrites:
         with self._state:
             again = here and isinstance(error, NotLeaderError | UnavailableError) and write.number in self._under_way
             self._end(write.number)
-            if again:
+            if again := again and self._mend():
                 write.batch, write.joined = pa.concat_batches([write.batch, *write.joined]), []
                 assert isinstance(error, MarbleError)
                 write.refusal = error
                 self._refused.append(write)
-                self._mend()
         if not again:
             write.end(error, index)
 

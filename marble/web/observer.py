@@ -11,6 +11,7 @@ Thread: ``marble-observer-N``, with the number of the node; from `Observer.start
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import statistics
@@ -143,7 +144,8 @@ class Observer:
             thread.join(STOP_WAIT_S)
 
     def _run(self) -> None:
-        name_build()  # Before an upgrade puts other files there.
+        with contextlib.suppress(OSError):  # There may be no descriptor just now.
+            name_build()  # Before an upgrade puts other files there.
         while not self._stopping.wait(INTERVAL_S):
             try:
                 self.look(remember=True)

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 
 import pyarrow as pa
 import pytest
+from server.test_without_threads import lacking
 
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError
 from marble.replica.futures import OfferStream, promise
@@ -152,3 +153,18 @@ def test_a_fault_of_ours_is_told_and_ends_no_thread() -> None:
         writes.write(batch(1)).result(DEADLINE_S)
     assert writes.write(batch(2)).result(DEADLINE_S) == 1
     writes.stop(DEADLINE_S)
+
+
+def test_a_write_that_finds_no_thread_to_send_it_again_ends_and_holds_up_no_other() -> None:
+    group = Group(0)
+    writes = OrderedWrites(group.leading, group.send, DEADLINE_S)
+    first = writes.write(batch(0))
+    ((_, offered, _),), group.here, group.term = group.here, [], 0
+    with lacking("marble-partition-writes"):
+        with pytest.raises(UnavailableError, match="nothing was written"):
+            writes.write(batch(1))
+        offered.set_exception(UnavailableError("another leader took over"))
+        assert isinstance(first.exception(0), UnavailableError)
+    assert writes.is_settled
+    writes.write(batch(2))
+    assert [number for number, _ in group.elsewhere] == [2]

@@ -5,15 +5,17 @@ from __future__ import annotations
 import queue
 import threading
 import time
+from functools import partial
 
 import pytest
 
 from marble.runtime.later import LaterThreads
+from marble.runtime.threads import Thread
 
 
 def test_threads_begin_in_their_time_and_not_when_cancelled() -> None:
     later, begun = LaterThreads(), queue.Queue[str]()
-    threads = {name: threading.Thread(target=begun.put, args=(name,)) for name in ("late", "early", "never")}
+    threads = {name: Thread(name, partial(begun.put, name)) for name in ("late", "early", "never")}
     since = time.monotonic()
     later.add(threads["late"], 0.2)
     later.add(threads["never"], 0.1)
@@ -26,24 +28,22 @@ def test_threads_begin_in_their_time_and_not_when_cancelled() -> None:
 
 def test_who_cannot_begin_for_now_does_so_later(monkeypatch: pytest.MonkeyPatch) -> None:
     later, begun, tries = LaterThreads(), threading.Event(), []
-    thread = threading.Thread(target=begun.set)
-    start = thread.start
+    start = threading.Thread.start
 
-    def fail_once() -> None:
-        tries.append(1)
-        if len(tries) == 1:
+    def fail_until_told(thread: threading.Thread) -> None:
+        if thread.name == "wanted" and len(tries) < 2:
             raise RuntimeError("can't start new thread")
-        start()
+        start(thread)
 
-    monkeypatch.setattr(thread, "start", fail_once)
-    later.add(thread, 0)
+    monkeypatch.setattr(threading.Thread, "start", fail_until_told)
+    later.add(Thread("wanted", begun.set), 0, lambda: tries.append(1))
     assert begun.wait(10)
     assert len(tries) == 2
 
 
 def test_a_starter_that_could_not_begin_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     later, begun = LaterThreads(), threading.Event()
-    refused = threading.Thread(target=print)
+    refused = Thread("refused", print)
 
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("refused")
@@ -53,5 +53,5 @@ def test_a_starter_that_could_not_begin_is_tried_again(monkeypatch: pytest.Monke
         with pytest.raises(RuntimeError, match="refused"):
             later.add(refused, 0)
     assert later.cancel(refused)
-    later.add(threading.Thread(target=begun.set), 0)
+    later.add(Thread("wanted", begun.set), 0)
     assert begun.wait(10)

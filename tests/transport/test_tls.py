@@ -17,6 +17,7 @@ from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
 from marble.config import SecurityConfig, TlsConfig
 from marble.errors import UnavailableError, UsageError
+from marble.runtime import threads
 from marble.runtime.metrics import Metrics
 from marble.transport.link.options import TransportOptions
 from marble.transport.security.files import PLAIN, Credentials, read_ca, read_security
@@ -370,3 +371,18 @@ def test_nothing_shows_a_key(files: Files) -> None:
 
 def base64_of_secret(files: Files) -> str:
     return (files.directory / "secret").read_text()
+
+
+def test_a_certificate_waits_for_the_threads_of_its_server(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise RuntimeError(threads.LACKING)
+
+    node = Streams(SecurityConfig(tls=files.node()))
+    with running(node.start()):
+        before = serial(node.endpoint)
+        with monkeypatch.context() as patch:
+            patch.setattr(threads, "check_enough_for_grpc", refuse)
+            files.pair("node", issue(authority(), LOCAL, serves=True))
+            eventually(lambda: "the change to a new certificate" in node.metrics.failures.now(), "it was not tried")
+            assert serial(node.endpoint) == before
+        eventually(lambda: serial(node.endpoint) != before, "the old certificate is still shown")

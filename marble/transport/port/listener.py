@@ -23,7 +23,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble.errors import UnavailableError
-from marble.runtime import descriptors
+from marble.runtime import descriptors, threads
 from marble.runtime.env import Clock
 from marble.runtime.failures import attempt
 from marble.runtime.metrics import Metrics
@@ -173,7 +173,7 @@ class PortListener:
         self._older: list[_Server] = []
         self._reopening = threading.Lock()
         self._owed = False
-        """Whether a new certificate waits until one of those has gone."""
+        """Whether a new certificate waits until one of those has gone, or for threads."""
         self._failures = metrics.failures
         self._oversized = metrics.counter("transport_messages_oversized")
         self._slow = metrics.counter("transport_slow_readers_dropped")
@@ -181,6 +181,7 @@ class PortListener:
         self._thread: threading.Thread | None = None
         descriptors.raise_limit()
         descriptors.check_enough_for_grpc()
+        threads.patiently(threads.check_enough_for_grpc)
         try:
             self._server = self._open(endpoint)
         except _ERRORS as error:
@@ -208,14 +209,23 @@ class PortListener:
     def reopen(self) -> bool:
         """Let a new server, with the certificates that count now, take all new connections; whether it does."""
         with self._reopening:
-            with self._lock:
-                draining = len(self._older)
-            self._owed = draining >= DRAINS_MAX
-            why = f"{draining} servers still have streams open" if self._owed else ""
+            why = self._hindrance()
             self._failures.set("the change to a new certificate", why)
-            if self._owed:
+            if why and not self._owed:
                 _log.warning("node %d keeps its certificate for now: %s", self._node_id, why)
+            self._owed = bool(why)
             return not self._owed and not self._stopping.is_set() and self._replace()
+
+    def _hindrance(self) -> str:
+        """Why no new server can be opened now, if that is so."""
+        with self._lock:
+            if len(self._older) >= DRAINS_MAX:
+                return f"{len(self._older)} servers still have streams open"
+        try:
+            threads.check_enough_for_grpc()
+        except RuntimeError as error:
+            return str(error)
+        return ""
 
     def _replace(self) -> bool:
         old, endpoint = self._server, f"{self.host}:{self.port}"
@@ -263,10 +273,8 @@ class PortListener:
             server.shut_down(grace_s)
             with self._lock:
                 self._older.remove(server)
-            if self._owed:
-                self.reopen()
 
-        server.drain = threading.Thread(target=drain, name=f"marble-drain-{self._node_id}", daemon=True)
+        server.drain = threads.Thread(f"marble-drain-{self._node_id}", drain)
         server.drain.start()
 
     def stop(self, end: float) -> bool:
@@ -275,10 +283,10 @@ class PortListener:
         with self._reopening, self._lock:
             older = list(self._older)
         # A thread of its own waits for the handlers, since one of them may never look at its stream.
-        stopper = threading.Thread(
-            target=self._server.shut_down, args=(0.0,), name=f"marble-stop-{self._node_id}", daemon=True
-        )
-        stopper.start()
+        stopper = threads.Thread(f"marble-stop-{self._node_id}", lambda: self._server.shut_down(0.0))
+        stopper.start_if_possible()
+        if not threads.has_begun(stopper):
+            self._server.shut_down(0.0)
         if older:
             # Their calls cannot be cancelled any more: they are in a shutdown that waits. Their connections can be broken.
             self._connections.drop()
@@ -286,7 +294,8 @@ class PortListener:
                 server.server_limits.break_sockets()
         ended = True
         for server, thread in [(self._server, stopper), *((each, each.drain) for each in older)]:
-            assert thread is not None
+            if not threads.has_begun(thread):
+                continue
             thread.join(max(0.0, end - self._clock.monotonic()))
             if thread.is_alive():
                 server.leave()
@@ -307,6 +316,8 @@ class PortListener:
     def _watch(self) -> None:
         while not self._stopping.wait(WATCH_S):
             attempt("the watch over the port", self.check, self._failures)
+            if self._owed:
+                attempt("the watch over the port", self.reopen, self._failures)
 
     def check(self) -> None:
         """Count what was refused, and drop who does not read, or is one too many."""

@@ -157,10 +157,16 @@ class SocketServer {
       for (const int end : state_->closing) close(end);
       return arrow::Status::IOError("no plain socket can be listened on at ", host);
     }
-    acceptor_ = std::thread([state = state_] {
-      pthread_setname_np(pthread_self(), "marble-accept");
-      Accept(state);
-    });
+    try {
+      acceptor_ = std::thread([state = state_] {
+        pthread_setname_np(pthread_self(), "marble-accept");
+        Accept(state);
+      });
+    } catch (const std::system_error&) {
+      for (const int each : std::exchange(state_->listeners, {})) close(each);
+      for (const int end : state_->closing) close(end);
+      return arrow::Status::IOError("the node could start no thread for plain sockets");
+    }
     return arrow::Status::OK();
   }
   // Where they are.

@@ -168,21 +168,21 @@ class WriteStream:
         if not has_begun(self._thread) and not self._pipeline.rests:
             self._begin()
 
-    def _begin(self) -> None:
+    def _begin(self, start: Callable[[Thread], None] = Thread.start) -> None:
         """Have a thread of its own, unless there is one."""
         with self._lock:
             if not has_begun(self._thread):
                 check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
                 self._thread = Thread(name, self._run)
-                self._thread.start()
+                start(self._thread)
 
     def _line_ended(self) -> None:
         """Those of all tables end when a leader goes, and most have nothing to send again."""
         with self._lock:
             if self._sleep(leave_line=False):
                 return
-        self._begin()
+        self._begin(Thread.start_if_possible)  # Other tables wait to hear it. `expire` tries again.
 
     def _sleep(self, *, leave_line: bool) -> bool:
         """Do without a stream until the next write, unless there is work or a thread. Under the lock, without which none begins."""
@@ -200,6 +200,9 @@ class WriteStream:
 
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""
+        if self._thread is not None and not has_begun(self._thread):
+            self._begin(Thread.start_if_possible)
+            return now + patience.PROBE_AFTER_S / 4
         if now >= self._alone_until:
             self._pipeline.renew()
         owed = self._pipeline.owed()
