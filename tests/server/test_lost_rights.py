@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import datetime
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -180,3 +183,25 @@ def test_half_of_a_file_that_is_being_saved_never_counts(tmp_path: Path, half: s
     tokens.file.write_text(half)
     watched._pause = lambda _: None
     assert watched.check()
+
+
+def test_a_token_that_expires_does_not_wait_for_the_next_look_at_the_files(tmp_path: Path) -> None:
+    files, lost, begun = Files(tmp_path), threading.Event(), []
+
+    def wall_s() -> float:
+        """Half a second before its end, until the watch begins."""
+        return (
+            datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC).timestamp()
+            - 0.5
+            + sum(time.monotonic() - at for at in begun)
+        )
+
+    tokens = dataclasses.replace(files.tokens(STAYS + LEAVES + "expires = 2020-01-01T00:00:00Z\n"), reload_s=3600)
+    watched = WatchedSecurity(SecurityConfig(tokens=tokens, secret_file=files.secret()), 1, Metrics(), wall_s)
+    watched.rights_lost = lost.set
+    begun.append(time.monotonic())
+    watched.start(lambda before, after: None)
+    try:
+        assert lost.wait(60)
+    finally:
+        watched.stop()

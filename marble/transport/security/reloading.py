@@ -114,8 +114,10 @@ class WatchedSecurity:
             self._thread.join(STOP_TIMEOUT_S)
 
     def _interval_s(self) -> float:
-        tls, tokens = self._config.tls, self._config.tokens
+        """Until the files are to be looked at, or a token expires: streams of the fast path do not look at the time."""
+        tls, tokens, now_s = self._config.tls, self._config.tokens, self._wall_s()
         intervals = [each.reload_s for each in (tls, tokens) if each is not None]
+        intervals += [max(STILL_S, holder.expires.timestamp() - now_s) for _, holder in self._rights if holder.expires]
         return min(intervals, default=10.0)
 
     def _run(self) -> None:
