@@ -97,21 +97,17 @@ class SharedChanges:
         if over:
             self.close()
 
-    async def begin(self, *, now: bool) -> int:
-        """Have it run, and return an entry that it has reached; with `now`, all that was acknowledged before the call lies up to there."""
+    def begin(self, *, now: bool) -> list[Future[int]]:
+        """Have it run. When these have ended, the last one has an entry; with `now`, all that was acknowledged before lies up to there."""
         with self._lock:
-            begun, first = self._begun, self._begun is None
-            if begun is None:
-                begun = self._begun = self._lane.submit(self._start)
-        index = await self._calls.wait(begun)
-        if first or not now:
-            return index
-        with self._lock:
-            # Who comes before the question is asked shares the answer.
-            if self._asked is None:
-                self._asked = self._calls.submit(self._ask)
-            asked = self._asked
-        return await self._calls.wait(asked)
+            if self._begun is None:
+                self._begun = self._lane.submit(self._start)
+            elif now:
+                # Who comes before the question is asked shares the answer.
+                if self._asked is None:
+                    self._asked = self._calls.submit(self._ask)
+                return [self._begun, self._asked]
+            return [self._begun]
 
     def find(self, index: int, number: int) -> tuple[_Step | None, int] | None:
         """The next step for who has all up to `index`, and its number. None: it is not kept any more.
@@ -231,6 +227,8 @@ class Listener:
         self._find = shared
         self._shared: SharedChanges | None = None
         self._begun = False
+        self._beginning: list[Future[int]] = []
+        """Where it begins. That stays so if who waits for it is cancelled."""
         self._index = since
         self._snapshot = snapshot
         self._number = 0
@@ -300,17 +298,19 @@ class Listener:
             if self._begun:
                 return shared
             try:
-                now = await shared.begin(now=self._index is None)
+                self._beginning = self._beginning or shared.begin(now=self._index is None)
+                for each in self._beginning:
+                    now = await self._calls.wait(each)
                 if self._index is not None and self._index > now:
                     await self._calls.wait(self._calls.submit_long(self._check, shared, self._index))
             except Exception:
                 # The next call begins anew.
-                self._shared = None
+                self._shared, self._beginning = None, []
                 shared.leave()
                 raise
             if not self._snapshot:
                 self._index = now if self._index is None else self._index
-            self._begun = True
+            self._begun, self._beginning = True, []
 
     async def _join_another(self) -> SharedChanges:
         """The shared stream has fallen behind what is kept. This takes the rows that are there, and goes on with a new one."""

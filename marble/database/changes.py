@@ -5,16 +5,20 @@ Thread safety: one thread iterates; any may close.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from types import TracebackType
-from typing import Final, Protocol, Self, runtime_checkable
+from typing import Final, Protocol, Self, TypeVar, runtime_checkable
 
 import pyarrow as pa
 
 from marble.database.backend import Backend, check_count
 from marble.errors import UsageError
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
+from marble.model.changes import ChangesRequest, ChangeStream, change_schema
 from marble.model.schema import TableInfo
+
+T = TypeVar("T")
 
 TIMEOUT_MAX_S: Final = 366 * 86_400.0
 """Longer than a year is without end."""
@@ -39,8 +43,18 @@ def check_timeout(timeout_s: float | None) -> float | None:
     return timeout_s
 
 
+def left_until(deadline: float | None) -> float | None:
+    """What is left of a ``timeout_s`` that ends then (``time.monotonic()``)."""
+    return None if deadline is None else max(0.0, deadline - time.monotonic())
+
+
 class _Following:
-    """What following one table and several have in common."""
+    """What following one table and several have in common.
+
+    A step that raises, as by Ctrl-C, may have taken changes along. So the next one begins anew behind what was given out.
+    """
+
+    _broken = _closed = False
 
     def __init__(self, backend: Backend, request: ChangesRequest) -> None:
         if not isinstance(backend, FollowedBackend):
@@ -48,6 +62,8 @@ class _Following:
         check_count(request.since, "since")
         check_count(request.until, "until")
         check_timeout(request.timeout_s)
+        self._backend, self._request = backend, request
+        self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._stream = backend.changes(request)
         self._index = self._stream.index
 
@@ -56,13 +72,31 @@ class _Following:
         """The last entry of which all was given out: what to pass as ``since`` to go on from here. None while a snapshot comes."""
         return self._index
 
-    def _step(self) -> ChangeStep:
-        step = next(self._stream)
-        self._index = step.index
-        return step
+    def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
+        """What `shape` makes of the next step of which it makes something."""
+        if self._broken and not self._closed:
+            self._begin_again()
+        self._broken = True
+        while not self._closed and (step := next(self._stream, None)) is not None:
+            found = shape(step.batches)
+            # No call comes between this and the return: that is where Python runs the handlers of signals.
+            self._index = step.index
+            if found is not None:
+                self._broken = False
+                return found
+        self._broken = False
+        raise StopIteration
+
+    def _begin_again(self) -> None:
+        self._stream.close()
+        request = replace(self._request, since=self._index, timeout_s=left_until(self._deadline))
+        self._stream = self._backend.changes(request)
+        if self._closed:
+            self._stream.close()
 
     def close(self) -> None:
         """End it; who waits for the next change gets no more. Any thread; idempotent."""
+        self._closed = True
         self._stream.close()
 
     def __enter__(self) -> Self:
@@ -92,11 +126,13 @@ class Changes(_Following):
         return self
 
     def __next__(self) -> pa.RecordBatch:
-        while True:
-            batch = self._step().batches.get(self._id)
-            if batch is not None:
-                self.schema = batch.schema
-                return batch
+        return self._next(self._own)
+
+    def _own(self, batches: Mapping[int, pa.RecordBatch]) -> pa.RecordBatch | None:
+        batch = batches.get(self._id)
+        if batch is not None:
+            self.schema = batch.schema
+        return batch
 
 
 class TablesChanges(_Following):
@@ -110,7 +146,7 @@ class TablesChanges(_Following):
         return self
 
     def __next__(self) -> dict[str, pa.RecordBatch]:
-        while True:
-            batches = self._step().batches
-            if batches:
-                return {self._names[id_]: batch for id_, batch in batches.items()}
+        return self._next(self._named)
+
+    def _named(self, batches: Mapping[int, pa.RecordBatch]) -> dict[str, pa.RecordBatch] | None:
+        return {self._names[id_]: batch for id_, batch in batches.items()} or None

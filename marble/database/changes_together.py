@@ -2,37 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-import pyarrow as pa
-
-from marble.database.changes import TablesChanges, check_timeout
-from marble.database.partition_changes import FollowedPartitions, is_of_another, positions
+from marble.database.changes import TablesChanges
+from marble.database.partition_changes import Beginning, FollowedPartitions, begin_each, is_of_another, positions
 from marble.database.partitions import Partitions
 from marble.errors import UsageError
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest
 from marble.model.partition_tables import id_there
 from marble.model.schema import TableInfo
 
 
 class ChangesTogether(FollowedPartitions, TablesChanges):  # type: ignore[misc]  # a dict in the place of an index
-    """See `marble.database.Database.changes`. Those of one partition come in the order of its log, and between partitions there is none.
+    """See `marble.database.Database.changes`. Those of one partition come in the order of its log, and between partitions there is none."""
 
-    Parameters
-    ----------
-    tables
-        Whose changes come.
-    begun
-        Those of each partition.
-    """
-
-    def __init__(self, tables: Sequence[TableInfo], begun: Mapping[int, ChangeStream]) -> None:
+    def __init__(
+        self, tables: Sequence[TableInfo], begin: Beginning, since: Sequence[int | None], timeout_s: float | None
+    ) -> None:
         self._names = {id_there(info.id, info.home): info.name for info in tables}
         self._origin = tables[0].home
-        self.begin(begun, {number: stream.index for number, stream in begun.items()})
-
-    def __next__(self) -> dict[str, pa.RecordBatch]:
-        return {self._names[id_]: batch for id_, batch in self.next_batches().items()}
+        self._follow(begin, since, timeout_s)
 
 
 def follow_together(
@@ -58,9 +47,6 @@ def follow_together(
                 "first"
             )
         since = None
-    ends = zip(positions(first, since, "since"), positions(first, until, "until"), strict=True)
-    requests = {
-        number: ChangesRequest(tables, *each, check_timeout(timeout_s), snapshot, before=before)
-        for number, each in enumerate(ends)
-    }
-    return ChangesTogether(tables, partitions.changes(first, requests))
+    behind, last = positions(first, since, "since"), positions(first, until, "until")
+    begin = begin_each(partitions, ChangesRequest(tables, snapshot=snapshot, before=before), last)
+    return ChangesTogether(tables, begin, behind, timeout_s)

@@ -24,7 +24,7 @@ from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import alike
 from marble.database.values import cast_rows
 from marble.errors import UsageError
-from marble.model.batches import Batches, first_rows
+from marble.model.batches import Batches, Unbroken, first_rows
 from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
@@ -202,7 +202,7 @@ class TableScanner:
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:
         """The rows, batch by batch."""
-        return self._batches()
+        return Unbroken(self._batches())
 
     def to_reader(self) -> pa.RecordBatchReader:
         """The same for whoever reads in C."""

@@ -7,21 +7,26 @@ Rule 2: what has been given out, and nothing else, counts in the position from w
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 import pyarrow as pa
 
 from marble.database.backend import check_count
-from marble.database.changes import Changes
+from marble.database.changes import Changes, check_timeout, left_until
 from marble.database.followed_streams import FollowedStreams
+from marble.database.partitions import Partitions
 from marble.errors import UsageError
-from marble.model.changes import ChangeStep, ChangeStream, change_schema
+from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
 from marble.runtime.threads import close_with
+
+T = TypeVar("T")
 
 PARTITION: Final = "_marble_partition"
 """The column of a change that says in which partition it was made."""
@@ -76,37 +81,81 @@ class MovingKeys(Protocol):
         ...
 
 
+class Begun(NamedTuple):
+    """The changes of each partition that is followed from the beginning. Where keys move between partitions also which are ``followed``,
+    and how the others come to be.
+    """
+
+    streams: Mapping[int, ChangeStream]
+    followed: FollowedRanges | None = None
+    keys: MovingKeys | None = None
+
+
+Beginning = Callable[[Sequence[int | None], float | None], Begun]
+"""Begins behind an index, or None, for each partition, and with a ``timeout_s``."""
+
+
+def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
+    """How to follow what `request` names in all partitions, between which no key moves."""
+
+    def begin(since: Sequence[int | None], timeout_s: float | None) -> Begun:
+        requests = {
+            number: replace(request, since=first, until=last, timeout_s=timeout_s)
+            for number, (first, last) in enumerate(zip(since, until, strict=True))
+        }
+        return Begun(partitions.changes(request.tables[0], requests))
+
+    return begin
+
+
 class FollowedPartitions:
-    """What following one table with partitions and several that lie together have in common."""
+    """What following one table with partitions and several that lie together have in common. It takes the place of their single stream."""
 
     _origin: int
     """What a position names: see `TABLE`."""
-    _keys: MovingKeys | None = None
+    _broken = _closed = False
     _failure: Exception | None = None
     """What has ended it. Who went on after that must not take the end for that of the changes."""
 
-    def begin(self, begun: Mapping[int, ChangeStream], positions: dict[int, int | None]) -> None:
-        self._positions = positions
-        self._left = len(begun)
+    def _follow(self, begin: Beginning, since: Sequence[int | None], timeout_s: float | None) -> None:
+        self._beginning = begin
+        self._deadline = None if check_timeout(timeout_s) is None else time.monotonic() + cast(float, timeout_s)
+        self._take_up(begin(since, timeout_s))
+
+    def _take_up(self, begun: Begun) -> None:
+        streams, self._followed, self._keys = begun
+        known = {number: stream.index for number, stream in streams.items()}
+        self._positions = known if self._followed is None else self._followed.positions
+        self._given = self._positions.copy()
+        self._left = len(streams)
         self._streams = FollowedStreams(None if self._keys is None else self._keys.ranges)
         close_with(self, self._streams)
-        for number, stream in begun.items():
+        for number, stream in streams.items():
             self._streams.follow(number, stream)
+
+    def _begin_again(self) -> None:
+        self._streams.close()
+        since = [self._given[number] for number in range(len(self._given))]
+        self._take_up(self._beginning([None] * len(since) if None in since else since, left_until(self._deadline)))
+        if self._closed:
+            self._streams.close()
 
     @property
     def index(self) -> dict[int | str, int] | None:
         """By partition the last entry of which all was given out, and which table it is: what to pass as ``since`` to go on from here, also
         after a way through JSON. None while snapshots come.
         """
-        known: dict[int | str, int] = {number: index for number, index in self._positions.items() if index is not None}
-        return known | {TABLE: self._origin} if len(known) == len(self._positions) else None
+        known: dict[int | str, int] = {number: index for number, index in self._given.items() if index is not None}
+        return known | {TABLE: self._origin} if len(known) == len(self._given) else None
 
-    def next_batches(self) -> dict[int, pa.RecordBatch]:
-        """What comes next, by id of the table there. Raises StopIteration at the end."""
+    def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         if self._failure is not None:
             raise self._failure
-        while self._left and not self._streams.closed and (found := self._streams.next()) is not None:
-            number, step, ranges = found
+        if self._broken and not self._closed:
+            self._begin_again()
+        self._broken = True
+        while self._left and not self._streams.closed and (news := self._streams.next()) is not None:
+            number, step, ranges = news
             if step is None:
                 self._left -= 1
                 continue
@@ -119,65 +168,48 @@ class FollowedPartitions:
                 self._failure = error
                 raise
             self._streams.go_on(number)
-            if batches:
-                return {id_: _with_partition(batch, number) for id_, batch in batches.items()}
+            found = shape({id_: _with_partition(batch, number) for id_, batch in batches.items()})
+            self._given = self._positions.copy()
+            if found is not None:
+                self._broken = False
+                return found
         self.close()
         raise StopIteration
 
     def _take(self, number: int, step: ChangeStep, ranges: KeyRanges | None) -> Mapping[int, pa.RecordBatch]:
         """What to give out of `step`."""
-        self._positions[number] = step.index
-        return step.batches
-
-    def close(self) -> None:
-        """End it; who waits for the next change gets no more. Any thread; idempotent."""
-        self._failure = None
-        self._streams.close()
-
-
-class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a dict in the place of an index
-    """The changes of a table with partitions, as an iterator of `pyarrow.RecordBatch`. See `Table.changes`.
-
-    Parameters
-    ----------
-    table
-        The table.
-    begun
-        The changes of each partition that is followed from the beginning.
-    followed, keys
-        Where keys move between partitions: which are followed, and how the others come to be.
-    before
-        They come with what was there before.
-    """
-
-    def __init__(
-        self,
-        table: TableInfo,
-        begun: Mapping[int, ChangeStream],
-        followed: FollowedRanges | None = None,
-        keys: MovingKeys | None = None,
-        *,
-        before: bool = False,
-    ) -> None:
-        self.schema = change_schema(table, before).append(_PARTITION)
-        self._origin, self._followed, self._keys = table.origin, followed, keys
-        known = {number: stream.index for number, stream in begun.items()}
-        self.begin(begun, known if followed is None else followed.positions)
-
-    def __next__(self) -> pa.RecordBatch:
-        [batch] = self.next_batches().values()
-        self.schema = batch.schema
-        return batch
-
-    def _take(self, number: int, step: ChangeStep, ranges: KeyRanges | None) -> Mapping[int, pa.RecordBatch]:
         if self._followed is None:
-            return super()._take(number, step, ranges)
+            self._positions[number] = step.index
+            return step.batches
         assert self._keys is not None
         batch, begun = self._followed.take(number, step, ranges)
         for begin in begun:
             self._left += 1
             self._streams.follow_later(begin.partition, partial(self._keys.begin, begin))
         return {} if batch is None else {self._origin: batch}
+
+    def close(self) -> None:
+        """End it; who waits for the next change gets no more. Any thread; idempotent."""
+        self._closed, self._failure = True, None
+        self._streams.close()
+
+
+class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a dict in the place of an index
+    """The changes of a table with partitions, as an iterator of `pyarrow.RecordBatch`. See `Table.changes`, also for the parameters."""
+
+    def __init__(
+        self, table: TableInfo, begin: Beginning, since: Sequence[int | None], timeout_s: float | None, before: bool
+    ) -> None:
+        self.schema = change_schema(table, before).append(_PARTITION)
+        self._origin = table.origin
+        self._follow(begin, since, timeout_s)
+
+    def _own(self, batches: Mapping[int, pa.RecordBatch]) -> pa.RecordBatch | None:
+        """A partition knows the table by an id of its own."""
+        for batch in batches.values():
+            self.schema = batch.schema
+            return batch
+        return None
 
 
 def _with_partition(batch: pa.RecordBatch, number: int) -> pa.RecordBatch:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 
-from marble.database.partition_changes import PartitionChanges
+from marble.database.changes import left_until
+from marble.database.partition_changes import Beginning, Begun
 from marble.database.partitions import Partitions
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
@@ -38,7 +39,7 @@ class FollowedKeys:
 
     def begin_all(self, begun: Iterable[Begin]) -> dict[int, ChangeStream]:
         """Follow some partitions, several at a time."""
-        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        left_s = left_until(self._deadline)
         requests = {
             number: ChangesRequest(
                 (self._table,), since, self._until[number], left_s, self._snapshot, spans=True, before=self._before
@@ -70,24 +71,21 @@ class FollowedKeys:
         return begun
 
 
-def follow_ranges(
-    partitions: Partitions,
-    table: TableInfo,
-    since: Sequence[int | None],
-    until: Sequence[int | None],
-    timeout_s: float | None,
-    snapshot: bool,
-    before: bool,
-) -> PartitionChanges:
-    """See `marble.database.Table.changes`; `since` and `until` have an index, or None, for each partition."""
-    keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, before)
-    if snapshot and since[0] and is_restored(since[0], partitions.part(table, 0).backend.status()["applied_index"]):
-        since = [None] * len(since)
-    positions = {number: index or NOT_YET for number, index in enumerate(since)}
-    if since[0] is None and not snapshot:
-        begun = keys.begin_now()
-        followed = FollowedRanges(positions | {number: stream.index for number, stream in begun.items()})
-    else:
-        followed = FollowedRanges(positions | {0: since[0]})
-        begun = keys.begin_all(followed.first())
-    return PartitionChanges(table, begun, followed, keys, before=before)
+def begin_ranges(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
+    """As `marble.database.partition_changes.begin_each`, of a table with ranges of keys."""
+    (table,), snapshot = request.tables, request.snapshot
+
+    def begin(since: Sequence[int | None], timeout_s: float | None) -> Begun:
+        keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, request.before)
+        if snapshot and since[0] and is_restored(since[0], partitions.part(table, 0).backend.status()["applied_index"]):
+            since = [None] * len(since)
+        positions = {number: index or NOT_YET for number, index in enumerate(since)}
+        if since[0] is None and not snapshot:
+            begun = keys.begin_now()
+            followed = FollowedRanges(positions | {number: stream.index for number, stream in begun.items()})
+        else:
+            followed = FollowedRanges(positions | {0: since[0]})
+            begun = keys.begin_all(followed.first())
+        return Begun(begun, followed, keys)
+
+    return begin

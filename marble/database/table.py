@@ -50,19 +50,19 @@ from marble.database.backend import (
     check_count,
     check_scan,
 )
-from marble.database.changes import Changes, check_timeout
+from marble.database.changes import Changes
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
 from marble.database.frames import as_of_now
 from marble.database.history import Replay, at_entry
 from marble.database.indexes import GroupIndexes, following
 from marble.database.key_routing import FIRST, index_of
-from marble.database.partition_changes import PartitionChanges, is_of_another, positions
+from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
-from marble.database.range_changes import follow_ranges
+from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, nothing_done, outcome, outcome_if
 from marble.errors import InvariantError, UnavailableError, UsageError
-from marble.model.batches import Batches
+from marble.model.batches import Batches, Unbroken
 from marble.model.changes import ChangesRequest
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
@@ -799,14 +799,10 @@ class Table:
                         "the rows that are there first"
                     )
                 since = None
-            ends = positions(info, since, "since"), positions(info, until, "until")
-            if info.partitioning.ranges is not None:
-                return follow_ranges(self._backend, info, *ends, check_timeout(timeout_s), bool(snapshot), bool(before))
-            requests = {
-                number: ChangesRequest((info,), *each, check_timeout(timeout_s), bool(snapshot), before=bool(before))
-                for number, each in enumerate(zip(*ends, strict=True))
-            }
-            return PartitionChanges(info, self._backend.changes(info, requests), before=bool(before))
+            first, last = positions(info, since, "since"), positions(info, until, "until")
+            request = ChangesRequest((info,), snapshot=bool(snapshot), before=bool(before))
+            begin = begin_each if info.partitioning.ranges is None else begin_ranges
+            return PartitionChanges(info, begin(self._backend, request, last), first, timeout_s, bool(before))
         for index, what in ((since, "since"), (until, "until")):
             if isinstance(index, Mapping):
                 raise UsageError(f"table {info.name!r} has no partitions: {what} is one index, not {index!r:.200}")
@@ -930,7 +926,10 @@ class Scan:
         return sum(batch.num_rows for batch in self._begin(replace(self._request, ordered=False)))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
-        yield from self._begin()
+        def begin_with_the_first() -> Iterator[pa.RecordBatch]:
+            yield from self._begin()
+
+        return Unbroken(begin_with_the_first())
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Begin to read through the Arrow PyCapsule protocol, as DuckDB, polars and others do."""

@@ -248,7 +248,9 @@ class Transaction:
     def __enter__(self) -> Transaction:
         if self._operations is not None or self.index is not None:
             raise UsageError("a transaction is used once: begin another one")
-        self._operations = []
+        # Nothing stays of an attempt before, which has failed.
+        self._operations, self._conditions, self._numbers, self._required = [], [], [], 0
+        self._found, self._written = {}, {}
         self._around = in_transaction.get()
         try:
             in_transaction.set(self._database)

@@ -7,6 +7,33 @@ from types import TracebackType
 
 import pyarrow as pa
 
+from marble.errors import UsageError
+
+
+class Unbroken:
+    """The batches of an iterator that is not taken to have ended when it has raised, as a generator would be. One thread reads."""
+
+    def __init__(self, batches: Iterable[pa.RecordBatch]) -> None:
+        self._batches = iter(batches)
+        self._broken = False
+
+    def __iter__(self) -> Unbroken:
+        return self
+
+    def __next__(self) -> pa.RecordBatch:
+        if self._broken:
+            raise UsageError("this read was ended by an error or an interrupt, and lacks rows: begin it anew")
+        self._broken = True
+        batch = next(self._batches, None)
+        self._broken = False
+        if batch is None:
+            raise StopIteration
+        return batch
+
+    def close(self) -> None:
+        """Read no more, and give back what is held for it."""
+        self._batches, self._broken = iter(()), False
+
 
 class Batches:
     """What a `pyarrow.RecordBatchReader` does, in Python alone. One thread reads.
@@ -23,7 +50,7 @@ class Batches:
     def __init__(self, schema: pa.Schema, batches: Iterable[pa.RecordBatch], index: int | None = None) -> None:
         self.schema = schema
         self.index = index
-        self._batches = iter(batches)
+        self._batches = Unbroken(batches)
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         return self._batches

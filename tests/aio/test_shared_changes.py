@@ -193,3 +193,23 @@ def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_pat
                     assert await take(late, 4) == [1, 2, 3, 4]
 
     run(main)
+
+
+@pytest.mark.parametrize("alone", [True, False])
+def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone: bool) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table(f"cancelled_{alone}", SCHEMA, ["id"])
+            other, changes = table.changes(), table.changes()
+            if not alone:
+                await other.__aenter__()
+            first = asyncio.ensure_future(anext(changes))
+            await asyncio.sleep(0)
+            first.cancel()
+            await wait_until(lambda: all(each.done() for each in changes._stream._beginning), "its place")
+            for number in 1, 2:
+                await table.write(row(number))
+            assert await take(changes, 2) == [1, 2]
+            await other.close()
+
+    run(main)

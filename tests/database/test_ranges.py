@@ -15,7 +15,7 @@ import pytest
 from reference.machine_backend import MachineBackend
 
 from marble.database import Database, Table, Transaction
-from marble.errors import UsageError
+from marble.errors import ConditionError, UsageError
 from marble.lsm.machine import TableMachine
 
 SCHEMA = pa.schema([("city", pa.string()), ("at", pa.int32()), ("n", pa.int64()), ("v", pa.float64())])
@@ -304,6 +304,15 @@ class TestTransaction:
         with pytest.raises(UsageError, match="used once"):
             t.__enter__()
         assert isinstance(t, Transaction)
+
+    def test_keeps_no_condition_of_an_attempt_that_failed(self, db: Database, table: Table) -> None:
+        t, key = db.transaction(), table.scan(table.key).to_table().to_pylist()[0]
+        with pytest.raises(ConditionError), t:
+            t.require(table, key, absent=True)
+        with t:
+            t.require(table, key)
+            t.delete(table, [key])
+        assert table.get(key) is None
 
 
 class TestOptions:

@@ -9,7 +9,9 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import Any
 
+import pyarrow.compute as pc
 import pytest
 from interrupting import Interruptions
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
@@ -183,3 +185,46 @@ def test_a_first_call_leaves_nothing_behind_close(shared: Cluster, name: str) ->
 
     interrupt(lambda: CALLS[name](db, mine), renew, share=0.3)
     db.close()
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize(
+    "by", [{}, {"partitions": 2}, {"partitions": 2, "partition_by": marble.ranges}], ids=["whole", "hash", "ranges"]
+)
+@pytest.mark.parametrize("way", ["embedded", "remote"])
+def test_who_goes_on_with_changes_gets_each_once(db: Database, by: dict[str, Any], snapshot: bool) -> None:
+    table, given = db.create_table(f"table{next(NUMBERS)}", SCHEMA, ["id"], **by), []
+    written = 0
+
+    def seen() -> list[int]:
+        found = [row["id"] for batch in given for row in batch.to_pylist() if row["_marble_operation"] == "write"]
+        return sorted(set(found)) if snapshot else found  # A snapshot may begin anew.
+
+    def step() -> None:
+        for batch in changes:
+            given[len(given) :] = [batch]  # No call: nothing comes between getting and keeping it.
+            return
+
+    def go_on() -> None:
+        nonlocal written
+        while written and written - 1 not in seen():
+            step()
+        table.write(rows(written, written + 1))
+        written += 1
+
+    with table.changes(snapshot=snapshot, timeout_s=WAIT_S) as changes:
+        go_on()
+        interrupt(step, go_on, share=0.3)
+        go_on()
+    assert seen() == [*range(written - 1)]
+
+
+@pytest.mark.parametrize("way", ["embedded"])
+def test_a_scan_that_broke_off_does_not_seem_to_be_whole(db: Database) -> None:
+    table = filled(db)
+    scan = table.scan(filter=pc.field("id") / pc.field("id") > 0)
+    for batches in iter(scan), scan.to_reader(), table.dataset().scanner(filter=scan._request.filter).to_batches():
+        with pytest.raises(Exception, match="divide by zero"):
+            list(batches)
+        with pytest.raises(marble.UsageError, match="lacks rows"):
+            list(batches)
