@@ -56,7 +56,7 @@ class RaftClusterConfig:
         How much of the log is kept for ``changes`` of tables when a snapshot has been taken. 0: the last ``snapshot_distance`` entries,
         which are kept for other nodes; a node without others keeps none.
     changes_age_max_s
-        But nothing that is older than this. 0: however old it is.
+        What is older than this goes with the next snapshot. 0: however old it is.
     max_log_size
         Size of the log above which a node refuses writes, until a snapshot makes room: two snapshot distances of written data or
         more. Not set: no limit.
@@ -83,7 +83,7 @@ class RaftClusterConfig:
     inflight_bytes_max
         Payload to one follower that may be unanswered. In effect at most `transport.queue_bytes_max` less two appends.
     uncommitted_bytes_max
-        Payload that a leader accepts before a majority has it; beyond this, writes are refused.
+        Payload that a leader accepts before a majority has it; beyond this, writes are refused. Small ones may pass it for a moment.
     segment_bytes_max
         Size at which the log starts a new segment file.
     cache_bytes_max

@@ -57,7 +57,7 @@ class NodeConfig:
     listen
         ``host:port`` to bind, if it differs from the node's endpoint; port 0 takes any free one. A node with several addresses needs it.
     priority
-        Of the nodes that could lead, the one with the highest priority is preferred.
+        A node does not vote for one of lower priority whose log is no better. That makes it likelier to lead, not certain.
     join
         Start without members and wait to be added to a running cluster (``marble members URL --learner``). ``node_endpoints`` then
         says where the others are.

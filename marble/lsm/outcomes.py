@@ -189,13 +189,18 @@ class Outcomes:
     def reached(self, last: int, time_us: int) -> None:
         """All about the entries up to `last` is noted."""
         with self._news:
+            if self._marks and self._marks[-1] < self.last and time_us - self._time_us >= MARK_US:
+                self._mark()  # Or those before a pause would seem as young as those behind it.
             self.last, self._time_us = last, time_us
             if not self._marks or time_us - self._mark_times[-1] >= MARK_US:
-                self._marks.append(last)
-                self._mark_times.append(time_us)
-                if len(self._marks) > MARKS_MAX:
-                    del self._marks[::2], self._mark_times[::2]
+                self._mark()
             self._tell()
+
+    def _mark(self) -> None:
+        self._marks.append(self.last)
+        self._mark_times.append(self._time_us)
+        if len(self._marks) > MARKS_MAX:
+            del self._marks[::2], self._mark_times[::2]
 
     def restart(self, index: int, time_us: int, kept: bytes) -> None:
         """The state is that after entry `index` now. `kept`: what `encode` once gave, if anything."""

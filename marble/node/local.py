@@ -673,7 +673,7 @@ def open(  # noqa: A001
     changes_bytes_max
         How much of the log is kept for `Table.changes`, in bytes. None: 64 MiB. Those since the last snapshot are always there.
     changes_age_max_s
-        But nothing that is older than this. 0: however old it is.
+        What is older than this goes with the next snapshot. 0: however old it is.
     http
         ``host:port`` for health, metrics and a page in a browser, e.g. ``"127.0.0.1:0"`` for any free port; its URL is the
         ``page`` of `Database.status`. None: no such port.

@@ -222,6 +222,7 @@ class PendingRequests:
             and machine.backlog_bytes < self._options.backlog_bytes_max // 2
             and (self._memory is None or self._memory.share < CROWDED)
             and log.last_index - log.applied_index < UNAPPLIED_MAX
+            and log.bytes(log.commit_index + 1, log.last_index + 1) <= self._options.uncommitted_bytes_max // 2
         )
 
     def take_over(self, indexes: Sequence[int], term: int) -> None:

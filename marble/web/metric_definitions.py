@@ -90,7 +90,11 @@ _ALL: Final = (
     _gauge("purged_index", "index", "the last entry that the log has forgotten"),
     _gauge("apply_lag_entries", "entries", "entries that are committed and not yet applied here"),
     # Writes and reads.
-    _counter("writes_committed", "writes", "writes of this node's callers that took effect; batches, not rows"),
+    _counter(
+        "writes_committed",
+        "writes",
+        "writes of this node's callers that were committed, also if a condition failed; batches, not rows",
+    ),
     _counter("write_bytes_committed", "bytes", "payload of these writes"),
     _counter(
         "reads_confirmed",
@@ -110,7 +114,9 @@ _ALL: Final = (
     ),
     _counter("requests", "calls", "calls of clients, streams among them, by what became of them", "method", "outcome"),
     _counter(
-        "changes_bytes_given", "bytes", "changes of tables given to clients that follow them, as large as in memory"
+        "changes_bytes_given",
+        "bytes",
+        "changes of tables given to clients that follow them, as large as in memory, or as in the log if they wait by a small call",
     ),
     # Disk and memory.
     _histogram("log_sync_seconds", "one sync of the log, and removing what it made superfluous"),
@@ -139,7 +145,12 @@ _ALL: Final = (
     _gauge("peer_connected", "0 or 1", "whether the stream to the peer is open", "peer"),
     _gauge("peer_match_index", "index", "the last entry that the peer is known to have; at the leader", "peer"),
     _gauge("peer_lag_entries", "entries", "entries of the leader's log that the peer lacks; at the leader", "peer"),
-    _gauge("peer_inflight_messages", "messages", "appends under way to the peer; at the leader", "peer"),
+    _gauge(
+        "peer_inflight_messages",
+        "messages",
+        "appends under way to the peer, but for those of the fast path; at the leader",
+        "peer",
+    ),
     _gauge("peer_inflight_bytes", "bytes", "payload of these; at the leader", "peer"),
     # Messages between nodes.
     _counter("transport_messages_sent", "messages", "Raft messages sent", "peer"),

@@ -199,7 +199,7 @@ def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_pat
 def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone: bool) -> None:
     async def main() -> None:
         async with connect() as db:
-            table = await db.create_table(f"cancelled_{alone}", SCHEMA, ["id"])
+            table = await db.create_table("cancelled", SCHEMA, ["id"])
             other, changes = table.changes(), table.changes()
             if not alone:
                 await other.__aenter__()
@@ -211,5 +211,6 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
                 await table.write(row(number))
             assert await take(changes, 2) == [1, 2]
             await other.close()
+            await db.drop_table("cancelled")
 
     run(main)

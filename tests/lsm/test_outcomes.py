@@ -105,6 +105,14 @@ def test_it_knows_about_when_an_entry_was_applied_however_long_it_runs() -> None
     assert outcomes.before(10**9) == 0
 
 
+def test_entries_before_a_pause_are_as_old_as_they_are() -> None:
+    outcomes = Outcomes()
+    for index in range(1, 101):
+        outcomes.reached(index, index)
+    outcomes.reached(101, 1000 * MARK_US)
+    assert outcomes.before(60) == 100
+
+
 def test_a_full_disk_keeps_nothing_of_what_did_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = SystemFiles(tmp_path)
     tables = TableFiles(files)

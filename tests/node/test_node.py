@@ -558,3 +558,18 @@ def test_a_node_is_alone_until_somebody_comes(tmp_path: Path) -> None:
         assert not other.decides_alone()
     finally:
         other.stop(DEADLINE_S)
+
+
+def test_the_fast_path_takes_no_writes_while_much_waits_for_a_majority(tmp_path: Path) -> None:
+    node = make(tmp_path, Silence(), check_quorum=False, uncommitted_bytes_max=4096)
+    try:
+        term = elect(node)
+        acknowledge(node, term, 1)
+        write = propose(node, bytes(3000), term)
+        wait_for_last(node, 2)
+        assert not node.requests(0).accepts_writes()
+        acknowledge(node, term, 2)
+        write.result(DEADLINE_S)
+        assert node.requests(0).accepts_writes()
+    finally:
+        node.stop(DEADLINE_S)
