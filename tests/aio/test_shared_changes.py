@@ -204,8 +204,8 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
             if not alone:
                 await other.__aenter__()
             first = asyncio.ensure_future(anext(changes))
-            await asyncio.sleep(0)
-            first.cancel()
+            asyncio.get_running_loop().call_soon(first.cancel)  # When it has begun to wait.
+            await asyncio.wait([first])
             await wait_until(lambda: all(each.done() for each in changes._stream._beginning), "its place")
             for number in 1, 2:
                 await table.write(row(number))
