@@ -43,8 +43,14 @@ def check_timeout(timeout_s: float | None) -> float | None:
     return timeout_s
 
 
+def deadline_of(timeout_s: float | None) -> float | None:
+    """When a `timeout_s` ends that begins now (``time.monotonic()``). Raises as `check_timeout`."""
+    checked = check_timeout(timeout_s)
+    return None if checked is None else time.monotonic() + checked
+
+
 def left_until(deadline: float | None) -> float | None:
-    """What is left of a ``timeout_s`` that ends then (``time.monotonic()``)."""
+    """The inverse of `deadline_of`."""
     return None if deadline is None else max(0.0, deadline - time.monotonic())
 
 
@@ -61,9 +67,8 @@ class _Following:
             raise UsageError("this database has no log, and so no changes to follow")
         check_count(request.since, "since")
         check_count(request.until, "until")
-        check_timeout(request.timeout_s)
         self._backend, self._request = backend, request
-        self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
+        self._deadline = deadline_of(request.timeout_s)
         self._stream = backend.changes(request)
         self._index = self._stream.index
 

@@ -7,16 +7,15 @@ Rule 2: what has been given out, and nothing else, counts in the position from w
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import pyarrow as pa
 
 from marble.database.backend import check_count
-from marble.database.changes import Changes, check_timeout, left_until
+from marble.database.changes import Changes, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.partitions import Partitions
 from marble.errors import UsageError
@@ -119,7 +118,7 @@ class FollowedPartitions:
 
     def _follow(self, begin: Beginning, since: Sequence[int | None], timeout_s: float | None) -> None:
         self._beginning = begin
-        self._deadline = None if check_timeout(timeout_s) is None else time.monotonic() + cast(float, timeout_s)
+        self._deadline = deadline_of(timeout_s)
         self._take_up(begin(since, timeout_s))
 
     def _take_up(self, begun: Begun) -> None:

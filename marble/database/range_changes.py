@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 
-from marble.database.changes import left_until
+from marble.database.changes import deadline_of, left_until
 from marble.database.partition_changes import Beginning, Begun
 from marble.database.partitions import Partitions
 from marble.model.changes import ChangesRequest, ChangeStream
@@ -29,7 +28,7 @@ class FollowedKeys:
         self._partitions = partitions
         self._table = table
         self._until = until
-        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline = deadline_of(timeout_s)
         self._snapshot = snapshot
         self._before = before
         self._known: KeyRanges | None = None
