@@ -5,9 +5,12 @@ Thread safety: one thread iterates; any may close.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import CancelledError, Future, InvalidStateError
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self, TypeVar, runtime_checkable
 
@@ -17,6 +20,8 @@ from marble.database.backend import Backend, check_count
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStream, change_schema
 from marble.model.schema import TableInfo
+from marble.runtime.pool import Pool
+from marble.runtime.threads import Outcome
 
 T = TypeVar("T")
 
@@ -54,13 +59,16 @@ def left_until(deadline: float | None) -> float | None:
     return None if deadline is None else max(0.0, deadline - time.monotonic())
 
 
-class _Following:
+class Following:
     """What following one table and several have in common.
 
-    A step that raises, as by Ctrl-C, may have taken changes along. So the next one begins anew behind what was given out.
+    A step that raises, as by Ctrl-C, may have taken changes along. So the next one begins anew behind what was given out: on a thread,
+    which further interrupts do not set back, and for which nobody waits after `close`.
     """
 
     _broken = _closed = False
+    _mending: Future[None] | None = None
+    _mender: Pool | None = None
 
     def __init__(self, backend: Backend, request: ChangesRequest) -> None:
         if not isinstance(backend, FollowedBackend):
@@ -79,8 +87,8 @@ class _Following:
 
     def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         """What `shape` makes of the next step of which it makes something."""
-        if self._broken and not self._closed:
-            self._begin_again()
+        if self._broken:
+            self._mend()
         self._broken = True
         while not self._closed and (step := next(self._stream, None)) is not None:
             found = shape(step.batches)
@@ -92,17 +100,48 @@ class _Following:
         self._broken = False
         raise StopIteration
 
+    def _mend(self) -> None:
+        """Wait for `_begin_again`, or for `close`."""
+        if self._mending is None and not self._closed:
+            self._mender = self._mender or Pool("marble-changes-again")
+            mending: Future[None] = Outcome()
+            self._mender.submit(partial(self._mend_aside, mending))
+            self._mending = mending
+        try:
+            if self._mending is not None and not self._closed:
+                with contextlib.suppress(CancelledError):
+                    self._mending.result()
+            self._broken = False
+        finally:
+            if self._mending is not None and self._mending.done():
+                self._mending = None
+
+    def _mend_aside(self, mending: Future[None]) -> None:
+        with contextlib.suppress(InvalidStateError):
+            try:
+                self._end_streams()
+                self._begin_again()
+            except Exception as error:
+                mending.set_exception(error)
+            else:
+                if self._closed:
+                    self._end_streams()
+                mending.set_result(None)
+
     def _begin_again(self) -> None:
-        self._stream.close()
         request = replace(self._request, since=self._index, timeout_s=left_until(self._deadline))
         self._stream = self._backend.changes(request)
-        if self._closed:
-            self._stream.close()
+
+    def _end_streams(self) -> None:
+        self._stream.close()
 
     def close(self) -> None:
         """End it; who waits for the next change gets no more. Any thread; idempotent."""
         self._closed = True
-        self._stream.close()
+        self._end_streams()
+        if (mending := self._mending) is not None:
+            mending.cancel()
+        self._mender = None  # Its thread ends with it.
 
     def __enter__(self) -> Self:
         return self
@@ -113,7 +152,7 @@ class _Following:
         self.close()
 
 
-class Changes(_Following):
+class Changes(Following):
     """The changes of one table, as an iterator of `pyarrow.RecordBatch`. See `Table.changes`.
 
     Attributes
@@ -140,7 +179,7 @@ class Changes(_Following):
         return batch
 
 
-class TablesChanges(_Following):
+class TablesChanges(Following):
     """The changes of several tables, as an iterator of dicts: a `pyarrow.RecordBatch` by name of its table. See `Database.changes`."""
 
     def __init__(self, backend: Backend, tables: Sequence[TableInfo], request: ChangesRequest) -> None:

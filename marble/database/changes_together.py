@@ -13,7 +13,7 @@ from marble.model.partition_tables import id_there
 from marble.model.schema import TableInfo
 
 
-class ChangesTogether(FollowedPartitions, TablesChanges):  # type: ignore[misc]  # a dict in the place of an index
+class ChangesTogether(FollowedPartitions, TablesChanges):
     """See `marble.database.Database.changes`. Those of one partition come in the order of its log, and between partitions there is none."""
 
     def __init__(

@@ -10,6 +10,7 @@ Threads ("marble-partition-changes") end when they have nothing to fetch, and wi
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import queue
@@ -51,6 +52,8 @@ class FollowedStreams:
         self._process = os.getpid()
         self._found: queue.SimpleQueue[Found | int | None] = queue.SimpleQueue()
         """Or the number of a partition that has rested, or None when this is closed."""
+        self._ahead: list[Found | int | None] = []
+        """The first of these, between `wait` and `take`."""
         self._resting: dict[int, ChangeStream] = {}
         self._deadline = math.inf
         """None of those that rest has an earlier one."""
@@ -69,22 +72,32 @@ class FollowedStreams:
         """Follow partition `number` by what `begin` returns, which may take long."""
         self._start(number, partial(self._begin, number, begin))
 
-    def next(self) -> Found | None:
-        """What is found next, in any partition; None when this is closed. `go_on` follows a step."""
+    def wait(self) -> None:
+        """Until there is something to `take`. An interrupt loses nothing of it."""
         if os.getpid() != self._process:
             raise UsageError("these changes were begun before a fork and are the parent's: follow them anew")
-        while isinstance(found := self._wait(), int):
-            stream = self._resting.pop(found, None)
-            if stream is None:
-                continue  # Both its deadline and news have woken it.
-            try:
-                step = stream.take_ready()
-            except Exception as error:
-                return Found(found, error)
-            if step is not None:
-                return Found(found, step)
-            self._ask(found)
-        return found
+        while not self._ahead:
+            left_s = self._wake_due()
+            with contextlib.suppress(queue.Empty):
+                # One call both gets and keeps it, so that no signal's handler runs between the two.
+                self._ahead.extend(itertools.starmap(self._found.get, [(True, left_s)]))
+
+    def take(self) -> Found | None:
+        """What `wait` has found, in any partition; None: nothing after all, or this is closed. `go_on` follows a step."""
+        found = self._ahead.pop()
+        if not isinstance(found, int):
+            return found
+        stream = self._resting.pop(found, None)
+        if stream is None:
+            return None  # Both its deadline and news have woken it.
+        try:
+            step = stream.take_ready()
+        except Exception as error:
+            return Found(found, error)
+        if step is not None:
+            return Found(found, step)
+        self._ask(found)
+        return None
 
     def go_on(self, number: int) -> None:
         """The next step of partition `number` may come."""
@@ -107,21 +120,18 @@ class FollowedStreams:
             stream.close()
         self._found.put(None)
 
-    def _wait(self) -> Found | int | None:
-        """What comes next. Those that rest are woken at their deadlines."""
-        while self._deadline < math.inf:
-            now = time.monotonic()
-            if now < self._deadline:
-                with contextlib.suppress(queue.Empty):
-                    return self._found.get(timeout=self._deadline - now)
-                continue
-            self._deadline = math.inf
+    def _wake_due(self) -> float | None:
+        """Wake those that rest beyond their deadlines. Seconds until the next one; None: there is none."""
+        now = time.monotonic()
+        if self._deadline <= now:
+            later = math.inf
             for number, stream in self._resting.items():
                 if stream.deadline <= now:
                     self._found.put(number)
                 else:
-                    self._deadline = min(self._deadline, stream.deadline)
-        return self._found.get()
+                    later = min(later, stream.deadline)
+            self._deadline = later
+        return None if self._deadline == math.inf else self._deadline - now
 
     def _keep(self, number: int, stream: ChangeStream) -> None:
         with self._lock:

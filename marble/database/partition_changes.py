@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import pyarrow as pa
 
 from marble.database.backend import check_count
-from marble.database.changes import Changes, deadline_of, left_until
+from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.partitions import Partitions
 from marble.errors import UsageError
@@ -107,12 +107,11 @@ def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[
     return begin
 
 
-class FollowedPartitions:
+class FollowedPartitions(Following):
     """What following one table with partitions and several that lie together have in common. It takes the place of their single stream."""
 
     _origin: int
     """What a position names: see `TABLE`."""
-    _broken = _closed = False
     _failure: Exception | None = None
     """What has ended it. Who went on after that must not take the end for that of the changes."""
 
@@ -128,19 +127,20 @@ class FollowedPartitions:
         self._given = self._positions.copy()
         self._left = len(streams)
         self._streams = FollowedStreams(None if self._keys is None else self._keys.ranges)
-        close_with(self, self._streams)
+        self._forget_streams = close_with(self, self._streams)
         for number, stream in streams.items():
             self._streams.follow(number, stream)
 
     def _begin_again(self) -> None:
-        self._streams.close()
+        self._forget_streams()
         since = [self._given[number] for number in range(len(self._given))]
         self._take_up(self._beginning([None] * len(since) if None in since else since, left_until(self._deadline)))
-        if self._closed:
-            self._streams.close()
+
+    def _end_streams(self) -> None:
+        self._streams.close()
 
     @property
-    def index(self) -> dict[int | str, int] | None:
+    def index(self) -> dict[int | str, int] | None:  # type: ignore[override]  # a dict in the place of an index
         """By partition the last entry of which all was given out, and which table it is: what to pass as ``since`` to go on from here, also
         after a way through JSON. None while snapshots come.
         """
@@ -150,30 +150,38 @@ class FollowedPartitions:
     def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         if self._failure is not None:
             raise self._failure
-        if self._broken and not self._closed:
-            self._begin_again()
-        self._broken = True
-        while self._left and not self._streams.closed and (news := self._streams.next()) is not None:
-            number, step, ranges = news
-            if step is None:
-                self._left -= 1
-                continue
-            try:
-                if isinstance(step, Exception):
-                    raise step
-                batches = self._take(number, step, ranges)
-            except Exception as error:
-                self.close()
-                self._failure = error
-                raise
-            self._streams.go_on(number)
-            found = shape({id_: _with_partition(batch, number) for id_, batch in batches.items()})
+        if self._broken:
+            self._mend()
+        while self._left and not self._closed:
+            self._streams.wait()
+            self._broken = True
+            found = shape(self._take_next())
             self._given = self._positions.copy()
+            self._broken = False
             if found is not None:
-                self._broken = False
                 return found
         self.close()
         raise StopIteration
+
+    def _take_next(self) -> dict[int, pa.RecordBatch]:
+        """What to give out of what has come, by id of the table there."""
+        news = self._streams.take()
+        if news is None:
+            return {}
+        number, step, ranges = news
+        if step is None:
+            self._left -= 1
+            return {}
+        try:
+            if isinstance(step, Exception):
+                raise step
+            batches = self._take(number, step, ranges)
+        except Exception as error:
+            self.close()
+            self._failure = error
+            raise
+        self._streams.go_on(number)
+        return {id_: _with_partition(batch, number) for id_, batch in batches.items()}
 
     def _take(self, number: int, step: ChangeStep, ranges: KeyRanges | None) -> Mapping[int, pa.RecordBatch]:
         """What to give out of `step`."""
@@ -189,11 +197,11 @@ class FollowedPartitions:
 
     def close(self) -> None:
         """End it; who waits for the next change gets no more. Any thread; idempotent."""
-        self._closed, self._failure = True, None
-        self._streams.close()
+        self._failure = None
+        super().close()
 
 
-class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a dict in the place of an index
+class PartitionChanges(FollowedPartitions, Changes):
     """The changes of a table with partitions, as an iterator of `pyarrow.RecordBatch`. See `Table.changes`, also for the parameters."""
 
     def __init__(

@@ -132,14 +132,14 @@ class _Closing(Protocol):
     def close(self) -> None: ...
 
 
-def close_with(owner: object, stream: _Closing) -> None:
-    """Close `stream` when `owner` has gone. Not on the collector's thread: that may hold a lock which this takes."""
+def close_with(owner: object, stream: _Closing) -> Callable[[], object]:
+    """Close `stream` when `owner` has gone; returns what calls that off. Not on the collector's thread, which may hold a lock of it."""
 
     def close() -> None:
         if not stream.closed:
             set_aside("marble-forgotten", stream.close)
 
-    weakref.finalize(owner, close)
+    return weakref.finalize(owner, close).detach
 
 
 def has_begun(thread: threading.Thread | None) -> TypeGuard[threading.Thread]:

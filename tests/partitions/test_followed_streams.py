@@ -116,7 +116,9 @@ def test_those_of_a_silent_node_wait_for_it_at_the_same_time() -> None:
         for number in range(PARTITIONS):
             streams.follow(number, Hanging(silent, None if number < SHARED_THREADS else asked))
         silent.set()
-        assert [streams.next().step for _ in range(PARTITIONS)] == PARTITIONS * [None]
+        for _ in range(PARTITIONS):
+            streams.wait()
+            assert streams.take().step is None
 
 
 def test_those_that_rest_end_at_the_deadline(table: marble.Table) -> None:

@@ -228,3 +228,21 @@ def test_a_scan_that_broke_off_does_not_seem_to_be_whole(db: Database) -> None:
             list(batches)
         with pytest.raises(marble.UsageError, match="lacks rows"):
             list(batches)
+
+
+@pytest.mark.parametrize("partitions", [2, None])
+@pytest.mark.parametrize("way", ["embedded"])
+def test_changes_that_begin_again_do_so_once_and_can_be_closed_meanwhile(db: Database, partitions: int | None) -> None:
+    entered, release = threading.Semaphore(0), threading.Event()
+    changes = filled(db, partitions).changes()
+    begin_again = changes._begin_again
+    changes._broken, changes._begin_again = True, lambda: (entered.release(), release.wait(WAIT_S), begin_again())
+    assert Interruptions(lambda: changes._mending is not None).next(lambda: next(changes))
+    assert entered.acquire(timeout=WAIT_S)
+    ended: Future[object] = Future()
+    beside(lambda: next(changes, None), "following", ended)
+    changes.close()
+    assert ended.result(WAIT_S / 2) is None
+    release.set()
+    eventually(lambda: "marble-changes-again" not in {each.name for each in threading.enumerate()}, "its end")
+    assert not entered.acquire(blocking=False)
