@@ -103,9 +103,9 @@ class Following:
     def _mend(self) -> None:
         """Wait for `_begin_again`, or for `close`."""
         if self._mending is None and not self._closed:
-            self._mender = self._mender or Pool("marble-changes-again")
+            self._mender = mender = self._mender or Pool("marble-changes-again")
             mending: Future[None] = Outcome()
-            self._mender.submit(partial(self._mend_aside, mending))
+            mender.submit(partial(self._mend_aside, mending))
             self._mending = mending
         try:
             if self._mending is not None and not self._closed:
