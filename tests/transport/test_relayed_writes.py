@@ -187,6 +187,12 @@ def test_after_a_fault_of_ours_all_have_an_answer_and_the_next_write_goes(
     assert caplog.text.count("a relayed stream of writes failed, and begins anew") == 2
 
 
+def test_a_write_that_meets_the_stop_of_its_node_may_be_sent_again(stream: RelayedWrites) -> None:
+    stream.abort()
+    with pytest.raises(UnavailableError, match="nothing was sent"):
+        stream.write(batch(0))
+
+
 def test_close_ends_the_thread_and_refuses_more(server: Server) -> None:
     client = fl.connect(f"grpc://127.0.0.1:{server.port}")
     stream = RelayedWrites(("t", "upsert"), SCHEMA, lambda deadline, failed: client, DEADLINE_S)

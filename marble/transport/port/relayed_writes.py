@@ -112,7 +112,7 @@ class RelayedWrites:
 
         `stamp` is its client's number of this write.
 
-        Waits while too much is in flight; raises UnavailableError if there is no room in time, UsageError after `close`.
+        Waits while too much is in flight; raises UnavailableError if there is no room in time or after `abort`, UsageError after `close`.
         """
         future: Future[Ack] = Future()
         future.set_running_or_notify_cancel()
@@ -123,7 +123,7 @@ class RelayedWrites:
             with self._state:
                 if self._dead is not None or self._closing:
                     self._leave(write)
-                    raise self._dead or UsageError("the connection is closed")
+                    raise self._dead or self._closed()
                 writer = self._writer
                 if writer is None or self._waiting:
                     self._waiting.append(write)
@@ -132,6 +132,10 @@ class RelayedWrites:
                 self._owe(write)
             self._send(writer, write)
         return future
+
+    def _closed(self) -> MarbleError:
+        """A node that stops aborts its streams. Their clients have done nothing wrong, and are to ask another one."""
+        return (UnavailableError if self._aborted else UsageError)("the connection is closed: nothing was sent")
 
     def expire(self, now: float) -> None:
         """Give up a stream that owes an answer since too long; `now` as `time.monotonic` says."""
@@ -194,7 +198,7 @@ class RelayedWrites:
         if not self._state.wait_for(room, max(0.0, write.deadline - time.monotonic())):
             raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
         if self._closing:
-            raise UsageError("the connection is closed")
+            raise self._closed()
         self._count += 1
         self._bytes += size
         if self._thread is None:
