@@ -80,7 +80,7 @@ class MovingKeys(Protocol):
         ...
 
 
-class Begun(NamedTuple):
+class BegunStreams(NamedTuple):
     """The changes of each partition that is followed from the beginning. Where keys move between partitions also which are ``followed``,
     and how the others come to be.
     """
@@ -90,19 +90,19 @@ class Begun(NamedTuple):
     keys: MovingKeys | None = None
 
 
-Beginning = Callable[[Sequence[int | None], float | None], Begun]
+Beginning = Callable[[Sequence[int | None], float | None], BegunStreams]
 """Begins behind an index, or None, for each partition, and with a ``timeout_s``."""
 
 
 def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
     """How to follow what `request` names in all partitions, between which no key moves."""
 
-    def begin(since: Sequence[int | None], timeout_s: float | None) -> Begun:
+    def begin(since: Sequence[int | None], timeout_s: float | None) -> BegunStreams:
         requests = {
             number: replace(request, since=first, until=last, timeout_s=timeout_s)
             for number, (first, last) in enumerate(zip(since, until, strict=True))
         }
-        return Begun(partitions.changes(request.tables[0], requests))
+        return BegunStreams(partitions.changes(request.tables[0], requests))
 
     return begin
 
@@ -120,7 +120,7 @@ class FollowedPartitions(Following):
         self._deadline = deadline_of(timeout_s)
         self._take_up(begin(since, timeout_s))
 
-    def _take_up(self, begun: Begun) -> None:
+    def _take_up(self, begun: BegunStreams) -> None:
         streams, self._followed, self._keys = begun
         known = {number: stream.index for number, stream in streams.items()}
         self._positions = known if self._followed is None else self._followed.positions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from marble.database.changes import deadline_of, left_until
-from marble.database.partition_changes import Beginning, Begun
+from marble.database.partition_changes import Beginning, BegunStreams
 from marble.database.partitions import Partitions
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
@@ -74,7 +74,7 @@ def begin_ranges(partitions: Partitions, request: ChangesRequest, until: Sequenc
     """As `marble.database.partition_changes.begin_each`, of a table with ranges of keys."""
     (table,), snapshot = request.tables, request.snapshot
 
-    def begin(since: Sequence[int | None], timeout_s: float | None) -> Begun:
+    def begin(since: Sequence[int | None], timeout_s: float | None) -> BegunStreams:
         keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, request.before)
         if snapshot and since[0] and is_restored(since[0], partitions.part(table, 0).backend.status()["applied_index"]):
             since = [None] * len(since)
@@ -85,6 +85,6 @@ def begin_ranges(partitions: Partitions, request: ChangesRequest, until: Sequenc
         else:
             followed = FollowedRanges(positions | {0: since[0]})
             begun = keys.begin_all(followed.first())
-        return Begun(begun, followed, keys)
+        return BegunStreams(begun, followed, keys)
 
     return begin

@@ -217,9 +217,8 @@ class _Listener(http.server.HTTPServer):
             return super().get_request()
         except OSError as error:
             if descriptors.are_lacking(error):
-                time.sleep(
-                    descriptors.LOOK_AGAIN_S
-                )  # The caller stays in the queue, and the base class looks again at once.
+                # No event tells of a free one. The caller stays in the queue, and the base class would look again at once.
+                time.sleep(descriptors.LOOK_AGAIN_S)
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
