@@ -21,7 +21,7 @@ from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStream, change_schema
 from marble.model.schema import TableInfo
 from marble.runtime.pool import Pool
-from marble.runtime.threads import Outcome
+from marble.runtime.threads import Outcome, set_aside
 
 T = TypeVar("T")
 
@@ -141,7 +141,9 @@ class Following:
         self._end_streams()
         if (mending := self._mending) is not None:
             mending.cancel()
-        self._mender = None  # Its thread ends with it.
+        mender, self._mender = self._mender, None
+        if mender is not None:
+            set_aside("marble-changes-end", mender.end)  # A signal's handler may have come while its lock was held.
 
     def __enter__(self) -> Self:
         return self
