@@ -75,6 +75,8 @@ class LocalChanges:
         Waits until this node has applied all that was acknowledged anywhere.
     beat_s
         There is an empty step when nothing happened for so long. None: steps come with news only.
+    check_end
+        Raises if the log has ended for a reason that is not to look like the end of the changes.
 
     Raises
     ------
@@ -93,6 +95,7 @@ class LocalChanges:
         confirm: Callable[[], None],
         *,
         beat_s: float | None = None,
+        check_end: Callable[[], None] = lambda: None,
     ) -> None:
         self.complete = False
         """Whether it ended because there is no more to come, as the request says."""
@@ -102,6 +105,7 @@ class LocalChanges:
         self._machine = machine
         self._outcomes = machine.outcomes
         self._beat_s = beat_s
+        self._check_end = check_end
         # Without any time to wait, it has just been confirmed.
         self._catch_up = confirm if request.timeout_s else lambda: node.catch_up(group)
         self._closed = False
@@ -223,6 +227,7 @@ class LocalChanges:
         if outcomes.ended:
             if self._node.failure is not None:
                 self._node.decides_alone(self._group)  # raises it
+            self._check_end()
             raise StopIteration
         if index < (last := outcomes.last):
             self._state = self._alter(index + 1)

@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 import pyarrow as pa
@@ -457,7 +458,15 @@ class LocalBackend:
         machine = self._machine_of(local)
         if not local:
             self.await_definition(max(table.id for table in request.tables))
-        return LocalChanges(self.node, group, machine, request, lambda: self.confirm(group), beat_s=beat_s)
+        confirm, check_end = partial(self.confirm, group), partial(self._check_end, request.tables[0].name)
+        return LocalChanges(self.node, group, machine, request, confirm, beat_s=beat_s, check_end=check_end)
+
+    def _check_end(self, table: str) -> None:
+        """A group has ended. A node without peers gives no partition away: unless it stops, the table was dropped."""
+        if self.node.options.cluster_id == EMBEDDED:
+            with contextlib.suppress(UnavailableError):
+                self.node.decides_alone()
+                raise table_dropped(table)
 
     def _machine_of(self, local: bool) -> TableMachine:
         if not local:

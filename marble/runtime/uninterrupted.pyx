@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 from collections import deque
+from time import monotonic
 from types import BuiltinFunctionType
 
 cimport cython
@@ -25,6 +26,7 @@ class Condition(threading.Condition):
     def __init__(self, lock=None):
         self._guard = threading.RLock() if lock is None else lock
         self._sleepers = deque()
+        self._notices = 0
         threading.Condition.__init__(self, self._guard)
 
     def __enter__(self):
@@ -52,7 +54,21 @@ class Condition(threading.Condition):
                 if not woken and sleeper in self._sleepers:
                     self._sleepers.remove(sleeper)
 
+    def wait_for(self, predicate, timeout=None):
+        end = None if timeout is None else monotonic() + timeout
+        while True:
+            notices = self._notices
+            result = predicate()
+            if result or (timeout is not None and timeout <= 0):
+                return result
+            # A handler that ran within `predicate` had the lock, too, and may have found nobody to wake.
+            if notices == self._notices:
+                self.wait(timeout)
+            if end is not None:
+                timeout = end - monotonic()
+
     def notify(self, n=1):
+        self._notices += 1
         for _ in range(min(n, len(self._sleepers))):
             self._sleepers.popleft().release()
 

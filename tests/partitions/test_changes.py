@@ -23,7 +23,7 @@ import marble.aio
 from marble.commands.cli import main
 from marble.errors import UsageError
 from marble.node.changes import LocalChanges
-from marble.node.local import LocalBackend
+from marble.node.local import LocalBackend, PartitionBackend
 
 PARTITIONS = 4
 
@@ -285,3 +285,13 @@ def test_following_ends_in_an_error_when_the_same_client_drops_the_table(make_cl
             db.drop_table("orders")
             with pytest.raises(UsageError, match="dropped"):
                 list(changes)
+
+
+def test_so_it_does_without_a_cluster(
+    db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PartitionBackend, "drop_table", lambda *_: 0)  # The groups end before they hear of it.
+    with table.changes() as changes:
+        db.drop_table("orders")
+        with pytest.raises(UsageError, match="dropped"):
+            list(changes)

@@ -48,6 +48,21 @@ def test_nor_is_an_event_or_a_future() -> None:
     everywhere(lambda: (outcome.done(), outcome.add_done_callback(id)), lambda: is_free(outcome._condition))
 
 
+def test_a_handler_that_notifies_behind_the_last_look_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
+    changed, news = Condition(), []
+
+    def is_interrupted() -> bool:
+        found = bool(news)
+        with changed:
+            news.append("closed")
+            changed.notify_all()
+        return found
+
+    monkeypatch.setattr(changed, "wait", lambda _: pytest.fail("it sleeps, and nobody will wake it"))
+    with changed:
+        assert changed.wait_for(is_interrupted)
+
+
 @pytest.mark.parametrize("lock", [threading.Lock(), Semaphore(1)], ids=["lock", "semaphore"])
 def test_what_was_acquired_is_released(lock: threading.Lock | Semaphore) -> None:
     def call() -> None:
