@@ -4,7 +4,7 @@
 Ownership: `GatheredWrites` keeps batches and futures until they are taken.
 Thread safety: any thread; Python's lock guards what is shared, which no method leaves half changed where it may give it back.
 Invariants:
-1. Writes are taken in the order in which they were added; an entry has only such as follow each other.
+1. Writes are taken in the order in which they were added; an entry has only such as follow each other, and as ``awaited_keys.hpp`` allows.
 2. What was taken once takes no more.
 """
 cimport cython
@@ -16,7 +16,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 
 from marble._core.arrow_face cimport CResult, aligned_batch, import_pyarrow, is_batch, raise_status, unwrap_batch, wrap_batch
 from marble._core.gil cimport release_gil, take_gil
-from marble._core.plain_table cimport PlainTable
+from marble._core.plain_table cimport CPlainCodec, PlainTable
 
 
 cdef extern from "arrow/api.h" namespace "arrow" nogil:
@@ -26,6 +26,11 @@ cdef extern from "arrow/api.h" namespace "arrow" nogil:
 cdef extern from "plain_table.hpp" namespace "marble" nogil:
     int64_t BytesOfBuffers(const CRecordBatch& rows)
     int64_t CountColumns(const CRecordBatch& rows)
+
+
+cdef extern from "awaited_keys.hpp" namespace "marble" nogil:
+    cdef cppclass AwaitedKeys:
+        bint Admit(const CPlainCodec& codec, const CRecordBatch& rows, bint awaited) except +
 
 
 import_pyarrow()
@@ -49,6 +54,7 @@ cdef class _Shared:
 
     cdef PlainTable table
     cdef vector[shared_ptr[CRecordBatch]] parts
+    cdef AwaitedKeys keys
     cdef list futures
     cdef object term, lane
     cdef int64_t nbytes
@@ -83,16 +89,17 @@ cdef class GatheredWrites:
         rows = aligned.ValueOrDie()
         return rows if table.core.Fits(rows.get()[0]) else none
 
-    cdef bint _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows) except -1:
+    cdef bint _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows, bint awaited) except -1:
         cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
-        if not entry.parts.empty() and entry.nbytes + nbytes > self._entry_bytes_max:
+        cdef bint fits = entry.nbytes + nbytes <= self._entry_bytes_max
+        if not (fits and entry.keys.Admit(entry.table.core.codec.get()[0], rows.get()[0], awaited)) and not entry.parts.empty():
             return False
         entry.parts.push_back(rows)
         entry.nbytes += nbytes
         self.nbytes += nbytes + OBJECT_BYTES
         return True
 
-    def add(self, PlainTable table not None, batch, term=None, lane=None):
+    def add(self, PlainTable table not None, batch, bint awaited=True, term=None, lane=None):
         cdef _Shared last
         cdef shared_ptr[CRecordBatch] rows = self._rows(table, batch)
         if rows.get() == NULL:
@@ -105,19 +112,19 @@ cdef class GatheredWrites:
         if self._entries is None:
             return None
         last = <_Shared>self._entries[-1] if self._entries else None
-        if last is None or last.table is not table or last.lane is not lane or not self._add_to(last, rows):
+        if last is None or last.table is not table or last.lane is not lane or not self._add_to(last, rows, awaited):
             last = fresh
-            self._add_to(last, rows)
+            self._add_to(last, rows, awaited)
             self._entries.append(last)
         last.futures.append(future)
         return future
 
-    def join(self, batch, future):
+    def join(self, batch, bint awaited, future):
         cdef _Shared last = <_Shared>self._entries[-1] if self._entries else None
         if last is None or last.futures[-1] is not future:
             return False
         cdef shared_ptr[CRecordBatch] rows = self._rows(last.table, batch)
-        return rows.get() != NULL and self._add_to(last, rows)
+        return rows.get() != NULL and self._add_to(last, rows, awaited)
 
     def take(self):
         cdef _Shared each

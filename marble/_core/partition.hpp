@@ -57,16 +57,21 @@ inline int64_t PartitionOf(uint64_t hash, int64_t partitions) noexcept {
 
 inline int64_t PartitionOfKey(const std::string& key, int64_t partitions) noexcept { return PartitionOf(HashKey(key), partitions); }
 
-// The place in which `place_of` finds the key of each row of `rows`, whose columns are found by their names; -1: they have several.
-template <typename PlaceOf>
-arrow::Result<int64_t> OnePlace(const KeyCodec& codec, const arrow::RecordBatch& rows, PlaceOf place_of) {
+// The keys of `rows`, whose columns are found by their names.
+inline arrow::Result<std::shared_ptr<const KeyColumn>> KeysIn(const KeyCodec& codec, const arrow::RecordBatch& rows) {
   std::vector<std::shared_ptr<arrow::ArrayData>> columns;
   for (const auto& field : codec.schema()->fields()) {
     const int column = rows.schema()->GetFieldIndex(field->name());
     if (column < 0) return arrow::Status::Invalid("there is no column ", field->name());
     columns.push_back(rows.column_data(column));
   }
-  ARROW_ASSIGN_OR_RAISE(const auto keys, codec.EncodeColumns(columns, rows.num_rows()));
+  return codec.EncodeColumns(columns, rows.num_rows());
+}
+
+// The place in which `place_of` finds the key of each row of `rows`; -1: they have several.
+template <typename PlaceOf>
+arrow::Result<int64_t> OnePlace(const KeyCodec& codec, const arrow::RecordBatch& rows, PlaceOf place_of) {
+  ARROW_ASSIGN_OR_RAISE(const auto keys, KeysIn(codec, rows));
   int64_t found = -1;
   for (int64_t row = 0; row < keys->rows; ++row) {
     const int64_t place = place_of(KeyBytes(*keys, row));

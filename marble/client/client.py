@@ -27,6 +27,7 @@ import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.filters import columns_read, filter_batches
+from marble._core.plain import checked_table
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, FRESH_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -250,10 +251,10 @@ class RemoteBackend:
     def entry_bytes_max(self) -> int:
         return 2 * self._gather_bytes_max or USUAL_BYTES_MAX
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.WRITE, table, batch)])
-        return self._stream(table, UPSERT, table.schema).write_async(batch)
+        return self._stream(table, UPSERT, table.schema).write_async(batch, awaited)
 
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
         if is_telling():
@@ -316,6 +317,7 @@ class RemoteBackend:
                     (lambda: 0) if table.options.merge else (lambda: self._gather_bytes_max),
                     table.id,
                     self._sharing(table, EntryKind.WRITE if verb == UPSERT else EntryKind.DELETE),
+                    checked_table(table) if verb == UPSERT else None,
                 )
             self._watchdog.start()
         return stream

@@ -49,8 +49,8 @@ class RemoteWriter:
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         return 0 if is_telling() else self._ready().write_plain(self._plain, batch, timeout_s)
 
-    def write_async(self, batch: object) -> Future[int] | None:
-        return self._ready().write_plain_async(self._plain, batch)
+    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
+        return self._ready().write_plain_async(self._plain, batch, awaited)
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         self._check_open()

@@ -25,6 +25,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.plain import checked_table
 from marble.database.backend import (
     AnnouncedBackend,
     Backend,
@@ -156,6 +157,7 @@ class Partitions:
         self._first_writes = FirstWrites(self._write_s)
         self._pool: Pool | None = None
         self._closed = Event()
+        self._refusal: Callable[[], MarbleError] = lambda: UsageError("the database is closed")
         self._has_ended = False
         """Whether `close` has sent what waited, so that no partition is needed any more."""
         self._codecs: dict[int, KeyCodec] = {}
@@ -189,7 +191,7 @@ class Partitions:
                     raise why
                 self._check_there(table)
                 if self._closed.wait(READY_WAIT_S):
-                    raise UsageError("the database is closed")
+                    raise self._refusal()
         finally:
             if backend not in (None, shared, *(part.backend for part in [*known.values()])):
                 cast(Backend, backend).close()
@@ -205,7 +207,7 @@ class Partitions:
 
     def _check_not_ended(self) -> None:
         if self._has_ended:
-            raise UsageError("the database is closed")
+            raise self._refusal()
 
     def _check_there(self, table: TableInfo) -> None:
         """Raise UsageError if `table` is gone."""
@@ -371,7 +373,7 @@ class Partitions:
         return limit_of(self._catalog)
 
     @in_time
-    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if table.partitioning is None:
             return self._catalog.write(table, batch)
         if is_telling():
@@ -380,7 +382,7 @@ class Partitions:
         if gathering is None:
             gathering = self._gather(table)
         # A value that does not fit what is there already must not fail the writes of others.
-        return gathering.write(batch, alone=bool(table.options.merge))
+        return gathering.write(batch, alone=bool(table.options.merge), awaited=awaited)
 
     def _gather(self, table: TableInfo) -> WriteGathering:
         def send_now(number: int, rows: pa.RecordBatch) -> Future[int]:
@@ -413,7 +415,7 @@ class Partitions:
 
         with self._lock:
             if self._closed.is_set():
-                raise UsageError("the database is closed")
+                raise self._refusal()
             # All writes under way go by the same ranges: see `WriteGathering`.
             known = [self._routing.ranges(table)]
 
@@ -431,6 +433,7 @@ class Partitions:
                 together,
                 entry_bytes_max,
                 table.group(0),
+                checked_table(table).writes_per_entry,
             )
             self._written.note(table)
             return self._gatherings.setdefault(table.id, made)
@@ -992,6 +995,11 @@ class Partitions:
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         return self._catalog.checkpoint(path)
+
+    def give_up(self, refusal: Callable[[], MarbleError]) -> None:
+        """Nobody waits for a partition any more: who would gets a `refusal`. It does not wait; `close` is to follow."""
+        self._refusal = refusal
+        self._closed.set()
 
     def close(self) -> None:
         """Idempotent. The catalog stays open."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -24,7 +25,7 @@ from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
-from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownError, UsageError
+from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
@@ -149,9 +150,13 @@ class _Reads:
         self._read: Callable[[TableInfo, ScanRequest], Batches] | None = None
         self.failure: MarbleError | None = None
         """The first error of a read: DuckDB raises its own."""
+        self.broke_off = False
+        """Whether that came from a node which went in the middle of a scan: nobody has asked the others yet."""
+        self._timeout_s = 0.0
 
     def begin(self, backend: Backend, tables: Sequence[TableInfo], *, once: bool) -> None:
-        self.failure = None
+        self.failure, self.broke_off = None, False
+        self._timeout_s = getattr(backend, "timeout_s", None) or 0.0
         self._read = backend.scan if once or not isinstance(backend, HoldingBackend) else backend.hold(tables)
 
     def end(self) -> None:
@@ -168,9 +173,14 @@ class _Reads:
         return Batches(batches.schema, self._noting(batches))
 
     def _noting(self, batches: Batches) -> Iterator[pa.RecordBatch]:
+        asked = time.monotonic()
         try:
-            yield from batches
+            for batch in batches:
+                yield batch
+                asked = time.monotonic()
         except MarbleError as error:
+            if self.failure is None and isinstance(error, UnavailableError):
+                self.broke_off = time.monotonic() - asked < self._timeout_s / 2
             raise self._note(error) from None
 
     def _note(self, error: MarbleError) -> MarbleError:
@@ -276,7 +286,8 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
                     raise
                 raise _with_nearest(error, tables) from None
             # The nodes may have gone on since, and keep no past states.
-            if once or left == 0 or not isinstance(failure, UsageError):
+            is_past = not once and isinstance(failure, UsageError)
+            if left == 0 or not (is_past or asker.reads.broke_off):
                 raise failure from None
         else:
             if ask is query:

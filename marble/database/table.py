@@ -292,7 +292,7 @@ class Table:
 
         In a table with merge operators a row is merged into the one with the same key, and equal keys of a batch in order.
 
-        Each batch becomes one entry of the log: it takes effect as a whole, after the batches before it. One that is larger than
+        Each batch goes into one entry of the log: it takes effect as a whole, after the batches before it. One that is larger than
         ``max_entry_size``, as that of a large DataFrame, becomes several, and so is not atomic, and nor is a stream as a whole.
 
         Parameters
@@ -428,7 +428,8 @@ class Table:
     def write_async(self, data: object) -> Future[int]:
         """Upsert the rows of `data`, all of them at one index, without waiting for it.
 
-        Small writes to a table without merge operators that are under way together may share an entry and its index. It waits for
+        Small writes to a table without merge operators that are under way together may share an entry and its index. Here, unlike
+        with `write`, a later one of the same key may be among them: this index is none for ``unchanged_since``. It waits for
         those under way through a `Table` from before or after an `alter`, to keep their order.
 
         Parameters
@@ -451,18 +452,21 @@ class Table:
             At once, if too much is in flight: wait for an earlier future, then call again.
         """
         self._keep_order()
-        return self._send_write(data)
+        return self._send_write(data, False)
 
-    def _send_write(self, data: object) -> Future[int]:
-        """As `write_async`, for who must not wait for earlier writes."""
+    def _send_write(self, data: object, awaited: bool = True) -> Future[int]:
+        """As `write_async`, for who must not wait for earlier writes. `awaited`: see `QueueingBackend.write`."""
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
         writer = self._writer_of(data)
-        if writer is not None and (future := writer.write_async(data)) is not None:
+        if writer is not None and (future := writer.write_async(data, awaited)) is not None:
             return future
         batch = one_batch(rows_for(info, as_of_now(data)))
-        return self._backend.write(info, self._rows(info, batch)) if batch.num_rows else nothing_done()
+        if not batch.num_rows:
+            return nothing_done()
+        rows = self._rows(info, batch)
+        return self._backend.write(info, rows) if self._queueing is None else self._queueing.write(info, rows, awaited)
 
     def delete(self, keys: object) -> int:
         """Delete the rows with these keys; keys without a row are passed over.

@@ -114,7 +114,8 @@ class Transaction:
             Columns, and the smallest or the largest values that they may have: a dict, as for `equals`. Null and NaN are neither large nor
             small enough.
         unchanged_since
-            No entry of the log after this index may have written the row: one that a write has returned, or a read with ``with_index``.
+            No entry of the log after this index may have written the row: one that `Table.write` has returned, or a read with
+            ``with_index``; not one of `Table.write_async`.
 
         Raises
         ------

@@ -76,6 +76,9 @@ class _Write(NamedTuple):
     deadline: float = 0.0
     refused: bool = False
     """Whether `answer` still counts who refused these rows. It must: else it would be complete with what others have done."""
+    awaited: bool = True
+    begins: bool = False
+    """Whether it has a key of an awaited write before it. It has waited for its turn once."""
 
 
 class _Round:
@@ -103,6 +106,8 @@ class WriteGathering:
         How large an entry may be: all that goes out together may be for one partition.
     first_group
         That of partition 0.
+    writes_per_entry
+        See `marble._core.plain_table.PlainTable.writes_per_entry`.
     """
 
     def __init__(
@@ -116,7 +121,9 @@ class WriteGathering:
         together: Callable[[Iterable[int]], AbstractContextManager[None]] = lambda numbers: nullcontext(),
         entry_bytes_max: int = USUAL_BYTES_MAX,
         first_group: int = 0,
+        writes_per_entry: Callable[[pa.RecordBatch, list[tuple[int, bool]]], list[int]] = lambda _, all_: [len(all_)],
     ) -> None:
+        self._writes_per_entry = writes_per_entry
         self._name = name
         self._first_group = first_group
         self._gathered_bytes_max = min(GATHERED_BYTES_MAX, entry_bytes_max // 2)
@@ -150,8 +157,10 @@ class WriteGathering:
         """Wait until all writes from before the call have ended; see `marble.runtime.settling`."""
         self._pending.settle(left_s(self._timeout_s))
 
-    def write(self, batch: pa.RecordBatch, *, alone: bool = False) -> Future[int]:
-        """Write `batch`; the future gets the highest index at which a partition took its part. `alone`: nothing is to go out with it.
+    def write(self, batch: pa.RecordBatch, *, alone: bool = False, awaited: bool = True) -> Future[int]:
+        """Write `batch`; the future gets the highest index at which a partition took its part.
+
+        `alone`: nothing is to go out with it; `awaited`: no later write of its keys.
 
         Raises UnavailableError if there is no room in time, UsageError after `close`, or what `send` does if nothing was sent.
         """
@@ -160,7 +169,9 @@ class WriteGathering:
         nbytes = size_of(batch, self._small_bytes_max)
         deadline = until(self._timeout_s)
         answer = PartialOutcomes(self._name, first_group=self._first_group)
-        write = _Write(batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, answer, deadline)
+        write = _Write(
+            batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, answer, deadline, awaited=awaited
+        )
         round_ = _Round()
         try:
             if self._may_go(write, round_):
@@ -266,7 +277,7 @@ class WriteGathering:
             return False
         under_way = self._under_way()
         enough = len(self._waiting) >= sum(under_way) and len(under_way) < ROUNDS_MAX
-        return enough or not under_way or not self._waiting[0].nbytes
+        return enough or not under_way or not self._waiting[0].nbytes or self._waiting[0].begins
 
     def _under_way(self) -> list[int]:
         """How many writes there are in each round that holds others back."""
@@ -278,13 +289,28 @@ class WriteGathering:
         writes = [self._waiting.popleft()]
         nbytes = writes[0].nbytes
         while nbytes and self._waiting and 0 < self._waiting[0].nbytes <= self._gathered_bytes_max - nbytes:
+            if self._waiting[0].begins:
+                break
             writes.append(self._waiting.popleft())
             nbytes += writes[-1].nbytes
         return writes
 
+    def _join(self, writes: list[_Write]) -> pa.RecordBatch:
+        """The rows of those `writes` that may share entries. The others leave the list, and wait before all."""
+        batch = pa.concat_batches([write.batch for write in writes])
+        counts = self._writes_per_entry(batch, [(write.batch.num_rows, write.awaited) for write in writes])
+        if len(counts) == 1:
+            return batch
+        for first in itertools.accumulate(counts[:-1]):
+            writes[first] = writes[first]._replace(begins=True)
+        with self._changed:
+            self._waiting.extendleft(reversed(writes[counts[0] :]))
+        del writes[counts[0] :]
+        return batch.slice(0, sum(write.batch.num_rows for write in writes))
+
     def _go(self, writes: list[_Write], round_: _Round) -> None:
         """Send these, which go together; `_sending` says that nobody else does. If it raises, the round is to be given up."""
-        batch = writes[0].batch if len(writes) == 1 else pa.concat_batches([write.batch for write in writes])
+        batch = writes[0].batch if len(writes) == 1 else self._join(writes)
         order, places = self._divide(batch)
         if len(writes) == 1:
             owners = dict.fromkeys(places, writes)

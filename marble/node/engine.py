@@ -294,11 +294,19 @@ class Engine:
             offer.future.set_exception(error)
 
     def gather(
-        self, group: int, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None
+        self,
+        group: int,
+        table: PlainTable,
+        batch: object,
+        awaited: bool,
+        term: int | None = None,
+        lane: OfferStream | None = None,
     ) -> LazyFuture | None:
         """Have a small write proposed together with others. None: it must go another way. Raises as `offer`."""
         self._check_space()
-        return self.inbox.gather(table, batch, lambda gathered: self._offer_gathered(group, gathered), term, lane)
+        return self.inbox.gather(
+            table, batch, lambda gathered: self._offer_gathered(group, gathered), awaited, term, lane
+        )
 
     def _check_space(self) -> None:
         if self._log.lacks_space:

@@ -432,7 +432,9 @@ class LocalBackend:
         self.confirm()
 
     def _clock_is_behind(self) -> UnavailableError:
-        return UnavailableError(f"node {self.node.options.node_id} has a clock that is behind: see `marble doctor`")
+        return UnavailableError(
+            f"node {self.node.options.node_id} has a clock that is behind, or too much load: see `marble doctor`"
+        )
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if request.moment is not None:

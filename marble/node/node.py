@@ -381,13 +381,13 @@ class Node:
         return self._log.lacks_space or self._engine.syncing_s > STALLED_S
 
     def gather(
-        self, table: PlainTable, batch: object, term: int | None = None, lane: OfferStream | None = None
+        self, table: PlainTable, batch: object, awaited: bool, term: int | None = None, lane: OfferStream | None = None
     ) -> LazyFuture | None:
         """Offer a small write to group 0, together with others. The future ends with its index, or as that of `propose`.
 
         None: it must be offered by itself. Raises UnavailableError if too much waits.
         """
-        return self._engine.gather(GROUP, table, batch, term, lane)
+        return self._engine.gather(GROUP, table, batch, awaited, term, lane)
 
     def outcome_of(self, index: int, term: int, group: int = GROUP) -> Future[Committed]:
         """What becomes of a write that this process has put into the log without the engine, which has heard of it since."""

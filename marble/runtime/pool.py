@@ -28,7 +28,7 @@ class Pool:
         self._started = started
         self._name = name
         self._most = most
-        self._ended = False
+        self._refusal: Callable[[], Exception] | None = None
         self._begin()
 
     def _begin(self) -> None:
@@ -37,14 +37,14 @@ class Pool:
         weakref.finalize(self, self._work.jobs.put, None).atexit = False
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
-        """Have `job` done. After `end` the future has a UsageError."""
+        """Have `job` done. After `end` the future has an error."""
         future: Future[T] = Outcome()
         if self._process != os.getpid():
             self._begin()  # A forked child has none of the threads.
         work = self._work
         with work.lock:
-            if self._ended:
-                future.set_exception(UsageError("it is closed"))
+            if self._refusal is not None:
+                future.set_exception(self._refusal())
                 return future
             if len(work.threads) < min(self._most, work.jobs.qsize() + len(work.busy) + 1):
                 thread = Thread(self._name, work.run)
@@ -64,10 +64,10 @@ class Pool:
                 future.cancel()
             raise
 
-    def end(self) -> None:
-        """Let the threads end once what they have is done. Does not wait; idempotent."""
+    def end(self, refusal: Callable[[], Exception] = lambda: UsageError("it is closed")) -> None:
+        """Let the threads end once what they have is done; later jobs get a `refusal`. Does not wait; idempotent."""
         with self._work.lock:
-            self._ended = True
+            self._refusal = refusal
             self._work.jobs.put(None)
 
     def join(self) -> None:

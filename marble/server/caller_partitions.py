@@ -46,6 +46,10 @@ VIEW_TIMEOUT_S: Final = 3.0
 END_S: Final = 1.0
 
 
+def _stops() -> UnavailableError:
+    return UnavailableError("the node stops")
+
+
 class _Client(RemotePartition):
     """One partition for one caller. It writes by actions: streams would stay open at the leaders, one for each caller and partition."""
 
@@ -54,7 +58,7 @@ class _Client(RemotePartition):
     def writer(self, table: TableInfo) -> None:
         """It has no streams."""
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         return self._later(TableChange(EntryKind.WRITE, table, batch))
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
@@ -73,6 +77,11 @@ class _Client(RemotePartition):
 
     def close(self) -> None:
         """It is kept for the caller's next call."""
+
+    def _check_open(self, begins: bool = False) -> None:
+        """Its caller has closed nothing, and is to try another node."""
+        if self._closed.is_set() or (begins and self._closing):
+            raise _stops()
 
 
 class _Held(PartitionBackend):
@@ -143,26 +152,27 @@ class CallerPartitions:
         self._timeout_s = min(TIMEOUT_S, timeout_s)
         self._lock = threading.Lock()
         self._callers: dict[str | None, _Caller] | None = {}
+        self._in_use: set[Partitions] = set()
         self._writers = Pool("marble-partition-write", WRITES_MAX)
 
     @contextlib.contextmanager
     def of(self, authorization: str | None) -> Iterator[Partitions]:
         """All tables of the node for who brought this header, for the length of a call. What he may do has been looked at."""
-        caller = self._take(authorization)
         tables = _Tables(self._backend.node, self._backend.machine, lease_reads=self._backend.lease_reads)
-        tables.clients = lambda group: self._client(caller, authorization, group)
         # A new partition is waited for. Who has asked in vain for as long as that may take does not ask again.
         partitions = Partitions(tables, self._timeout_s / 2)
+        caller = self._take(authorization, partitions)
+        tables.clients = lambda group: self._client(caller, authorization, group)
         try:
             yield partitions
         finally:
             partitions.close()
-            self._give_back(caller)
+            self._give_back(caller, partitions)
 
-    def _take(self, authorization: str | None) -> _Caller:
+    def _take(self, authorization: str | None, partitions: Partitions) -> _Caller:
         with self._lock:
             if self._callers is None:
-                raise UnavailableError("the node stops")
+                raise _stops()
             caller = (
                 self._callers.pop(authorization)
                 if authorization in self._callers
@@ -170,11 +180,13 @@ class CallerPartitions:
             )
             self._callers[authorization] = caller  # In the order of their last calls.
             caller.calls += 1
+            self._in_use.add(partitions)
             return caller
 
-    def _give_back(self, caller: _Caller) -> None:
+    def _give_back(self, caller: _Caller, partitions: Partitions) -> None:
         with self._lock:
             caller.calls -= 1
+            self._in_use.discard(partitions)
             known = self._callers or {}
             idle = [each for each, found in known.items() if not found.calls]
             gone = [known.pop(each) for each in idle[: max(0, len(known) - CALLERS_MAX)]]
@@ -182,6 +194,8 @@ class CallerPartitions:
 
     def _client(self, caller: _Caller, authorization: str | None, group: int) -> _Client:
         with self._lock:
+            if self._callers is None:
+                raise _stops()  # Nobody would close another one.
             client = caller.clients.get(group)
             if client is None:
                 headers = [(GROUP_HEADER, str(group))]
@@ -207,8 +221,10 @@ class CallerPartitions:
         """End everything. Idempotent."""
         with self._lock:
             callers, self._callers = list((self._callers or {}).values()), None
+            for partitions in self._in_use:
+                partitions.give_up(_stops)
         _end(callers)
-        self._writers.end()
+        self._writers.end(_stops)
         self._writers.join()
 
 

@@ -47,7 +47,7 @@ from marble.node.node import GROUP
 from marble.replica.futures import IndexFuture, OfferStream, promise
 from marble.runtime.settling import PendingWrites, is_telling
 from marble.server.node_writer import NodeWriter
-from marble.server.ordered_writes import Leading, OrderedWrites
+from marble.server.ordered_writes import Leading, OrderedWrites, Send
 from marble.transport.link.pool import GroupClients
 from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
@@ -190,10 +190,10 @@ class NodeClient(RemoteBackend):
         client = super().writer(table)
         return None if client is None else NodeWriter(table, self._leader, client, self._pending, self._writes)
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.WRITE, table, batch)])
-        written = self._ordered(EntryKind.WRITE, table).write(batch)
+        written = self._ordered(EntryKind.WRITE, table).write(batch, awaited)
         self._pending.add(written)
         return written
 
@@ -217,13 +217,12 @@ class NodeClient(RemoteBackend):
             with self._lock:
                 self._check_open()
                 self._written.note(table)
-                client = super().write if kind is EntryKind.WRITE else super().delete
+                write, delete = partial(super().write, table), partial(super().delete, table)
+                client: Send = write if kind is EntryKind.WRITE else lambda keys, _: delete(keys)
                 plain = free_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
                 found = self._writes.setdefault(
                     (table.id, kind),
-                    OrderedWrites(
-                        lambda: self._leading(kind, table.id, plain), partial(client, table), self._options.timeout_s
-                    ),
+                    OrderedWrites(lambda: self._leading(kind, table.id, plain), client, self._options.timeout_s),
                 )
         return found
 
@@ -234,8 +233,8 @@ class NodeClient(RemoteBackend):
         if leader is None or not term:
             return None
 
-        def offer(batch: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
-            gathered = None if plain is None else leader.node.gather(plain, batch, term, lane)
+        def offer(batch: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
+            gathered = None if plain is None else leader.node.gather(plain, batch, awaited, term, lane)
             return gathered or leader.propose(
                 kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture()
             )

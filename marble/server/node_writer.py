@@ -73,7 +73,7 @@ class NodeWriter:
         except (NotLeaderError, UnavailableError):
             return 0  # Nothing was written, and it may lead no more.
 
-    def write_async(self, batch: object) -> Future[int] | None:
+    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         # Others may follow before it has an answer.
         ordered = self._writes.get(self._place)
-        return None if ordered is None else ordered.join(batch)
+        return None if ordered is None else ordered.join(batch, awaited)

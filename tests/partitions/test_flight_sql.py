@@ -15,8 +15,12 @@ from server.cluster import Cluster, eventually
 
 import marble
 from marble.config import SqlConfig
+from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
+from marble.server.caller_partitions import TIMEOUT_S, CallerPartitions
 from marble.server.sql_caller import Caller
+from marble.transport.security.files import Credentials
+from marble.types import EntryKind
 
 ORDERS = pa.schema([("customer", pa.int64()), ("id", pa.int64()), ("price", pa.float64())])
 CUSTOMERS = pa.schema([("id", pa.int64()), ("name", pa.string())])
@@ -248,3 +252,21 @@ def test_a_partition_that_is_gone_holds_nobody_up(hasty: Cluster) -> None:
             assert time.monotonic() - begun < 15, "longer than a query may take"
         hasty.start_node(lost)
         eventually(lambda: ask(cursor, "select count(*) from orders") == [(1000,)], "all rows, of which none went")
+
+
+@pytest.mark.parametrize("keys", [[0], range(100)], ids=["one partition", "several"])
+@pytest.mark.parametrize("has_written", [False, True])
+def test_a_call_that_meets_the_stop_of_its_node_may_be_repeated_elsewhere(
+    db: marble.Database, cluster: Cluster, keys: range, has_written: bool
+) -> None:
+    callers = CallerPartitions(cluster.servers[1].database._backend, Credentials, TIMEOUT_S)
+    info, rows = db.table("orders").info, MANY.take(list(keys)).combine_chunks().to_batches()[0]
+    with callers.of(None) as tables:
+        if has_written:
+            tables.write(info, rows).result(20)
+        callers.stop()
+        assert tables._closed.is_set(), "it would wait, and the node's stop for it"
+        with pytest.raises(marble.UnavailableError, match="the node stops"):
+            tables.write(info, rows).result(20)
+        with pytest.raises(marble.UnavailableError, match="the node stops"):
+            tables.change([TableChange(EntryKind.WRITE, info, rows)]).result(20)

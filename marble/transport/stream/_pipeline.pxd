@@ -7,6 +7,8 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch
 
+from marble._core.plain_table cimport CPlainCodec
+
 
 cdef extern from "pipeline.hpp" nogil:
     cdef cppclass CBuffer "arrow::Buffer":
@@ -62,8 +64,9 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
     CFailure Explain(const CStatus& status)
 
     cdef cppclass CPipeline "marble::Pipeline":
+        shared_ptr[CPlainCodec] codec
         int WaitForRoom(int64_t bytes, double slice_s)
-        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller)
+        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller, cbool awaited)
         shared_ptr[CCaller] NewCaller()
         cbool MaySend()
         void Send()
@@ -100,7 +103,7 @@ cdef class Pipeline:
     cdef object _wake
     cdef readonly bint sleeps
 
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s)
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1
     cdef int end_line(self, cbool refused) except -1

@@ -122,14 +122,16 @@ cdef list messages_of(vector[CMessage]& values):
 cdef class Pipeline:
     """Writes of many callers on one stream at a time."""
 
-    def __cinit__(self, at_end=None, wake=None):
+    def __cinit__(self, at_end=None, wake=None, PlainTable table=None):
         self.core = make_shared[CPipeline]()
+        if table is not None:
+            self.core.get().codec = table.core.codec
         self._futures = {}
         self._errors = {}
         self._at_end = at_end
         self._wake = wake
 
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0:
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0:
         cdef int64_t nbytes = BytesOf(rows.get()[0])
         cdef double deadline = monotonic() + timeout_s
         cdef int room = self.core.get().WaitForRoom(nbytes, 0)
@@ -140,7 +142,7 @@ cdef class Pipeline:
             with nogil:
                 room = self.core.get().WaitForRoom(nbytes, SLICE_S)
             PyErr_CheckSignals()
-        ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller)
+        ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller, awaited)
         if ticket == 0:
             raise UsageError("the connection is closed")
         if future is not None:
@@ -174,7 +176,7 @@ cdef class Pipeline:
 
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s):
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
-        cdef uint64_t ticket = self._add(rows, timeout_s, caller, None)
+        cdef uint64_t ticket = self._add(rows, timeout_s, caller, None, True)
         try:
             if not wait_for(caller.get(), patience_s):
                 raise OutcomeUnknownError(f"the write was not decided within {patience_s:g} s: it may still take effect")
@@ -187,19 +189,19 @@ cdef class Pipeline:
             self._send()
         return caller.get().index
 
-    def write_async(self, batch not None, double timeout_s):
+    def write_async(self, batch not None, double timeout_s, bint awaited=True):
         """Write `batch`; the future gets its index."""
         future = ClientFuture()
-        self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, shared_ptr[CCaller](), future)
+        self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, shared_ptr[CCaller](), future, awaited)
         return future
 
-    def write_plain_async(self, PlainTable table not None, batch, double timeout_s):
+    def write_plain_async(self, PlainTable table not None, batch, bint awaited, double timeout_s):
         """As `write_async`, with None where `write_plain` returns 0."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
         if rows.get() == NULL:
             return None
         future = ClientFuture()
-        self._add(rows, timeout_s, shared_ptr[CCaller](), future)
+        self._add(rows, timeout_s, shared_ptr[CCaller](), future, awaited)
         return future
 
     def pending(self):

@@ -29,6 +29,7 @@
 #include "arrow/flight/client.h"
 #include "arrow/ipc/api.h"
 #include "arrow/util/byte_size.h"
+#include "awaited_keys.hpp"
 #include "callers.hpp"
 #include "flight_objects.hpp"
 #include "line_stream.hpp"
@@ -103,6 +104,8 @@ class Pipeline {
   };
   enum class Event { kAnswers, kOpen, kEnded, kClosed, kRests };
 
+  std::shared_ptr<const KeyCodec> codec;  // Of the rows, before the first comes; null: their keys do not matter.
+
   static double Now() { return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count(); }
 
   // Room for a write of `bytes`, waited for in slices: 1 there is some, 0 not yet, -1 the stream closes.
@@ -125,11 +128,11 @@ class Pipeline {
 
   CallerRef NewCaller() const { return std::make_shared<Caller>(waking_); }
   // Takes a write in and returns its ticket; 0 if the stream closes. `caller`: who blocks for it; null: nobody.
-  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller) {
+  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller, bool awaited) {
     const std::lock_guard lock(mutex_);
     if (closing_) return 0;
     const uint64_t ticket = ++last_ticket_;
-    waiting_.push_back({std::move(rows), bytes, ticket, deadline, std::move(caller)});
+    waiting_.push_back({std::move(rows), bytes, ticket, deadline, std::move(caller), awaited});
     ++count_;
     bytes_ += bytes;
     if (!attached_) work_.notify_one();
@@ -327,6 +330,7 @@ class Pipeline {
     uint64_t ticket;
     double deadline;
     CallerRef caller;
+    bool awaited;
   };
 
   void Begin(std::unique_lock<std::mutex>* lock, uint64_t session, uint64_t sequence, int64_t gather_max) {
@@ -357,24 +361,21 @@ class Pipeline {
   void SendAll(std::unique_lock<std::mutex>* lock, bool reads) {
     if (sending_) return;
     while (CanSend(reads)) {
-      Message message;
-      std::vector<Write> fresh;
-      if (again_.empty()) {
-        fresh = Gather();
-      } else {
-        message = std::move(again_.front());
-        again_.pop_front();
-      }
       sending_ = true;
-      lock->unlock();
-      if (!fresh.empty()) Join(&fresh, &message);
-      lock->lock();
-      waiting_.insert(waiting_.begin(), std::make_move_iterator(fresh.begin()), std::make_move_iterator(fresh.end()));
+      if (again_.empty()) {
+        std::vector<Write> fresh = Gather();
+        lock->unlock();
+        std::vector<Message> joined = Join(&fresh);
+        lock->lock();
+        waiting_.insert(waiting_.begin(), std::make_move_iterator(fresh.begin()), std::make_move_iterator(fresh.end()));
+        std::ranges::move(joined, std::back_inserter(again_));
+      }
       if (ended_) {
-        again_.push_front(std::move(message));
         sending_ = false;
         break;
       }
+      Message message = std::move(again_.front());
+      again_.pop_front();
       if (message.sequence == 0) {
         message.session = session_;
         message.sequence = ++sequence_;
@@ -421,30 +422,47 @@ class Pipeline {
     return taken;
   }
 
-  // Makes one message of `writes`; leaves those in it that have no room there.
-  void Join(std::vector<Write>* writes, Message* message) const {
-    size_t count = writes->size();
-    message->rows = writes->front().rows;
-    if (count > 1) {
-      std::vector<std::shared_ptr<arrow::RecordBatch>> parts;
-      for (const Write& write : *writes) parts.push_back(write.rows);
-      auto joined = arrow::ConcatenateRecordBatches(parts);
-      int64_t size = 0;
-      // Many columns of few rows: each alone may be an entry, all together perhaps not.
-      if (joined.ok() && arrow::ipc::GetRecordBatchSize(**joined, &size).ok() && size <= std::min(gather_max_, kGatheredMax)) {
-        message->rows = std::move(*joined);
-      } else {
-        count = 1;
+  // Makes one message of `writes`, or as few as their keys allow; leaves those in it that have no room there.
+  std::vector<Message> Join(std::vector<Write>* writes) const {
+    std::shared_ptr<arrow::RecordBatch> rows;
+    std::vector<Message> messages;
+    auto write = writes->begin();
+    int64_t first = 0;
+    for (const size_t count : Plan(*writes, &rows)) {
+      Message& message = messages.emplace_back();
+      message.rows = write->rows;
+      message.deadline = write->deadline;
+      int64_t length = 0;
+      for (size_t i = 0; i < count; ++i, ++write) {
+        length += write->rows->num_rows();
+        message.bytes += write->bytes;
+        message.deadline = std::min(message.deadline, write->deadline);
+        message.tickets.push_back(write->ticket);
+        message.callers.push_back(std::move(write->caller));
       }
+      if (count > 1) message.rows = length == rows->num_rows() ? rows : rows->Slice(first, length);
+      first += length;
     }
-    message->deadline = writes->front().deadline;
-    for (size_t i = 0; i < count; ++i) {
-      message->bytes += (*writes)[i].bytes;
-      message->deadline = std::min(message->deadline, (*writes)[i].deadline);
-      message->tickets.push_back((*writes)[i].ticket);
-      message->callers.push_back(std::move((*writes)[i].caller));
+    writes->erase(writes->begin(), write);
+    return messages;
+  }
+  // How many of `writes` go into each message. Where that is more than one, `rows` has those of all.
+  std::vector<size_t> Plan(const std::vector<Write>& writes, std::shared_ptr<arrow::RecordBatch>* rows) const {
+    if (writes.size() == 1) return {1};
+    arrow::RecordBatchVector parts;
+    std::vector<JoinedWrite> joined;
+    for (const Write& write : writes) {
+      parts.push_back(write.rows);
+      joined.emplace_back(write.rows->num_rows(), write.awaited);
     }
-    writes->erase(writes->begin(), writes->begin() + static_cast<std::ptrdiff_t>(count));
+    int64_t size = 0;
+    // Many columns of few rows: each alone may be an entry, all together perhaps not.
+    if (!arrow::ConcatenateRecordBatches(parts).Value(rows).ok() || !arrow::ipc::GetRecordBatchSize(**rows, &size).ok() ||
+        size > std::min(gather_max_, kGatheredMax)) {
+      return {1};
+    }
+    if (codec == nullptr) return {writes.size()};
+    return WritesPerEntry(*codec, **rows, joined).ValueOr(std::vector<size_t>{1});
   }
 
   void Read(std::unique_lock<std::mutex>* lock) {
@@ -528,7 +546,7 @@ class Pipeline {
   std::mutex mutex_;
   std::condition_variable work_, room_, sent_all_;
   std::deque<Write> waiting_;   // never sent
-  std::deque<Message> again_;   // sent in an earlier stream
+  std::deque<Message> again_;   // next to go: sent in an earlier stream, or just joined
   std::deque<Message> sent_;    // the open stream owes their answers
   std::vector<Answer> answers_;
   const Waking waking_ = std::make_shared<Waking::element_type>(0);

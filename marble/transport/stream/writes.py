@@ -89,6 +89,8 @@ class WriteStream:
     gather_bytes_max
         How large a batch may become by gathering, in bytes of its IPC message; 0: nothing is gathered. It needs writes that
         cannot fail for what one of them has in it.
+    table
+        Whose rows these are, if the keys of awaited writes are to be kept from later ones (``marble/_core/awaited_keys.hpp``).
     """
 
     def __init__(
@@ -101,6 +103,7 @@ class WriteStream:
         gather_bytes_max: Callable[[], int] = lambda: 0,
         definition: int | None = None,
         share: Callable[[], Shared | None] | None = None,
+        table: PlainTable | None = None,
     ) -> None:
         self._path = path
         self._schema = schema
@@ -109,7 +112,7 @@ class WriteStream:
         self._open_session = open_session
         self._gather_bytes_max = gather_bytes_max
         self._options = call_options(None, definition=definition)
-        self._pipeline = Pipeline(self._line_ended, self._begin)
+        self._pipeline = Pipeline(self._line_ended, self._begin, table)
         self._session = 0
         self._sequence = 0
         self._client: fl.FlightClient | None = None
@@ -138,10 +141,10 @@ class WriteStream:
         timeout_s = left_s(self._timeout_s)
         return self._pipeline.write(batch, timeout_s, min(patience_s, timeout_s + patience.LATE_MAX_S))
 
-    def write_async(self, batch: pa.RecordBatch) -> Future[int]:
+    def write_async(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         """Send `batch`; the future ends with its index, or an error. Raises as `write` does when there is no room."""
         self._start()
-        return self._pipeline.write_async(batch, left_s(self._timeout_s))
+        return self._pipeline.write_async(batch, left_s(self._timeout_s), awaited)
 
     def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
         """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
@@ -149,10 +152,10 @@ class WriteStream:
         timeout_s = left_s(self._timeout_s)
         return self._pipeline.write_plain(table, batch, timeout_s, min(patience_s, timeout_s + patience.LATE_MAX_S))
 
-    def write_plain_async(self, table: PlainTable, batch: object) -> Future[int] | None:
+    def write_plain_async(self, table: PlainTable, batch: object, awaited: bool) -> Future[int] | None:
         """As `write_async`, with None where `write_plain` returns 0."""
         self._start()
-        return self._pipeline.write_plain_async(table, batch, left_s(self._timeout_s))
+        return self._pipeline.write_plain_async(table, batch, awaited, left_s(self._timeout_s))
 
     @property
     def is_settled(self) -> bool:
