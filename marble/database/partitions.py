@@ -372,7 +372,6 @@ class Partitions:
     def entry_bytes_max(self) -> int:
         return limit_of(self._catalog)
 
-    @in_time
     def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if table.partitioning is None:
             return self._catalog.write(table, batch)

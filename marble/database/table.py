@@ -25,6 +25,7 @@ from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
+from marble._core.validity import mended
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
@@ -462,10 +463,13 @@ class Table:
         writer = self._writer_of(data)
         if writer is not None and (future := writer.write_async(data, awaited)) is not None:
             return future
-        batch = one_batch(rows_for(info, as_of_now(data)))
-        if not batch.num_rows:
-            return nothing_done()
-        rows = self._rows(info, batch)
+        if self._divider is None and (right := plain.rows_of(data)) is not None:
+            rows = mended(right)
+        else:
+            batch = one_batch(rows_for(info, as_of_now(data)))
+            if not batch.num_rows:
+                return nothing_done()
+            rows = self._rows(info, batch)
         return self._backend.write(info, rows) if self._queueing is None else self._queueing.write(info, rows, awaited)
 
     def delete(self, keys: object) -> int:

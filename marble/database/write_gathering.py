@@ -194,8 +194,11 @@ class WriteGathering:
                 raise UsageError("the database is closed")
             if self._sending or self._waiting or self._may_be_refused() or (write.nbytes and self._under_way()):
                 self._start()
-                self._changed.notify_all()
-                self._waiting.append(write)  # Last: who is interrupted leaves none that nobody would send.
+                if not self._waiting:
+                    self._changed.notify_all()  # First: who is interrupted leaves none that nobody would send.
+                self._waiting.append(write)
+                if not self._sending and self._may_send():
+                    self._changed.notify_all()
                 return False
             self._sending, round_.sender = round_, threading.get_ident()
             return True
