@@ -96,6 +96,9 @@ class Table:
         Thousands of tasks can write at once: single batches that are under way together need no thread, and share syncs.
         """
         warn_beside(self._backend, "write")
+        return self._plain._marked(await self._write(data, if_absent))
+
+    async def _write(self, data: object, if_absent: bool) -> int:
         data = awaited(data)
         if isinstance(data, dict | list):
             info, plain = self._plain.plain
@@ -177,7 +180,7 @@ class Table:
         asking, begun = self._asks(consistency, at_index), time.monotonic()
         if asking is not None and with_index:
             if found := await self._answer(asking.ask_rows(self.info, self._plain._keys([key]), consistency)):
-                return self._plain._row_in(found[0]), found[1]
+                return self._plain._row_in(found[0]), self._plain._marked(found[1])
         elif asking is not None:
             values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
             asked = None if values is None else asking.ask_row(self.info, values, consistency)

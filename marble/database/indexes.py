@@ -15,8 +15,9 @@ class GroupIndexes(int):
     by_group: Mapping[int, int]
 
     @classmethod
-    def of(cls, by_group: Mapping[int, int]) -> Self:
-        made = cls(max(by_group.values(), default=0))
+    def of(cls, by_group: Mapping[int, int], number: int | None = None) -> Self:
+        """`number`: what it is in the place of the highest."""
+        made = cls(max(by_group.values(), default=0) if number is None else number)
         made.by_group = by_group
         return made
 

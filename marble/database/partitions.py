@@ -437,24 +437,29 @@ class Partitions:
             self._written.note(table)
             return self._gatherings.setdefault(table.id, made)
 
-    def _settle(self, tables: Sequence[TableInfo]) -> None:
-        """What goes another way than writes into these tables comes after those that have no answer yet."""
-        self._settle_ids({id_ for table in tables for id_ in self._written.of(table)})
+    def _settle(self, table: TableInfo, batches: Sequence[pa.RecordBatch | None]) -> None:
+        """What goes another way than writes into `table` comes after those that have no answer yet. `batches`: its keys; None: any."""
+        known = [batch for batch in batches if batch is not None]
+
+        def touched() -> set[int]:
+            return {number for batch in known for number in self._divided(table, batch).places}
+
+        self._settle_ids(self._written.of(table), None if _is_ranged(table) or len(known) < len(batches) else touched)
 
     def settle_beside(self, table: TableInfo) -> None:
         """See `marble.database.backend.QueueingBackend`."""
         self._settle_ids(self._written.beside(table))
 
-    def _settle_ids(self, ids: Iterable[int]) -> None:
+    def _settle_ids(self, ids: Iterable[int], touched: Callable[[], set[int]] | None = None) -> None:
         for id_ in ids:
             if (gathering := self._gatherings.get(id_)) is not None:
-                gathering.settle()
+                gathering.settle(touched)
 
     @in_time
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if table.partitioning is None:
             return self._catalog.delete(table, keys)
-        self._settle([table])
+        self._settle(table, [keys])
         if _division(table).ranges is not None:
             return self._send_ranged(
                 table,
@@ -510,7 +515,10 @@ class Partitions:
     def _change_parts(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
         tables = {change.table.id: change.table for change in changes}
         tables |= {each.table.id: each.table for each in conditions if each.table is not LEASES}
-        self._settle([*tables.values()])
+        for id_, table in tables.items():
+            if table.partitioning is not None:
+                parts: Sequence[TableChange | TableCondition] = [*changes, *conditions]
+                self._settle(table, [part.batch for part in parts if part.table.id == id_])
         if len(changes) == 1 and not conditions and changes[0].apart:
             return self._delete_range(changes[0])
         ranged = [table for table in tables.values() if _is_ranged(table)]
@@ -688,7 +696,8 @@ class Partitions:
             )
         part = self.part(table, parts[0])
         rows, index = part.backend.get_many_indexed(part.info, keys, consistency, None)
-        return rows, index if _division(table).ranges is None else index_of(parts[0], index)
+        number = index_of(parts[0], index) if _is_ranged(table) else index  # For who keeps it as a plain one.
+        return rows, GroupIndexes.of({table.group(parts[0]): index}, number)
 
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
@@ -745,7 +754,9 @@ class Partitions:
             return self._routing.retried(table, lambda: self._scan_ranges(table, request, ask))
         numbers = self._within(table, request.lower, request.upper)
         if len(numbers) == 1:
-            return self._begin_scans(table, [(numbers[0], request)], ask)[0]
+            [only] = self._begin_scans(table, [(numbers[0], request)], ask)
+            only.index = _index_of_scans(table, numbers, [only])
+            return only
         # To be put in order, rows need their keys.
         columns = request.columns if request.ordered else None
         keys = () if columns is None else tuple(name for name in table.key if name not in columns)
@@ -895,7 +906,7 @@ class Partitions:
 
     @in_time
     def alter_table(self, table: TableInfo, change: Alteration) -> TableInfo:
-        self._settle([table])
+        self._settle_ids(self._written.of(table))
         if to_promise(table, change):
             info = alter_all(self._catalog, table, change, partial(self._promise, table))
         else:

@@ -56,13 +56,13 @@ from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
 from marble.database.frames import as_of_now
 from marble.database.history import Replay, at_entry
 from marble.database.indexes import GroupIndexes, following
-from marble.database.key_routing import FIRST, index_of
+from marble.database.key_routing import FIRST, INDEX_BITS, index_of
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
-from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, nothing_done, outcome, outcome_if
-from marble.errors import InvariantError, UnavailableError, UsageError
+from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, noted, nothing_done, outcome, outcome_if
+from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.model.batches import Batches, Unbroken
 from marble.model.changes import ChangesRequest
 from marble.model.refusals import table_dropped
@@ -188,11 +188,18 @@ class Table:
         return self
 
     def _index_in_whole(self, index: int | None) -> int | None:
-        """What `index`, which a read of this table gave, is for conditions on `whole`."""
+        """What `index`, which a read of this table gave and somebody kept as a plain number, is for conditions on `whole`."""
         ranged = (
             self._all is not None and self._all.partitioning is not None and self._all.partitioning.ranges is not None
         )
-        return index_of(self._number, index) if ranged and type(index) is int and index >= 0 else index
+        is_bare = type(index) is int and 0 <= index < 1 << INDEX_BITS
+        return index_of(self._number, cast(int, index)) if ranged and is_bare else index
+
+    def _marked(self, index: int) -> int:
+        """`index`, which this table's own group gave, so that it says which that is: keys move, and tables are made anew."""
+        if self._all is None or not index or isinstance(index, GroupIndexes):
+            return index
+        return GroupIndexes.of({self._all.group(self._number): index})
 
     def _own_index(self, index: int | None, what: str) -> int | None:
         """`index`, checked. Of one that a call about the whole table gave, a partition takes its own."""
@@ -308,7 +315,8 @@ class Table:
         Returns
         -------
         int
-            The index at which the last batch is committed, durable on a majority, and readable; 0 if `data` has no rows.
+            The index at which the last batch is committed, durable on a majority, and readable; 0 if `data` has no rows. Others may
+            have written rows of earlier batches before that, which ``unchanged_since`` does not see.
 
         Raises
         ------
@@ -325,6 +333,10 @@ class Table:
         Whatever the error, batches before the one named are written, and some after it may be.
         """
         warn_beside(self._backend, "write")
+        index = self._write(data, if_absent)
+        return index if self._all is None else self._marked(index)
+
+    def _write(self, data: object, if_absent: bool) -> int:
         if if_absent:
             return self._write_stream(data, if_absent)
         self._keep_order()
@@ -335,9 +347,8 @@ class Table:
         if writer is not None and isinstance(data, pa.RecordBatch):
             try:
                 index = writer.write(data, ANSWER_TIMEOUT_S)
-            except Exception as error:
-                error.add_note(at_batch(1, self.name))
-                raise
+            except MarbleError as error:
+                raise noted(error, at_batch(1, self.name)) from error.__cause__
             if index:
                 return index
         bytes_max = self._entry_bytes_max
@@ -346,9 +357,8 @@ class Table:
             if fits(data, bytes_max):
                 try:
                     return self._waiting.write_now(info, data, ANSWER_TIMEOUT_S)
-                except Exception as error:
-                    error.add_note(at_batch(1, self.name))
-                    raise
+                except MarbleError as error:
+                    raise noted(error, at_batch(1, self.name)) from error.__cause__
         return self._write_stream(data)
 
     def _rows(self, info: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -408,9 +418,8 @@ class Table:
             try:
                 written = self._backend.change([TableChange(EntryKind.WRITE, info, rows)], conditions)
                 index = following(index, outcome_if(written, conditions))
-            except Exception as error:
-                error.add_note(at_batch(number, self.name))
-                raise
+            except MarbleError as error:
+                raise noted(error, at_batch(number, self.name)) from error.__cause__
         return index
 
     def _submit(
@@ -616,7 +625,7 @@ class Table:
             rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
         else:
             rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
-        return (self._row_in(rows), index) if with_index else self._row_in(rows)
+        return (self._row_in(rows), self._marked(index)) if with_index else self._row_in(rows)
 
     def _row_in(self, rows: pa.RecordBatch) -> dict[str, Any] | None:
         """What the look-up of one key has found."""
@@ -726,7 +735,7 @@ class Table:
             check_consistency(consistency),
             moment=CHOOSE if check_moment(at, at_index) and info.partitioning is not None else None,
         )
-        return Scan(self._backend, info, schema, request)
+        return Scan(self._backend, info, schema, request, self._marked)
 
     def _as_at(self, index: int | None) -> TableInfo:
         """The table with the columns that a read of that state has."""
@@ -892,7 +901,15 @@ class Scan:
         Of the state that the last use has read, for ``unchanged_since`` of `Transaction.require`. None before the first.
     """
 
-    def __init__(self, backend: Backend, table: TableInfo, schema: pa.Schema, request: ScanRequest) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        table: TableInfo,
+        schema: pa.Schema,
+        request: ScanRequest,
+        marked: Callable[[int], int] = lambda index: index,
+    ) -> None:
+        self._marked = marked
         self._backend = backend
         self._table = table
         self.schema = schema
@@ -915,7 +932,7 @@ class Scan:
 
     def _begin(self, request: ScanRequest | None = None) -> Batches:
         batches = self._batches(request or self._request)
-        self.index = batches.index
+        self.index = batches.index and self._marked(batches.index)
         return batches
 
     def _batches(self, request: ScanRequest) -> Batches:

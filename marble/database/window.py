@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -62,6 +63,16 @@ def at_batch(number: int, table: str) -> str:
     return f"at batch {number} of the stream into table {table!r}"
 
 
+def noted(error: Exception, *notes: str) -> Exception:
+    """`error` with `notes`. One of marble's is copied for that: all whose writes went out together have the same."""
+    if isinstance(error, MarbleError):
+        shared, error = error, copy.copy(error).with_traceback(error.__traceback__)
+        error.__notes__ = [*getattr(shared, "__notes__", ())]
+    for note in notes:
+        error.add_note(note)
+    return error
+
+
 class WriteWindow:
     """The writes of one stream that are in flight, oldest first.
 
@@ -100,9 +111,9 @@ class WriteWindow:
                 except Exception:
                     if place < number:
                         number, row = place, start
-            error.add_note(at_batch(number, self._table))
-            if self.is_cut:
-                error.add_note(f"it is one that marble has cut: the {row:,} rows or keys before it are written")
+            cut = [f"it is one that marble has cut: the {row:,} rows or keys before it are written"] * self.is_cut
+            if (own := noted(error, at_batch(number, self._table), *cut)) is not error:
+                raise own from error.__cause__
 
     def add(self, future: Future[int], size: int, rows: int) -> None:
         """Take in what was sent: its `size` in bytes, and its number of `rows`."""

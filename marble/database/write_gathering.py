@@ -20,7 +20,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple
@@ -153,9 +153,22 @@ class WriteGathering:
         """Whether all writes have their answers."""
         return self._pending.is_empty
 
-    def settle(self) -> None:
-        """Wait until all writes from before the call have ended; see `marble.runtime.settling`."""
-        self._pending.settle(left_s(self._timeout_s))
+    def settle(self, touched: Callable[[], Set[int]] | None = None) -> None:
+        """Wait until the writes from before the call have ended; see `marble.runtime.settling`.
+
+        `touched` gives the partitions that the caller goes to. What another thread awaits elsewhere then holds him up for a moment only.
+        """
+        if touched is None:
+            return self._pending.settle(left_s(self._timeout_s))
+        with contextlib.suppress(UnavailableError):
+            return self._pending.settle(left_s(PATIENCE_S))  # Mostly that is sooner than to look at them.
+        numbers, own = touched(), threading.get_ident()
+
+        def matters(about: tuple[int, _Write]) -> bool:
+            thread, write = about
+            return thread == own or not write.awaited or not numbers.isdisjoint(self._divide(write.batch).places)
+
+        return self._pending.settle(left_s(self._timeout_s), matters)
 
     def write(self, batch: pa.RecordBatch, *, alone: bool = False, awaited: bool = True) -> Future[int]:
         """Write `batch`; the future gets the highest index at which a partition took its part.
@@ -176,7 +189,7 @@ class WriteGathering:
         try:
             if self._may_go(write, round_):
                 self._go([write], round_)
-            self._pending.add(write.answer)
+            self._pending.add(write.answer, (threading.get_ident(), write))
         except BaseException:
             self._give_up(round_)
             raise

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -111,12 +111,12 @@ class PendingWrites:
     """Those that have no answer yet. Thread-safe."""
 
     def __init__(self) -> None:
-        self._writes: dict[Future[Any], None] = {}
+        self._writes: dict[Future[Any], Any] = {}
 
-    def add(self, write: Future[Any]) -> None:
-        """Another one was sent."""
+    def add(self, write: Future[Any], about: object = None) -> None:
+        """Another one was sent; `about` is for `settle`."""
         try:
-            self._writes[write] = None
+            self._writes[write] = about
             write.add_done_callback(self._ended)
         except BaseException:
             self._ended(write)  # Ctrl-C: else it would stay for ever.
@@ -127,9 +127,10 @@ class PendingWrites:
         """Whether there are none."""
         return not self._writes
 
-    def settle(self, timeout_s: float) -> None:
-        """Wait for all from before the call; see `settle`."""
-        settle([*self._writes], timeout_s)
+    def settle(self, timeout_s: float, matters: Callable[[Any], bool] | None = None) -> None:
+        """Wait for all from before the call, or those about which `matters` says so; see `settle`."""
+        writes = self._writes.copy()
+        settle(writes if matters is None else [write for write, about in writes.items() if matters(about)], timeout_s)
 
     def _ended(self, write: Future[Any]) -> None:
         self._writes.pop(write, None)

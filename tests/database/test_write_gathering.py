@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -101,6 +103,22 @@ def test_what_comes_while_others_wait_goes_out_together(
     partitions.answer(2, 12)
     partitions.answer(1, 11)
     assert [other.result(WAIT_S) for other in others] == [12, 11, 11, 12]
+
+
+@pytest.mark.parametrize(
+    ("is_own", "awaited", "touched", "waits"),
+    [(False, True, 1, False), (False, True, 0, True), (False, False, 1, True), (True, True, 1, True)],
+)
+def test_only_what_another_thread_awaits_elsewhere_may_be_overtaken(
+    gathering: WriteGathering, monkeypatch: pytest.MonkeyPatch, is_own: bool, awaited: bool, touched: int, waits: bool
+) -> None:
+    monkeypatch.setattr(write_gathering, "PATIENCE_S", 0.01)
+    with ThreadPoolExecutor(1) as other:
+        write = partial(gathering.write, rows(0), awaited=awaited)
+        written = write() if is_own else other.submit(write).result(WAIT_S)
+    with pytest.raises(UnavailableError, match="writes from before") if waits else contextlib.nullcontext():
+        gathering.settle(lambda: {touched})
+    assert not written.done()
 
 
 def test_a_partition_that_does_not_answer_holds_up_no_other(

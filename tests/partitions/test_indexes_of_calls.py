@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import pickle
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from aio.running import run
 from server.cluster import SCHEMA, Cluster, eventually, rows
 
 import marble
+import marble.aio
 from marble.errors import ConditionError, UsageError
 
 KEYS = 12
@@ -50,6 +54,10 @@ def transacted(db: marble.Database, table: marble.Table, data: pa.RecordBatch) -
     return together.index
 
 
+def own(table: marble.Table, key: int) -> marble.Table:
+    return table.partition(table.partition_of(key))
+
+
 CALLS: dict[str, Callable[[marble.Database, marble.Table, int], int | None]] = {
     "get": lambda db, table, key: table.get(key, with_index=True)[1],
     "scan of one": lambda db, table, key: scanned(table, prefix=key),
@@ -57,12 +65,15 @@ CALLS: dict[str, Callable[[marble.Database, marble.Table, int], int | None]] = {
     "write of one": lambda db, table, key: table.write(rows(key, key + 1)),
     "write of all": lambda db, table, key: table.write(ALL),
     "stream": lambda db, table, key: table.write(pa.Table.from_batches([ALL, rows(0, 1)])),
+    "get of a partition": lambda db, table, key: own(table, key).get(key, with_index=True)[1],
+    "scan of a partition": lambda db, table, key: scanned(own(table, key)),
+    "write of a partition": lambda db, table, key: own(table, key).write(rows(key, key + 1)),
     "transaction of one": lambda db, table, key: transacted(db, table, rows(key, key + 1)),
     "transaction of all": lambda db, table, key: transacted(db, table, ALL),
 }
 
 
-def require(db: marble.Database, table: marble.Table, key: int, index: int | None) -> None:
+def require(db: marble.Database, table: marble.Table | str, key: int, index: int | None) -> None:
     with db.transaction() as together:
         together.require(table, key, unchanged_since=index)
 
@@ -77,6 +88,49 @@ def test_it_holds_until_the_row_is_written(db: marble.Database, table: marble.Ta
             table.write(rows(key, key + 1))
             with pytest.raises(ConditionError, match="it was written at index"):
                 require(db, table, key, index)
+
+
+def test_it_says_nothing_of_another_partition_however_that_is_named(db: marble.Database, table: marble.Table) -> None:
+    """As of one to which a split has moved the row."""
+    other = next(key for key in range(KEYS) if table.partition_of(key) != table.partition_of(0))
+    for name, call in CALLS.items():
+        if "all" not in name and name != "stream":
+            for named in (table, own(table, other)):
+                with pytest.raises(ConditionError):
+                    require(db, named, other, call(db, table, 0))
+
+
+def test_nor_of_the_next_table_of_its_name(db: marble.Database, table: marble.Table) -> None:
+    indexes = [call(db, table, 0) for call in CALLS.values()]
+    db.drop_table("t")
+    db.create_table("t", SCHEMA, ["id"], partitions=2).write(ALL)
+    for index in indexes:
+        with pytest.raises(ConditionError):
+            require(db, "t", 0, index)
+
+
+def test_that_of_a_look_up_may_be_kept_as_a_plain_number(db: marble.Database, table: marble.Table) -> None:
+    for key in range(KEYS):
+        for read, named in ((table, table), (table, own(table, key)), (own(table, key), own(table, key))):
+            index = json.loads(json.dumps(read.get(key, with_index=True)[1]))
+            require(db, named, key, index)
+            table.write(rows(key, key + 1))
+            with pytest.raises(ConditionError):
+                require(db, named, key, index)
+
+
+def test_tasks_get_such_indexes_of_a_partition_too(db: marble.Database, table: marble.Table) -> None:
+    async def main() -> None:
+        async with marble.aio.Database(db) as tasks:
+            part = await (await tasks.table("t")).partition(table.partition_of(KEYS - 1))
+            written = await part.write(rows(KEYS - 1, KEYS))
+            for index in (written, (await part.get(KEYS - 1, with_index=True))[1]):
+                await asyncio.to_thread(require, db, table, KEYS - 1, index)
+                with pytest.raises(ConditionError):
+                    await asyncio.to_thread(require, db, table, other, index)
+
+    other = next(key for key in range(KEYS) if table.partition_of(key) != table.partition_of(KEYS - 1))
+    run(main)
 
 
 def test_also_for_a_table_without_partitions_that_took_part(db: marble.Database, table: marble.Table) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -17,7 +17,8 @@ from server.cluster import WAIT_S, Cluster
 import marble
 import marble.aio
 from marble._core.plain_table import PlainTable
-from marble.errors import ConditionError
+from marble.database.window import WriteWindow, at_batch, nothing_done
+from marble.errors import ConditionError, NotLeaderError
 
 SCHEMA = pa.schema([("name", pa.string()), ("n", pa.int64()), ("v", pa.int64())])
 KEY = ["n", "name"]
@@ -93,6 +94,22 @@ def test_writes_of_one_row_that_nobody_awaits_do_share(table: marble.Table) -> N
     futures = [table.write_async(row(0, value)) for value in range(500)]
     assert len({future.result(WAIT_S) for future in futures}) < len(futures)
     assert table.get((0, ""))["v"] == 499
+
+
+def test_who_shares_an_error_has_notes_of_his_own() -> None:
+    failed: Future[int] = Future()
+    failed.set_exception(NotLeaderError("it leads no more", "there"))
+
+    def write(batches: int) -> None:
+        with WriteWindow("t") as window:
+            for future in [*[nothing_done(1)] * (batches - 1), failed]:
+                window.add(future, 1, 1)
+            window.finish()
+
+    for batches in (7, 2):
+        with pytest.raises(NotLeaderError, match="leads no more") as raised:
+            write(batches)
+        assert (raised.value.leader, raised.value.__notes__) == ("there", [at_batch(batches, "t")])
 
 
 @pytest.mark.parametrize("seed", range(20))

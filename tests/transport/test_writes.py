@@ -349,6 +349,28 @@ def test_when_no_node_can_be_found_nothing_was_sent(sessions: Sessions) -> None:
     stream.close(DEADLINE_S)
 
 
+def test_a_write_whose_time_is_up_takes_no_later_one_along(server: Server, sessions: Sessions) -> None:
+    client, both_wait, searches = fl.connect(f"grpc://127.0.0.1:{server.port}"), threading.Event(), []
+
+    def locate(deadline: float, failed: bool) -> fl.FlightClient:
+        searches.append(deadline)
+        if len(searches) == 1:
+            assert both_wait.wait(DEADLINE_S)
+            raise UnavailableError("nobody leads")
+        return client
+
+    stream = WriteStream(("t", "upsert"), SCHEMA, locate, DEADLINE_S, sessions.open)
+    first, later = stream.write_async(batch(0)), stream.write_async(batch(1))
+    both_wait.set()
+    with pytest.raises(UnavailableError, match="nobody leads"):
+        first.result(DEADLINE_S)
+    assert server.got.get(timeout=DEADLINE_S) == [1]
+    server.answers.put(Ack(6, 1, 1))
+    assert later.result(DEADLINE_S) == 6
+    stream.close(DEADLINE_S)
+    client.close()
+
+
 def test_more_writes_than_may_be_in_flight_wait_for_room(server: Server, stream: WriteStream) -> None:
     futures = [stream.write_async(batch(key)) for key in range(1024)]
     done = threading.Event()

@@ -301,7 +301,8 @@ class WriteStream:
                 client = self._locate(deadline, failed or self._alone_s > patience.ALONE_MIN_S)
             except MarbleError as error:
                 failed = True
-                self._fail_waiting(error)
+                is_late = isinstance(error, UnavailableError) and not self._pipeline.aborted
+                self._fail_waiting(error, deadline if is_late else math.inf)
                 continue
             try:
                 # Held until the stream is settled: pyarrow ends the whole exchange when its writer is collected.
@@ -311,9 +312,10 @@ class WriteStream:
                 failed, pause_s = True, patience.longer(pause_s)
                 told = from_flight_error(failure)
                 mends = isinstance(told, UnavailableError | NotLeaderError | OutcomeUnknownError)
-                if not mends or time.monotonic() >= deadline:
-                    late = UnavailableError(f"no node took the write in time: {told}")
-                    self._fail_waiting(late if mends else told)
+                if not mends:
+                    self._fail_waiting(told)
+                elif time.monotonic() >= deadline:
+                    self._fail_waiting(UnavailableError(f"no node took the write in time: {told}"), deadline)
 
     def _go_alone(self) -> None:
         """Have a stream of its own for a while: the shared one refused something, was lost, or is not to be had."""
@@ -445,6 +447,10 @@ class WriteStream:
             why = OutcomeUnknownError(f"the write was sent and its answer was lost ({why})")
         self._pipeline.fail(message, why)
 
-    def _fail_waiting(self, error: MarbleError) -> None:
-        for message in self._pipeline.take_waiting():
-            self._give_up(message, error)
+    def _fail_waiting(self, error: MarbleError, deadline: float = math.inf) -> None:
+        """Of what waits for a stream, end all that has no time beyond `deadline`."""
+        waiting, deadline = self._pipeline.take_waiting(), max(deadline, time.monotonic())
+        self._pipeline.put_back([message for message in waiting if message.deadline > deadline])
+        for message in waiting:
+            if message.deadline <= deadline:
+                self._give_up(message, error)
