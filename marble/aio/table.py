@@ -24,6 +24,7 @@ from marble.database.arguments import absence, is_one_key, key_values, rows_for,
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
+from marble.database.indexes import GroupIndexes
 from marble.database.table import warn_beside
 from marble.database.write_gathering import size_of
 from marble.errors import UnavailableError, UsageError
@@ -263,6 +264,8 @@ class Table:
 
         All who follow the table without `until`, `timeout_s` and `before` share one stream, and need no thread each.
         """
+        if isinstance(since, GroupIndexes):
+            since = self._plain._own_index(since, "since")
         begin = functools.partial(
             self._plain.changes, since, until=until, timeout_s=timeout_s, snapshot=snapshot, before=before
         )
@@ -347,7 +350,7 @@ class _Reading(database.Scan):
 
     def _batches(self, request: ScanRequest) -> Batches:
         batches = super()._batches(request)
-        self._scan.index = batches.index
+        self._scan._note(batches)
         return Batches(batches.schema, self._until_stopped(batches), batches.index)
 
     def _until_stopped(self, batches: Batches) -> Iterator[pa.RecordBatch]:

@@ -22,6 +22,7 @@ from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
 from marble.database.history import Replay, present_name, with_history
+from marble.database.indexes import index_in
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
 from marble.database.partitions import PartitionPlace, Partitions
@@ -29,6 +30,7 @@ from marble.database.table import Table, database_of
 from marble.database.transaction import Transaction
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
+from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options, unit_ns
@@ -454,7 +456,10 @@ class Database:
         wanted = tuple({info.id: info for info in infos}.values())
         if any(info.partitioning is not None for info in wanted):
             return follow_together(self._partitions, wanted, since, until, timeout_s, bool(snapshot), bool(before))
-        bounds = cast(int | None, since), cast(int | None, until)
+        bounds = (
+            cast(int | None, index_in(CATALOG_GROUP, since, "since")),
+            cast(int | None, index_in(CATALOG_GROUP, until, "until")),
+        )
         request = ChangesRequest(wanted, *bounds, timeout_s, bool(snapshot), before=bool(before))
         return TablesChanges(self._backend, wanted, request)
 
@@ -478,7 +483,8 @@ class Database:
         Returns
         -------
         pyarrow.Table
-            The rows. Of a change: one row, whose ``index`` is what `Table.write` returns, null if there was nothing to write.
+            The rows. Of a change: one row, whose ``index`` is what `Table.write` returns, null if there was nothing to write. With
+            partitions it is only the highest of theirs, and none for ``unchanged_since``, ``at_index`` or ``since``.
 
         Raises
         ------

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Self, TypeGuard
+from typing import Self, TypeGuard, TypeVar
+
+from marble.errors import UsageError
+
+T = TypeVar("T")
 
 
 class GroupIndexes(int):
     """What a call gives that went through partitions: the highest index, which knows that of each Raft group.
 
-    ``unchanged_since`` needs these: by another partition's index a row could count as unchanged that is not.
+    By another partition's index a row could count as unchanged that is not, and changes would be skipped.
     """
 
     by_group: Mapping[int, int]
@@ -24,6 +28,18 @@ class GroupIndexes(int):
     def at(self, group: int) -> int:
         """That of `group`; 0, after which every row was written, if the call was not there."""
         return self.by_group.get(group, 0)
+
+
+def index_in(group: int, index: T, what: str) -> T | int:
+    """`index`, the argument `what`, as a place in the log of `group`. Raises UsageError if it is of a call that was not there."""
+    if not isinstance(index, GroupIndexes):
+        return index
+    if group not in index.by_group:
+        raise UsageError(
+            f"{what} is the index of a call that had nothing in this partition or table, and each counts its entries by itself: take "
+            "one of a call that had"
+        )
+    return index.by_group[group]
 
 
 def following(before: int, index: int) -> int:

@@ -17,6 +17,7 @@ import pyarrow as pa
 from marble.database.backend import check_count
 from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
+from marble.database.indexes import index_in
 from marble.database.partitions import Partitions
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
@@ -65,7 +66,7 @@ def positions(table: TableInfo, given: object, what: str) -> list[int | None]:
     for index in known.values():
         if index is None or check_count(index, f"an index in {what}") is None:
             raise UsageError(f"table {table.name!r}: {what} has None in the place of an index")
-    return [known[number] for number in range(count)]
+    return [index_in(table.group(number), known[number], f"an index in {what}") for number in range(count)]
 
 
 class MovingKeys(Protocol):

@@ -55,7 +55,7 @@ from marble.database.changes import Changes
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
 from marble.database.frames import as_of_now
 from marble.database.history import Replay, at_entry
-from marble.database.indexes import GroupIndexes, following
+from marble.database.indexes import GroupIndexes, following, index_in
 from marble.database.key_routing import FIRST, INDEX_BITS, index_of
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
@@ -65,6 +65,7 @@ from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, note
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.model.batches import Batches, Unbroken
 from marble.model.changes import ChangesRequest
+from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
@@ -161,7 +162,7 @@ class Table:
     def partition(self, number: int) -> Table:
         """One partition as a table of its own, with what only that has: indexes, changes, and transactions.
 
-        It refuses rows that belong elsewhere.
+        Its `write` refuses rows that belong elsewhere. A transaction finds rows by their keys, as in the whole table.
         """
         if type(number) is not int or not 0 <= number < self.partitions:
             raise UsageError(
@@ -202,9 +203,9 @@ class Table:
         return GroupIndexes.of({self._all.group(self._number): index})
 
     def _own_index(self, index: int | None, what: str) -> int | None:
-        """`index`, checked. Of one that a call about the whole table gave, a partition takes its own."""
-        if isinstance(index, GroupIndexes) and self._all is not None:
-            return index.at(self._all.group(self._number))
+        """`index`, checked. Of one that knows several groups, a partition or a table without any takes its own."""
+        if isinstance(index, GroupIndexes) and self.info.partitioning is None:
+            return index_in(CATALOG_GROUP if self._all is None else self._all.group(self._number), index, what)
         return check_count(index, what)
 
     def partition_of(self, values: object) -> int:
@@ -260,7 +261,8 @@ class Table:
         Returns
         -------
         int
-            The index from which on the table is so. Reads of earlier states give the columns of then.
+            The index from which on the table is so. Reads of earlier states give the columns of then. It says nothing of the
+            entries of partitions.
 
         Raises
         ------
@@ -286,7 +288,8 @@ class Table:
                     raise
                 # Another one was faster, and may have asked for the same.
         self._know(present)
-        return 0 if present.lineage is None else present.lineage.since
+        index = 0 if present.lineage is None else present.lineage.since
+        return index if present.partitioning is None else GroupIndexes.of({CATALOG_GROUP: index})
 
     def _present(self) -> TableInfo:
         """The table as it is now."""
@@ -740,7 +743,7 @@ class Table:
     def _as_at(self, index: int | None) -> TableInfo:
         """The table with the columns that a read of that state has."""
         info = self.info
-        if index is None or info.lineage is None or index >= info.lineage.since or self.whole.partitioning is not None:
+        if index is None or info.lineage is None or index >= info.lineage.since or info.partitioning is not None:
             return info
         return at_entry(info, index)
 
@@ -932,8 +935,11 @@ class Scan:
 
     def _begin(self, request: ScanRequest | None = None) -> Batches:
         batches = self._batches(request or self._request)
-        self.index = batches.index and self._marked(batches.index)
+        self._note(batches)
         return batches
+
+    def _note(self, batches: Batches) -> None:
+        self.index = batches.index and self._marked(batches.index)
 
     def _batches(self, request: ScanRequest) -> Batches:
         return self._backend.scan(self._table, request)

@@ -15,6 +15,7 @@ from server.cluster import SCHEMA, Cluster, eventually, rows
 
 import marble
 import marble.aio
+from marble.aio.shared_changes import Listener
 from marble.errors import ConditionError, UsageError
 
 KEYS = 12
@@ -124,7 +125,11 @@ def test_tasks_get_such_indexes_of_a_partition_too(db: marble.Database, table: m
         async with marble.aio.Database(db) as tasks:
             part = await (await tasks.table("t")).partition(table.partition_of(KEYS - 1))
             written = await part.write(rows(KEYS - 1, KEYS))
-            for index in (written, (await part.get(KEYS - 1, with_index=True))[1]):
+            await (scan := part.scan()).to_table()
+            async with part.changes(written) as changes:
+                assert changes.index == int(written)
+                assert isinstance(changes._stream, Listener)
+            for index in (written, scan.index, (await part.get(KEYS - 1, with_index=True))[1]):
                 await asyncio.to_thread(require, db, table, KEYS - 1, index)
                 with pytest.raises(ConditionError):
                     await asyncio.to_thread(require, db, table, other, index)
@@ -142,6 +147,44 @@ def test_also_for_a_table_without_partitions_that_took_part(db: marble.Database,
     plain.write(rows(0, 1))
     with pytest.raises(ConditionError):
         require(db, plain, 0, together.index)
+
+
+def test_and_for_its_reads_and_changes(db: marble.Database, table: marble.Table) -> None:
+    plain = db.create_table("plain", SCHEMA, ["id"])
+    with db.transaction() as together:
+        together.write(plain, rows(0, 1, "then"))
+        together.write(table, rows(0, 1))
+    index, last = together.index, plain.write(rows(0, 1))
+    assert index > last
+    assert plain.get(0, at_index=index)["name"] == "then0"
+    assert [batch["_marble_index"].to_pylist() for batch in plain.changes(index, timeout_s=0)] == [[last]]
+    assert [each["plain"].num_rows for each in db.changes([plain], index, timeout_s=0)] == [1]
+
+
+def test_a_position_takes_each_partitions_own_of_a_write(table: marble.Table) -> None:
+    index = table.write(ALL)
+    table.write(ALL)
+    assert sum(batch.num_rows for batch in table.changes({0: index, 1: index}, timeout_s=0)) == KEYS
+
+
+def test_one_that_was_not_there_is_refused(db: marble.Database, table: marble.Table) -> None:
+    plain, part = db.create_table("plain", SCHEMA, ["id"]), table.partition(1 - table.partition_of(0))
+    index = table.write(rows(0, 1))
+    for call in (
+        lambda: plain.changes(index),
+        lambda: db.changes([plain], until=index),
+        lambda: part.scan(at_index=index),
+        lambda: table.changes({0: index, 1: index}),
+        lambda: part.changes(table.alter(add={"more": pa.int8()})),
+    ):
+        with pytest.raises(UsageError, match="had nothing in this partition or table"):
+            call()
+
+
+def test_a_partition_is_read_in_the_columns_of_then(table: marble.Table) -> None:
+    index = table.write(rows(0, 1, "then"))
+    table.alter(rename={"name": "title"})
+    assert own(table, 0).scan(["name"], prefix=0, at_index=index).to_table().to_pylist() == [{"name": "then0"}]
 
 
 def test_that_of_a_write_is_one_of_its_partition(table: marble.Table) -> None:
