@@ -1,7 +1,8 @@
 """The first writes into partitions: who has one must be found, and a stream opened to it.
 
 Invariants:
-- nobody else waits for that: neither who writes, who may be an event loop, nor those who write into other partitions;
+- nobody else waits for that: neither who writes, who may be an event loop, nor those who write into other partitions, unless
+  `THREADS_MAX` are sought at that time;
 - what is written into a partition goes out in the order in which it came;
 - few streams are opened at a time, each of which takes several threads.
 

@@ -21,8 +21,13 @@ class PartialOutcomes(LazyFuture):
         self._table = table
         self._first_group = first_group
         self._answers: list[tuple[int, Future[int]]] = []
-        self._answered = itertools.count(1)
+        self._turns = itertools.count(1)
         """Who draws the last number finds all answers, whichever threads bring them."""
+
+    @property
+    def answered(self) -> set[int]:
+        """The partitions that have, while others have not."""
+        return {number for number, _ in [*self._answers]}
 
     def wait_for(self, number: int, future: Future[int]) -> None:
         """Partition `number` answers by `future`."""
@@ -31,7 +36,7 @@ class PartialOutcomes(LazyFuture):
     def take(self, number: int, done: Future[int]) -> None:
         """Partition `number` has answered."""
         self._answers.append((number, done))
-        if next(self._answered) < self.count or self.done():
+        if next(self._turns) < self.count or self.done():
             return
         indexes: dict[int, int] = {}
         failed: dict[int, BaseException] = {}

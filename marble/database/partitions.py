@@ -10,7 +10,6 @@ Thread-safe. Threads ("marble-partition", until `Partitions.close`) ask several 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 import time
@@ -68,7 +67,7 @@ from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCo
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 from marble.model.table_options import TableOptions
-from marble.runtime.deadlines import carried, in_time, until, within
+from marble.runtime.deadlines import carried, in_time, until
 from marble.runtime.pool import Pool
 from marble.runtime.settling import is_telling
 from marble.runtime.threads import Event, wait_for_all
@@ -169,8 +168,10 @@ class Partitions:
         """Partition `number` of `table`. Raises UnavailableError if nobody has it within `ready_s` seconds."""
         known = self._parts.get((table.home, number), {})
         found = known.get(table.id)
-        if found is not None:
-            return found
+        return self._seek(table, number, known, ready_s) if found is None else found
+
+    @in_time
+    def _seek(self, table: TableInfo, number: int, known: Mapping[int, Part], ready_s: float | None) -> Part:
         if table.origin in self._dropped:
             self._check_there(table)  # A replica of the partition may not have heard of it yet.
         deadline = until(self._ready_s if ready_s is None else ready_s)
@@ -183,8 +184,8 @@ class Partitions:
                     info = _known_there(backend, table)
                     if info is not None:
                         # Of several who seek it, all go on with the first: one stream keeps the order of writes.
-                        known = self._parts.setdefault((table.home, number), {})
-                        return known.setdefault(table.id, Part(backend, info, number))
+                        known = parts = self._parts.setdefault((table.home, number), {})
+                        return parts.setdefault(table.id, Part(backend, info, number))
                 except UnavailableError as error:
                     why = UnavailableError(f"table {table.name!r}: partition {number} cannot be reached: {error}")
                 if time.monotonic() > deadline:
@@ -217,13 +218,8 @@ class Partitions:
 
     def ready(self, table: TableInfo) -> None:
         """Wait until all partitions of a new table are there. Raises as `part`, if one does not come about in the time of a call."""
-
-        def wait(number: int) -> None:
-            # For each: hundreds begin a few at a time.
-            with within(math.inf if self.timeout_s is None else self.timeout_s):
-                self.part(table, number)
-
-        self._each(wait, range(_division(table).count))
+        # Each has that time: hundreds begin a few at a time.
+        self._each(partial(self.part, table), range(_division(table).count))
 
     @in_time
     def places(self, table: TableInfo) -> list[PartitionPlace]:
@@ -705,6 +701,7 @@ class Partitions:
             return self._catalog.scan(table, request)
         return self._scan(table, request, lambda part, asked: part.backend.scan(part.info, asked))
 
+    @in_time
     def count_rows(self, table: TableInfo, consistency: Consistency) -> int | None:
         """See `marble.database.backend.CountingBackend`. Of ranges of keys some may be on their way."""
         if table.partitioning is None or table.partitioning.ranges is not None:

@@ -30,7 +30,7 @@ from marble.database.indexes import GroupIndexes
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
-from marble.runtime.deadlines import until
+from marble.runtime.deadlines import until, within
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
@@ -155,7 +155,8 @@ class SingleRows:
         except MovedError:
             return 0
         except UnavailableError:
-            self._check_there()
+            with within(PATIENCE_S), suppress(UnavailableError):
+                self._check_there()
             raise
         return index and GroupIndexes.of({self._first_group + ways.part.number: index})
 

@@ -166,7 +166,9 @@ class WriteGathering:
 
         def matters(about: tuple[int, _Write]) -> bool:
             thread, write = about
-            return thread == own or not write.awaited or not numbers.isdisjoint(self._divide(write.batch).places)
+            if thread == own or not write.awaited:
+                return True
+            return not numbers.isdisjoint(self._divide(write.batch).places.keys() - write.answer.answered)
 
         return self._pending.settle(left_s(self._timeout_s), matters)
 
@@ -305,7 +307,8 @@ class WriteGathering:
         writes = [self._waiting.popleft()]
         nbytes = writes[0].nbytes
         while nbytes and self._waiting and 0 < self._waiting[0].nbytes <= self._gathered_bytes_max - nbytes:
-            if self._waiting[0].begins:
+            # All that goes out together has the earliest deadline.
+            if self._waiting[0].begins or abs(self._waiting[0].deadline - writes[0].deadline) > PATIENCE_S:
                 break
             writes.append(self._waiting.popleft())
             nbytes += writes[-1].nbytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import queue
 import threading
@@ -9,10 +10,12 @@ import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from marble.errors import UsageError
 from marble.runtime.threads import Outcome, Thread
+
+PATIENCE_S: Final = 0.1
 
 T = TypeVar("T")
 N = TypeVar("N")
@@ -55,10 +58,21 @@ class Pool:
         return future
 
     def each(self, act: Callable[[N], T], items: Iterable[N]) -> list[T]:
-        """What `act` gives for each of `items`. Raises the first error; what has not begun by then never does."""
-        futures = [self.submit(partial(act, item)) for item in items]
+        """What `act` gives for each of `items`. Raises the first error; what has not begun by then never does.
+
+        What finds no thread within `PATIENCE_S` the caller does himself: the jobs of others may hang.
+        """
+        jobs = [partial(act, item) for item in items]
+        futures = [self.submit(job) for job in jobs]
+        found, patience_s = [], PATIENCE_S
         try:
-            return [future.result() for future in futures]
+            for job, future in zip(jobs, futures, strict=True):
+                with contextlib.suppress(TimeoutError):
+                    future.exception(patience_s)
+                is_left = future.cancel()
+                found.append(job() if is_left else future.result())
+                patience_s = 0.0 if is_left else patience_s
+            return found
         except BaseException:
             for future in futures:
                 future.cancel()

@@ -26,6 +26,7 @@ from marble.model.joint_changes import JointStep
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend, PartitionBackend
+from marble.runtime.deadlines import carried, within
 from marble.runtime.pool import Pool
 from marble.transport.security.files import TOKEN_HEADER, Credentials
 from marble.transport.wire.calls import GROUP_HEADER, call_options
@@ -65,7 +66,8 @@ class _Client(RemotePartition):
         return self._later(TableChange(EntryKind.DELETE, table, keys))
 
     def _later(self, change: TableChange) -> Future[int]:
-        return self.writers.submit(lambda: outcome(self.change([change])))
+        with within(self._options.timeout_s):  # Also while it waits for a thread.
+            return self.writers.submit(carried(lambda: outcome(self.change([change]))))
 
     def row_count(self, table: TableInfo) -> int:
         """How many rows some replica has."""

@@ -22,6 +22,7 @@ import pyarrow as pa
 
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
+from marble.runtime.deadlines import within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import ADVICE, LACKING, Thread, has_begun
@@ -272,4 +273,5 @@ class OrderedWrites:
                     self._waiting_bytes -= write.batch.nbytes
                     self._under_way.add(write.number)
                     self._state.notify_all()
-                self._send(send, write)
+                with within(write.deadline - time.monotonic()):
+                    self._send(send, write)

@@ -17,6 +17,7 @@ import pytest
 from marble.database import write_gathering
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MovedError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.runtime.deadlines import within
 
 PARTITIONS = 4
 WAIT_S = 30.0
@@ -119,6 +120,23 @@ def test_only_what_another_thread_awaits_elsewhere_may_be_overtaken(
     with pytest.raises(UnavailableError, match="writes from before") if waits else contextlib.nullcontext():
         gathering.settle(lambda: {touched})
     assert not written.done()
+
+
+def test_no_write_goes_out_under_the_much_earlier_deadline_of_another(
+    partitions: Partitions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_gathering, "PATIENCE_S", WAIT_S)
+    gathering = WriteGathering("t", 1, divide, partitions.send, 4 * WAIT_S, lambda: None)
+    gathering.write(rows(0))
+    with within(WAIT_S):
+        gathering.write(rows(4))
+    for key in (8, 12):
+        gathering.write(rows(key))
+    for count in (1, 2, 3):
+        partitions.wait_for(count)
+        partitions.answer(count - 1, count)
+    gathering.close()
+    assert [keys for _, keys, _ in partitions.sent] == [[0], [4], [8, 12]]
 
 
 def test_a_partition_that_does_not_answer_holds_up_no_other(

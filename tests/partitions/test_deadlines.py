@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
@@ -52,6 +53,8 @@ CALLS: dict[str, Callable[[marble.Table, int], object]] = {
     "delete": lambda table, key: table.delete(key),
     "delete_range": lambda table, key: table.delete_range(between=(None, None)),
     "scan": lambda table, key: table.scan().to_table(),
+    "count_rows": lambda table, key: table.count_rows(),
+    "partition": lambda table, key: table.partition(table.partition_of(key)),
     "changes": lambda table, key: list(table.changes(timeout_s=0)),
 }
 
@@ -77,6 +80,17 @@ def test_nobody_waits_for_another_ones_partition(lost: Lost) -> None:
         assert row is not None
         assert row["name"] == f"after{there}"
         assert not hopeless.done()
+
+
+def test_nor_does_a_delete_for_what_another_thread_writes_there_and_elsewhere(lost: Lost) -> None:
+    url, gone, there = lost
+    with marble.connect(url, timeout_s=LATE_S / 2) as db, ThreadPoolExecutor(1) as other:
+        table = db.table("t")
+        hopeless = other.submit(table.write, [{"id": key, "name": "both"} for key in (gone, there)])
+        eventually(lambda: table.get(there) == {"id": there, "name": "both"}, "the part that can be written")
+        table.delete(there)
+        assert not hopeless.done()
+        table.write(rows(there, there + 1))
 
 
 def test_a_loop_goes_on_meanwhile(lost: Lost) -> None:

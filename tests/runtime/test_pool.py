@@ -27,7 +27,20 @@ def test_jobs_run_beside_each_other_on_so_many_threads_at_most() -> None:
     assert isinstance(pool.submit(int).exception(), UsageError)
 
 
-def test_after_an_error_no_more_jobs_begin() -> None:
+def test_who_finds_all_threads_hung_does_his_jobs_himself() -> None:
+    pool, freed = Pool("hung"), threading.Event()
+    hung = pool.submit(lambda: freed.wait(DEADLINE_S))
+    assert pool.each(lambda number: (number, threading.get_ident()), range(3)) == [
+        (n, threading.get_ident()) for n in range(3)
+    ]
+    freed.set()
+    assert hung.result(DEADLINE_S)
+    pool.end()
+    pool.join()
+
+
+def test_after_an_error_no_more_jobs_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.runtime.pool.PATIENCE_S", DEADLINE_S)
     pool, begun, told = Pool("failing"), [], threading.Event()
 
     def act(number: int) -> None:
