@@ -1,12 +1,12 @@
 """The first writes into partitions: who has one must be found, and a stream opened to it.
 
 Invariants:
-- nobody else waits for that: neither who writes, who may be an event loop, nor those who write into other partitions, unless
-  `THREADS_MAX` are sought at that time;
+- nobody else waits for that: neither who writes, who may be an event loop, nor those who write into other partitions;
 - what is written into a partition goes out in the order in which it came;
 - few streams are opened at a time, each of which takes several threads.
 
-Thread-safe. Threads ("marble-partition-first", until `close`) wait for what is to be found.
+Thread-safe. Threads ("marble-partition-first", until `close`) wait for what is to be found. What is not found soon is left to
+others of them, so that the next has its turn.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ Place = tuple[int, int]
 """The id with which a table was created, and the number of a partition."""
 
 Send = Callable[[pa.RecordBatch], Future[int]]
+Find = Callable[[], Send]
 
 
 class _Write(NamedTuple):
@@ -57,7 +58,8 @@ class FirstWrites:
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._pool: Pool | None = None
+        self._pools: tuple[Pool, Pool] | None = None
+        """For a first search, and for one until the deadline."""
         self._waiting: dict[Place, deque[_Write]] = {}
         self._begun: set[Place] = set()
         self._under_way = threading.Semaphore(UNDER_WAY_MAX)
@@ -68,31 +70,44 @@ class FirstWrites:
         """Whether something was written there, and nothing waits, so that the next write may go out at once."""
         return place in self._begun
 
-    def write(self, place: Place, rows: pa.RecordBatch, find: Callable[[], Send]) -> Future[int]:
+    def write(self, place: Place, rows: pa.RecordBatch, find: Find) -> Future[int]:
         """Write `rows` when `find` has found who takes them, which may take long. The future ends as that does, or the write."""
         write = _Write(rows, Outcome(), until(self._timeout_s))
         with self._lock:
             if place in self._waiting:
                 self._waiting[place].append(write)
                 return write.answer
-            if self._pool is None:
-                self._pool = Pool("marble-partition-first", THREADS_MAX)
+            if self._pools is None:
+                self._pools = Pool("marble-partition-first", THREADS_MAX), Pool("marble-partition-first", THREADS_MAX)
+            first, patient = self._pools
             # It may have begun since the caller looked: the next write must not pass this one.
             self._begun.discard(place)
             waiting = deque([write])
-            self._pool.submit(partial(self._go, place, waiting, find))
+            first.submit(partial(self._seek, patient, partial(self._go, place, waiting), find, write.deadline))
             self._waiting[place] = waiting
         return write.answer
 
     def close(self) -> None:
         """End the threads. What still waits hears of it from `find`."""
         with self._lock:
-            pool, self._pool = self._pool, None
-        if pool is not None:
+            pools, self._pools = self._pools, None
+        for pool in pools or ():
             pool.end()
             pool.join()
 
-    def _go(self, place: Place, waiting: deque[_Write], find: Callable[[], Send]) -> None:
+    def _seek(self, patient: Pool, go: Callable[[Find], None], find: Find, deadline: float) -> None:
+        try:
+            with within(min(PATIENCE_S, deadline - time.monotonic())):
+                send = find()
+        except Exception:
+            try:
+                patient.submit(partial(go, find))
+            except RuntimeError:  # No thread is to be had.
+                go(find)
+        else:
+            go(lambda: send)
+
+    def _go(self, place: Place, waiting: deque[_Write], find: Find) -> None:
         """Send all that is `waiting` for `place`."""
         with self._lock:
             if self._waiting.get(place) is not waiting:

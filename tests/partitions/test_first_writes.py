@@ -10,11 +10,13 @@ from typing import Any, cast
 import pyarrow as pa
 
 from marble.database.backend import Backend
-from marble.database.first_writes import UNDER_WAY_MAX, FirstWrites, Send
+from marble.database.first_writes import THREADS_MAX, UNDER_WAY_MAX, FirstWrites, Send
 from marble.database.partitions import Partitions
+from marble.errors import UnavailableError
 from marble.model.partitioning import Partitioning
 from marble.model.placement import place
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import left_s
 
 COUNT = 3 * UNDER_WAY_MAX
 VOTERS = place("t", COUNT, 1, (1,))
@@ -101,3 +103,21 @@ def test_those_that_get_no_answer_hold_up_the_others_once() -> None:
     nodes.answer(COUNT)
     caller.join(10)
     assert not caller.is_alive()
+
+
+def test_nor_do_those_that_are_not_found_take_all_threads() -> None:
+    first_writes, back = FirstWrites(60), threading.Event()
+    written: Future[int] = Future()
+    written.set_result(1)
+
+    def find_away() -> Send:
+        if not back.wait(left_s(60)):
+            raise UnavailableError("nobody has it")
+        return lambda rows: written
+
+    away = [first_writes.write((1, number), ROWS, find_away) for number in range(THREADS_MAX)]
+    assert first_writes.write((2, 0), ROWS, lambda: lambda rows: written).result(30) == 1
+    assert not any(each.done() for each in away)
+    back.set()
+    assert {each.result(30) for each in away} == {1}
+    first_writes.close()
