@@ -33,6 +33,9 @@ P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 
+ENDINGS_S: Final = 10.0
+"""How long `close` gives back leases, all together. Those that are left end by themselves."""
+
 ALONE_AFTER: Final = 4
 """So many writes in a row must have had no other beside them before the next goes the way of one that is alone."""
 
@@ -349,8 +352,9 @@ class Calls:
         for pool in self._pools:
             pool.shutdown(wait=False, cancel_futures=True)
         try:
-            for function in list(self._endings.values()):
-                function()
+            with within(ENDINGS_S):
+                for function in list(self._endings.values()):
+                    function()
         finally:
             try:
                 last()

@@ -75,7 +75,7 @@ from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.definitions import WrittenDefinitions
 from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
-from marble.model.leases import LeaseRequest
+from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import Division
 from marble.model.refusals import TABLE_DROPPED, table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -588,6 +588,8 @@ class RemoteBackend:
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         self._check_open()
+        if timeout_s is not None and request.action is not LeaseAction.TAKE:  # For that the caller has named a time.
+            timeout_s = min(timeout_s, self._options.timeout_s)
         return self._order(EntryKind.LEASE, payload.encode_lease(request), timeout_s)[1]
 
     def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:

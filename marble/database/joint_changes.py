@@ -70,12 +70,20 @@ def change_all(
             made[group] = index
         return answer
 
+    def take_all(orders: Steps) -> Sequence[Answer]:
+        try:
+            return each(take, orders)
+        except (MarbleError, RuntimeError):
+            if orders[0][1].kind in (StepKind.HOLD, StepKind.DECIDE):
+                raise
+            return []  # The database is closed, or lacks threads. The transaction is decided all the same, and all will hear of it.
+
     while True:
         steps = carried_out(secrets.randbits(63) + 1, parts)
         try:
             orders = next(steps)
             while True:
-                orders = steps.send(each(take, orders))
+                orders = steps.send(take_all(orders))
         except StopIteration as end:
             if end.value:
                 return GroupIndexes.of(made)

@@ -27,6 +27,7 @@ from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, Us
 from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseRequest, check_request
 from marble.model.requests import TableCondition
+from marble.runtime import deadlines
 from marble.runtime.later import later
 from marble.runtime.threads import Event, Thread, has_begun
 from marble.runtime.uninterrupted import mended_by
@@ -145,7 +146,7 @@ class Lease:
         if thread is None or thread is threading.current_thread():
             return
         if not later.cancel(thread) and has_begun(thread):  # `_end` may have called it off.
-            thread.join()
+            thread.join(deadlines.left_s(threading.TIMEOUT_MAX))
         if not self.lost.is_set():
             try:
                 self._ask(LeaseAction.RELEASE, max(AGAIN_S, self._held_until - time.monotonic()))

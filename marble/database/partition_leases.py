@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
 
 from marble.database.partitions import Partitions
 from marble.database.single_rows import Part
@@ -29,9 +28,13 @@ class PartitionLeases:
         self._partitions = partitions
         self._find = find
         self._number = number
+        self._known: TableInfo | None = None
 
-    @cached_property
+    @property
     def _table(self) -> TableInfo:
+        # Python 3.11's `cached_property` has one lock for all objects, which would be held while the cluster is asked.
+        if self._known is not None:
+            return self._known
         table = self._find()
         count = 0 if table.partitioning is None else table.partitioning.count
         if type(self._number) is not int or not 0 <= self._number < count:
@@ -39,6 +42,7 @@ class PartitionLeases:
                 f"table {table.name!r} has {count or 'no'} partitions, counted from 0, and none of them is {self._number!r}: a lease "
                 "for tables without partitions needs neither table nor partition"
             )
+        self._known = table
         return table
 
     @property
@@ -48,7 +52,7 @@ class PartitionLeases:
             return self._partitions.part(table, self._number)
         except UsageError:
             # It is the partition's, which stays for the tables that lie there, too.
-            self._table = self._partitions.at_home(table.home)
+            self._known = self._partitions.at_home(table.home)
             return self._partitions.part(self._table, self._number)
 
     @property

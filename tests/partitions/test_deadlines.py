@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
+from aio.running import run
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 import marble.aio
+from marble.database.partition_leases import PartitionLeases
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 
 TIMEOUT_S = 1.0
@@ -105,3 +109,37 @@ def test_a_loop_goes_on_meanwhile(lost: Lost) -> None:
             return await asyncio.wait_for(hopeless, LATE_S)
 
     assert all(isinstance(each, MarbleError) for each in asyncio.run(main()))
+
+
+def test_no_lease_waits_while_another_one_looks_its_table_up(tmp_path: Path) -> None:
+    both = threading.Barrier(2, timeout=LATE_S)
+    with marble.open(tmp_path) as db, ThreadPoolExecutor(2) as threads:
+        info = db.create_table("t", SCHEMA, ["id"], partitions=2).info
+        keepers = [PartitionLeases(db._partitions, lambda: (both.wait(), info)[1], number) for number in range(2)]
+        assert list(threads.map(lambda keeper: keeper.place, keepers)) == [(info.home, 0), (info.home, 1)]
+
+
+@pytest.mark.parametrize("by_tasks", [False, True])
+def test_leases_that_cannot_be_given_back_hold_nobody_up(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, by_tasks: bool
+) -> None:
+    """The client's timeout bounds one; `ENDINGS_S` all of a database that is closed."""
+    monkeypatch.setattr("marble.database.lease.ANSWER_S", 2 * LATE_S)
+    monkeypatch.setattr("marble.aio.calls.ENDINGS_S", TIMEOUT_S)
+    cluster = make_cluster(1)
+    url = f"grpc://{cluster.config.endpoints[1]}"
+
+    async def close() -> float:
+        async with marble.aio.connect(url, timeout_s=WAIT_S) as db:
+            for name in "ab":
+                await db.lease(name, ttl_s=600).__aenter__()
+            cluster.stop_node(1)
+            return time.monotonic()
+
+    def release() -> float:
+        with marble.connect(url, timeout_s=TIMEOUT_S) as db, db.lease("a", ttl_s=600):
+            cluster.stop_node(1)
+            return time.monotonic()
+
+    begun = run(close) if by_tasks else release()
+    assert time.monotonic() - begun < LATE_S

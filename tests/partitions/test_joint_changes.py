@@ -321,6 +321,20 @@ def test_clients_do_not_take_the_steps_of_leaders(accounts: marble.Table) -> Non
             group.change_jointly(JointStep(step, 7))
 
 
+@pytest.mark.parametrize("error", [UsageError("the database is closed"), RuntimeError("can't start new thread")])
+def test_what_is_decided_is_reported_as_made_whatever_becomes_of_its_caller(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    def refuse(_: Partitions) -> None:
+        raise error
+
+    table = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=3)
+    with monkeypatch.context() as patch:
+        patch.setattr(Partitions, "_threads", refuse)
+        table.write([{"owner": owner, "money": 1} for owner in OWNERS], if_absent=True)
+    assert money(table) == [1] * len(OWNERS)
+
+
 @pytest.mark.parametrize("dropped", ["first", "second"])
 def test_no_drop_takes_a_decision_away(db: marble.Database, monkeypatch: pytest.MonkeyPatch, dropped: str) -> None:
     """Partitions that have not heard of it ask whoever has decided, and a partition goes with its table."""
