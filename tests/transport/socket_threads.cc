@@ -28,7 +28,7 @@ void Serve(int end, SocketTickets* tickets, Way way) {
   const auto socket = std::make_shared<MessageSocket>(end, 1 << 20);
   std::shared_ptr<MessageLink> link = socket;
   std::string said;
-  if (way == kEncrypted) Check(socket->EncryptFor(tickets, 30'000, &said) && tickets->IdentityOf(said) == "who", "nobody greets");
+  if (way == kEncrypted) Check(socket->EncryptFor(tickets, &said) && tickets->IdentityOf(said) == "who", "nobody greets");
   if (way == kUcx) {
     Check(socket->Hear(&said, 1 << 20), "nobody asks for UCX");
     link = UcxLink::Accept(socket, false, Split(said), 1 << 20);
@@ -52,7 +52,7 @@ void Play(int round) {
   const auto [name, key] = tickets.Make("who");
   std::thread server(Serve, ends[1], &tickets, way);
   auto socket = std::make_shared<MessageSocket>(ends[0], 1 << 20);
-  if (way == kEncrypted) Check(socket->EncryptAs(name, key, 30'000), "no TLS");
+  if (way == kEncrypted) Check(socket->EncryptAs(name, key), "no TLS");
   std::shared_ptr<MessageLink> link = socket;
   if (way == kUcx) {
     std::string why;

@@ -15,6 +15,7 @@
 
 #include "../sockets/addresses.hpp"
 #include "../sockets/offer.hpp"
+#include "../sockets/tls.hpp"
 #include "arrow/flight/transport.h"
 #include "call.hpp"
 #include "grpc_exchange.hpp"
@@ -26,11 +27,7 @@ using Ask = std::function<arrow::Result<SocketOffer>(const CallPlace& place, con
 
 constexpr size_t kOfferMax = 4096;
 
-inline SocketOffer NoOffer(bool says) {
-  SocketOffer none;
-  none.why = says ? "the node is of an earlier version" : "the node gave no answer";
-  return none;
-}
+inline SocketOffer NoOffer(bool says) { return SocketOffer::None(says ? "the node is of an earlier version" : "the node gave no answer"); }
 
 // On a connection of its own, without TLS.
 inline arrow::Result<SocketOffer> AskPlainly(const CallPlace& place, const CallHeaders& headers, std::chrono::milliseconds time, bool* says) {
@@ -38,7 +35,7 @@ inline arrow::Result<SocketOffer> AskPlainly(const CallPlace& place, const CallH
   asked.path = "/arrow.flight.protocol.FlightService/DoAction";
   asked.connect_ms = static_cast<int>(time.count());
   ARROW_ASSIGN_OR_RAISE(const auto call, GrpcCall::Open(asked, ForGrpc(headers)));
-  call->LimitWaits(time);
+  call->ReadUntil(SocketReader::Clock::now() + time);
   fl::Action action;
   action.type = std::string(SocketOffer::kAction);
   action.body = arrow::Buffer::FromString(call->own_name());
@@ -87,7 +84,9 @@ inline arrow::Result<SocketOffer> AskThrough(fl::internal::ClientTransport* clie
     if (!next.ok() || *next == nullptr || (*next)->body == nullptr) return NoOffer(*says);
     offer = SocketOffer::Decode(std::string_view(*(*next)->body));
   }
-  return offer;
+  if (offer.empty()) return offer;
+  if (!offer.tls) return SocketOffer::None("its plain sockets are not encrypted: a proxy ends TLS before it");
+  return OpenSsl::Get() == nullptr ? SocketOffer::None("TLS is on, and this program finds no OpenSSL") : offer;
 }
 
 }  // namespace marble

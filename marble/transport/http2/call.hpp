@@ -32,6 +32,7 @@
 
 #include "../sockets/addresses.hpp"
 #include "../sockets/send_parts.hpp"
+#include "../sockets/socket_reader.hpp"
 #include "arrow/buffer.h"
 #include "arrow/result.h"
 #include "connecting.hpp"
@@ -139,16 +140,12 @@ class GrpcCall {
   const Headers& trailers() const { return headers_; }
   // And what is wrong with what it said, or with the connection.
   const std::string& trouble() const { return trouble_; }
-  // Whether nothing came for as long as `LimitWaits` says. The kernel counts that in ticks, and may be sooner than a clock.
-  bool late() const { return late_; }
+  // Nothing is waited for after `end`; whether it was too late then.
+  void ReadUntil(SocketReader::Clock::time_point end) { reader_.Until(end); }
+  bool late() const { return reader_.late(); }
 
   // Which end of the connection this is, as gRPC's server names it.
   std::string own_name() const { return NameOfOwn(socket_); }
-  // Who receives waits for so long at most.
-  void LimitWaits(std::chrono::milliseconds time) {
-    const timeval value{time.count() / 1000, time.count() % 1000 * 1000};
-    setsockopt(socket_, SOL_SOCKET, SO_RCVTIMEO, &value, sizeof(value));
-  }
 
   // Ends the call at once, whoever waits in it. False: it was over.
   bool Cancel() {
@@ -418,10 +415,8 @@ class GrpcCall {
     while (end_ - begin_ < bytes) {
       if (IsElsewhere()) return Fail("the call was made before a fork");
       if ((replied_ || consumed_ >= kFrameMax) && !HasMore()) SpeakUp();
-      const ssize_t read = recv(socket_, in_.data() + end_, in_.size() - end_, 0);
-      if (read < 0 && errno == EINTR) continue;
-      late_ = read < 0 && errno == EAGAIN;
-      if (read <= 0) return Fail(read == 0 ? "Connection reset by the other end" : std::strerror(errno));
+      const ssize_t read = reader_.Read(in_.data() + end_, in_.size() - end_);
+      if (read <= 0) return Fail(reader_.WhyNot(read));
       end_ += static_cast<size_t>(read);
     }
     return true;
@@ -452,13 +447,14 @@ class GrpcCall {
   Settings settings_;  // what they will have answered
   std::atomic<bool> finished_ = false;
   // Whoever receives has these.
+  SocketReader reader_{socket_};
   std::vector<uint8_t> in_;
   size_t begin_ = 0, end_ = 0;
   std::string data_, block_, trouble_;
   Headers headers_;
   uint32_t consumed_ = 0;
   bool replied_ = false;  // There is something in `replies_`, unless it has left with a frame.
-  bool begun_ = false, ends_ = false, ended_ = false, late_ = false;
+  bool begun_ = false, ends_ = false, ended_ = false;
 };
 
 }  // namespace marble

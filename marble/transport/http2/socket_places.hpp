@@ -135,20 +135,19 @@ class SocketPlaces {
       if (made < 0) continue;
       if (!local) setsockopt(made, IPPROTO_TCP, TCP_USER_TIMEOUT, &place.unacknowledged_ms, sizeof(place.unacknowledged_ms));
       auto socket = std::make_shared<MessageSocket>(made, INT32_MAX);
-      socket->LimitReads(static_cast<int>(Left(hear_end).count()));
+      socket->ReadUntil(hear_end);
       std::string answer;
       if (offer.tls) {
-        if (!socket->EncryptAs(offer.name, offer.key, static_cast<int>(Left(hear_end).count()))) continue;
+        if (!socket->EncryptAs(offer.name, offer.key)) continue;
       } else if (!socket->Send(MessageSocket::kWords, offer.name) || !socket->Hear(&answer, kOfferMax) || answer != offer.key) {
         continue;
       }
-      socket->LimitReads(static_cast<int>(Left(end).count()));
       std::shared_ptr<MessageLink> link = socket;
       *way = {local ? "unix" : "tcp", offer.no_ucx};
       if (!local && offer.ucx.empty() && offer.no_ucx.empty() && HasRdma()) way->why = "this machine has a device for RDMA, and ucx is off there";
       if (!offer.ucx.empty()) Lift(socket, offer.ucx == "auto", local, end, &link, way);
       if (!socket->Send(MessageLink::kWords, Joined(request.Words()))) continue;
-      socket->LimitReads(0);
+      socket->ReadUntil(SocketReader::kNever);
       return link;
     }
     return nullptr;
@@ -165,6 +164,7 @@ class SocketPlaces {
     const auto begun = Clock::now();
     UcxWorker::Get(rdma, &way->why);
     end += Clock::now() - begun;
+    socket->ReadUntil(end);
     if (auto lifted = UcxLink::Offer(socket, rdma, INT32_MAX, end, &way->why)) {
       *way = {"ucx", lifted->DescribeWay()};
       *link = std::move(lifted);

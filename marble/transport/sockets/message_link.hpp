@@ -58,11 +58,10 @@ class MessageLink {
   // Ends it at once, whoever waits in it.
   virtual void Break() = 0;
 
-  // Nothing is received after `end`; whether it was too late then.
+  // Nothing is waited for after `end`; whether it was too late then.
   virtual void ReadUntil(std::chrono::steady_clock::time_point end) = 0;
   virtual bool late() const = 0;
-  // Who receives waits for so long at most, from now on; 0: for ever. The same for who sends and gets nothing off.
-  virtual void LimitReads(int milliseconds) = 0;
+  // Who sends and gets nothing off waits for so long at most, from now on; 0: for ever.
   virtual void LimitWrites(int milliseconds) = 0;
   // Whether the other end has taken nothing for as long as `LimitWrites` says.
   virtual bool unread() const = 0;

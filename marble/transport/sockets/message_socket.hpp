@@ -31,6 +31,7 @@
 #include "arrow/result.h"
 #include "message_link.hpp"
 #include "send_parts.hpp"
+#include "socket_reader.hpp"
 #include "tls.hpp"
 
 namespace marble {
@@ -64,15 +65,15 @@ class MessageSocket final : public MessageLink {
   }
 
   // All that follows is encrypted, for the two who have the key. False: the other end has not, or is not there in time.
-  bool EncryptAs(const std::string& name, const std::string& key, int wait_ms) {
-    return BeginTls([&](TlsSession* tls) { return tls->Connect(name, key, wait_ms); });
+  bool EncryptAs(const std::string& name, const std::string& key) {
+    tls_ = std::make_unique<TlsSession>(&reader_);
+    return tls_->Connect(name, key);
   }
-  bool EncryptFor(TlsSession::Keys* keys, int wait_ms, std::string* name) {
-    return BeginTls([&](TlsSession* tls) {
-      const bool known = tls->Accept(keys, wait_ms);
-      *name = tls->name();
-      return known;
-    });
+  bool EncryptFor(TlsSession::Keys* keys, std::string* name) {
+    tls_ = std::make_unique<TlsSession>(&reader_);
+    const bool known = tls_->Accept(keys);
+    *name = tls_->name();
+    return known;
   }
 
   std::shared_ptr<arrow::Buffer> Receive(Kind* kind) override { return Receive(kind, bytes_max_); }
@@ -130,18 +131,19 @@ class MessageSocket final : public MessageLink {
   }
   void Finish(std::chrono::milliseconds time) override {
     shutdown(socket_, SHUT_WR);
-    const auto end = std::chrono::steady_clock::now() + time;
-    LimitReads(static_cast<int>(time.count()));
-    while (Read(in_.get(), kInBytes) > 0 && std::chrono::steady_clock::now() < end) continue;
+    ReadUntil(SocketReader::Clock::now() + time);
+    while (Read(in_.get(), kInBytes) > 0) continue;
   }
   bool unread() const override { return unread_; }
   const std::string& trouble() const override { return trouble_; }
   const std::string& refusal() const override { return refusal_; }
 
-  void ReadUntil(std::chrono::steady_clock::time_point end) override { end_of_time_ = end; }
-  bool late() const override { return late_; }
-  void LimitReads(int milliseconds) override { Limit(SO_RCVTIMEO, milliseconds); }
-  void LimitWrites(int milliseconds) override { Limit(SO_SNDTIMEO, milliseconds); }
+  void ReadUntil(std::chrono::steady_clock::time_point end) override { reader_.Until(end); }
+  bool late() const override { return reader_.late(); }
+  void LimitWrites(int milliseconds) override {
+    const timeval time{milliseconds / 1000, milliseconds % 1000 * 1000};
+    setsockopt(socket_, SOL_SOCKET, SO_SNDTIMEO, &time, sizeof(time));
+  }
   void Break() override { shutdown(socket_, SHUT_RDWR); }
 
  private:
@@ -154,11 +156,6 @@ class MessageSocket final : public MessageLink {
   static_assert(sizeof(Head) == 8);
   static constexpr size_t kInBytes = 64 << 10;
 
-  template <typename Begin>
-  bool BeginTls(Begin begin) {
-    tls_ = std::make_unique<TlsSession>(socket_);
-    return begin(tls_.get());
-  }
   bool HasWholeFrame() const {
     Head head;
     if (end_ - begin_ < sizeof(head)) return false;
@@ -180,32 +177,17 @@ class MessageSocket final : public MessageLink {
     return true;
   }
   ssize_t Read(uint8_t* to, size_t bytes) {
-    while (true) {
-      if (end_of_time_ != std::chrono::steady_clock::time_point::max()) {
-        const auto left = std::chrono::ceil<std::chrono::milliseconds>(end_of_time_ - std::chrono::steady_clock::now()).count();
-        late_ = left <= 0;
-        if (late_) {
-          Fail("Deadline Exceeded");
-          return -1;
-        }
-        LimitReads(static_cast<int>(std::min<int64_t>(left, INT32_MAX)));
-      }
-      const ssize_t read = tls_ == nullptr ? recv(socket_, to, bytes, 0) : tls_->Read(to, bytes);
-      if (read < 0 && (errno == EINTR || (errno == EAGAIN && end_of_time_ != std::chrono::steady_clock::time_point::max()))) continue;
-      if (read <= 0) Fail(read == 0 ? "Connection reset by the other end" : std::strerror(errno));
-      return read;
-    }
+    const ssize_t read = tls_ == nullptr ? reader_.Read(to, bytes) : tls_->Read(to, bytes);
+    if (read <= 0) Fail(reader_.WhyNot(read));
+    return read;
   }
   void Fail(std::string why) {
     if (trouble_.empty()) trouble_ = std::move(why);
   }
-  void Limit(int option, int milliseconds) {
-    const timeval time{milliseconds / 1000, milliseconds % 1000 * 1000};
-    setsockopt(socket_, SOL_SOCKET, option, &time, sizeof(time));
-  }
 
   const int socket_;
   const int64_t bytes_max_;
+  SocketReader reader_{socket_};     // of whoever receives
   std::unique_ptr<TlsSession> tls_;  // null: nothing is encrypted
   std::mutex writing_;
   std::atomic<bool> unread_ = false;
@@ -213,8 +195,6 @@ class MessageSocket final : public MessageLink {
   const std::unique_ptr<uint8_t[]> in_;  // what was never used takes no memory
   size_t begin_ = 0, end_ = 0;
   std::string trouble_, refusal_;
-  std::chrono::steady_clock::time_point end_of_time_ = std::chrono::steady_clock::time_point::max();
-  bool late_ = false;
 };
 
 }  // namespace marble

@@ -26,6 +26,11 @@ struct SocketOffer {
   std::string ucx;  // "on", "auto": for who has RDMA, too; or empty,
   std::string no_ucx;  // and then perhaps why
 
+  static SocketOffer None(std::string_view why) {
+    SocketOffer none;
+    none.why = why;
+    return none;
+  }
   bool empty() const { return name.empty(); }
   std::string Encode() const {
     return Joined({"unix", unix_name, "tcp", port, "name", name, "key", key, "tls", tls ? "1" : "", "why", why, "ucx", ucx, "no_ucx", no_ucx});

@@ -329,7 +329,7 @@ class SocketServer {
     }
     if (!known) return;
     MessageLink* const link = lifted == nullptr ? socket.get() : lifted.get();
-    link->LimitReads(0);
+    socket->ReadUntil(SocketReader::kNever);
     link->LimitWrites(state.limits.slow_reader_ms);
     SocketContext context(link, peer, state.tickets.IdentityOf(name), words);
     const bool gets = words[0] == SocketCall::kGet;
@@ -345,10 +345,10 @@ class SocketServer {
     if (link->Send(MessageLink::kEnd, EncodeEnding(status))) link->Finish(std::chrono::milliseconds(kDrainMs));
   }
   static bool Greet(State& state, const std::shared_ptr<MessageSocket>& socket, std::string* name, Texts* words, std::unique_ptr<MessageLink>* lifted) {
-    socket->LimitReads(kGreetMs);
+    socket->ReadUntil(SocketReader::Clock::now() + std::chrono::milliseconds(kGreetMs));
     std::string said;
     if (state.limits.tls) {
-      if (!socket->EncryptFor(&state.tickets, kGreetMs, name)) return false;
+      if (!socket->EncryptFor(&state.tickets, name)) return false;
     } else {
       if (!socket->Hear(name, kNameMax)) return false;
       const std::string key = state.tickets.KeyOf(*name);

@@ -5,11 +5,10 @@
 // OpenSSL never has the socket: that blocks as it does without TLS, which wakes its reader sooner than to poll, and takes several records at once.
 //
 // Thread safety: one thread reads and one writes, at the same time. Both may have to wait for the socket, never for each other.
+// Invariant: a session begins only with who has proved that he has the secret. TLS lets a server pass it over, and show a certificate instead.
 #pragma once
 
 #include <dlfcn.h>
-#include <poll.h>
-#include <sys/socket.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -23,6 +22,7 @@
 #include <vector>
 
 #include "send_parts.hpp"
+#include "socket_reader.hpp"
 
 namespace marble {
 
@@ -46,10 +46,12 @@ struct OpenSsl {
   void (*SSL_set_bio)(void* ssl, void* reads, void* writes);
   int (*SSL_connect)(void* ssl);
   int (*SSL_accept)(void* ssl);
+  int (*SSL_session_reused)(const void* ssl);
   int (*SSL_read)(void* ssl, void* to, int bytes);
   int (*SSL_write)(void* ssl, const void* from, int bytes);
   int (*SSL_has_pending)(const void* ssl);
   int (*SSL_get_error)(const void* ssl, int result);
+  unsigned long (*ERR_peek_error)();
   void (*ERR_clear_error)();
   void* (*BIO_meth_new)(int type, const char* name);
   int (*BIO_meth_set_read)(void* method, int (*read)(void* bio, char* to, int bytes));
@@ -84,8 +86,8 @@ struct OpenSsl {
       MARBLE_FIND(SSL_CTX_set_ciphersuites), MARBLE_FIND(SSL_CTX_set_num_tickets);
       MARBLE_FIND(SSL_CTX_set_psk_client_callback), MARBLE_FIND(SSL_CTX_set_psk_server_callback);
       MARBLE_FIND(SSL_new), MARBLE_FIND(SSL_free), MARBLE_FIND(SSL_set_ex_data), MARBLE_FIND(SSL_get_ex_data), MARBLE_FIND(SSL_set_bio);
-      MARBLE_FIND(SSL_connect), MARBLE_FIND(SSL_accept), MARBLE_FIND(SSL_read), MARBLE_FIND(SSL_write);
-      MARBLE_FIND(SSL_has_pending), MARBLE_FIND(SSL_get_error), MARBLE_FIND(ERR_clear_error);
+      MARBLE_FIND(SSL_connect), MARBLE_FIND(SSL_accept), MARBLE_FIND(SSL_session_reused), MARBLE_FIND(SSL_read), MARBLE_FIND(SSL_write);
+      MARBLE_FIND(SSL_has_pending), MARBLE_FIND(SSL_get_error), MARBLE_FIND(ERR_peek_error), MARBLE_FIND(ERR_clear_error);
       MARBLE_FIND(BIO_meth_new), MARBLE_FIND(BIO_meth_set_read), MARBLE_FIND(BIO_meth_set_write), MARBLE_FIND(BIO_meth_set_ctrl);
       MARBLE_FIND(BIO_new), MARBLE_FIND(BIO_set_init), MARBLE_FIND(BIO_set_data), MARBLE_FIND(BIO_get_data);
       MARBLE_FIND(BIO_set_flags), MARBLE_FIND(BIO_clear_flags);
@@ -107,7 +109,8 @@ class TlsSession {
     virtual std::string KeyOf(const std::string& name) = 0;
   };
 
-  explicit TlsSession(int socket) : socket_(socket), in_(new char[kInBytes]) {}
+  // `reader` outlives this.
+  explicit TlsSession(SocketReader* reader) : reader_(reader), in_(new char[kInBytes]) {}
   ~TlsSession() {
     if (ssl_ != nullptr) lib_->SSL_free(ssl_);
     if (context_ != nullptr) lib_->SSL_CTX_free(context_);
@@ -116,7 +119,7 @@ class TlsSession {
   TlsSession& operator=(const TlsSession&) = delete;
 
   // As the client called `name`, who has `key`. False: the other end does not know it, or is not there within the time.
-  bool Connect(const std::string& name, const std::string& key, int wait_ms) {
+  bool Connect(const std::string& name, const std::string& key) {
     name_ = name;
     key_ = key;
     if (!Prepare()) return false;
@@ -127,10 +130,10 @@ class TlsSession {
       std::memcpy(to, self->key_.data(), self->key_.size());
       return static_cast<unsigned>(self->key_.size());
     });
-    return Begin([this] { return lib_->SSL_connect(ssl_); }, wait_ms);
+    return Begin([this] { return lib_->SSL_connect(ssl_); });
   }
   // As the server: `name()` says who it is then.
-  bool Accept(Keys* keys, int wait_ms) {
+  bool Accept(Keys* keys) {
     keys_ = keys;
     if (!Prepare()) return false;
     lib_->SSL_CTX_set_psk_server_callback(context_, [](void* ssl, const char* said, unsigned char* to, unsigned key_max) {
@@ -141,7 +144,7 @@ class TlsSession {
       self->name_ = key.empty() ? "" : said;
       return static_cast<unsigned>(key.size());
     });
-    return Begin([this] { return lib_->SSL_accept(ssl_); }, wait_ms) && !name_.empty();
+    return Begin([this] { return lib_->SSL_accept(ssl_); }) && !name_.empty();
   }
   const std::string& name() const { return name_; }
 
@@ -221,7 +224,7 @@ class TlsSession {
     return method;
   }
   template <typename Shake>
-  bool Begin(Shake shake, int wait_ms) {
+  bool Begin(Shake shake) {
     ssl_ = lib_->SSL_new(context_);
     if (ssl_ == nullptr || lib_->SSL_set_ex_data(ssl_, 0, this) != 1 || Buffers() == nullptr) return false;
     void* bio = lib_->BIO_new(Buffers());
@@ -232,18 +235,16 @@ class TlsSession {
     while (true) {
       const ssize_t done = Try(shake);
       if (!Flush(0)) return false;
-      if (done != kWantsMore) return done == 1;
-      pollfd state{socket_, POLLIN, 0};
-      const int ready = poll(&state, 1, wait_ms);
-      if (ready < 0 && errno == EINTR) continue;
-      if (ready <= 0 || Receive() <= 0) return false;
+      // To OpenSSL a pre-shared key is an earlier session.
+      if (done != kWantsMore) return done == 1 && lib_->SSL_session_reused(ssl_) == 1;
+      if (Receive() <= 0) return false;
     }
   }
   // What `step` gives, as recv would; or `kWantsMore` from the other end.
   template <typename Step>
   ssize_t Try(Step step) {
     const std::lock_guard lock(mutex_);
-    lib_->ERR_clear_error();
+    if (lib_->ERR_peek_error() != 0) lib_->ERR_clear_error();  // That goes through all places for errors, used or not.
     const int result = step();
     if (result > 0) return result;
     const int error = lib_->SSL_get_error(ssl_, result);
@@ -253,7 +254,7 @@ class TlsSession {
   // As recv, into `in_`, once that is empty.
   ssize_t Receive() {
     if (begin_ < end_) return static_cast<ssize_t>(end_ - begin_);
-    const ssize_t came = recv(socket_, in_.get(), kInBytes, 0);
+    const ssize_t came = reader_->Read(in_.get(), kInBytes);
     const std::lock_guard lock(mutex_);
     begin_ = 0;
     end_ = static_cast<size_t>(std::max<ssize_t>(came, 0));
@@ -275,11 +276,11 @@ class TlsSession {
       leaving_.swap(out_);
     }
     std::vector<iovec> parts{{leaving_.data(), leaving_.size()}};
-    return SendParts(socket_, &parts);
+    return SendParts(reader_->socket(), &parts);
   }
 
   const OpenSsl* const lib_ = OpenSsl::Get();
-  const int socket_;
+  SocketReader* const reader_;
   std::string name_, key_;
   Keys* keys_ = nullptr;
   void* context_ = nullptr;

@@ -103,11 +103,10 @@ class UcxLink final : public MessageLink {
   }
   std::shared_ptr<arrow::Buffer> Receive(Kind* kind) override {
     if (UcxWorker::spin_us > 0) worker_->SpinFor(*channel_);
-    const auto limit = read_ms_ == 0 ? UcxChannel::kNever : UcxWorker::Clock::now() + std::chrono::milliseconds(read_ms_);
     UcxChannel::Frame frame;
-    if (!channel_->Next(&frame, std::min(limit, end_of_time_))) {
-      late_ = !channel_->ended() && UcxWorker::Clock::now() >= end_of_time_;
-      if (trouble_.empty()) trouble_ = late_ ? "Deadline Exceeded" : channel_->ended() ? channel_->why() : "nothing has come in time";
+    if (!channel_->Next(&frame, end_of_time_)) {
+      late_ = !channel_->ended();
+      if (trouble_.empty()) trouble_ = late_ ? "Deadline Exceeded" : channel_->why();
       return nullptr;
     }
     if (frame.body == nullptr) {
@@ -132,7 +131,6 @@ class UcxLink final : public MessageLink {
 
   void ReadUntil(std::chrono::steady_clock::time_point end) override { end_of_time_ = end; }
   bool late() const override { return late_; }
-  void LimitReads(int milliseconds) override { read_ms_ = milliseconds; }
   void LimitWrites(int milliseconds) override { write_ms_ = milliseconds; }
   bool unread() const override { return unread_; }
   const std::string& trouble() const override { return trouble_; }
@@ -175,7 +173,7 @@ class UcxLink final : public MessageLink {
   const std::shared_ptr<UcxChannel> channel_;
   uint64_t number_ = 0;
   UcxWorker::Line line_;
-  std::atomic<int> read_ms_ = 0, write_ms_ = 0;
+  std::atomic<int> write_ms_ = 0;
   std::mutex sending_;  // guards the next
   uint64_t next_ = 0, sent_ = 0;
   std::atomic<bool> unread_ = false;

@@ -1,0 +1,177 @@
+"""How a call on a plain socket begins: nothing is said to who lacks the ticket's key, and neither end waits for the other for ever."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import signal
+import socket
+import ssl
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pyarrow.flight as fl
+import pytest
+from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
+
+from marble.commands.certs import issue
+from marble.transport.port.limits import ServerLimits
+from marble.transport.security.files import PLAIN, Credentials
+
+TOKEN = "a-token-for-the-node-alone"
+BEGINNINGS = {False: struct.pack("<IBBH", 256, 2, 0, 0), True: b"\x16\x03\x03\x10\x00"}
+"""Of a frame of words, and of a record of TLS, whose rest takes longer than `DEADLINE_S` to trickle in."""
+
+
+class Echo(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hints
+    """Without a gate before it, it answers the question for sockets itself, with `offer`."""
+
+    def __init__(self, location: str, **offer: str) -> None:
+        certificates = [issue(authority(), LOCAL, serves=True)] if "+tls" in location else None
+        super().__init__(location, tls_certificates=certificates)
+        self.endpoint, self._offer = f"127.0.0.1:{self.port}", offer
+
+    def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
+        yield b"".join(struct.pack("<I", len(text)) + text.encode() for pair in self._offer.items() for text in pair)
+
+    def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
+        for chunk in reader:
+            writer.write_metadata(chunk.app_metadata)
+
+
+@contextlib.contextmanager
+def node_at(endpoint: str, sockets: str, tls: bool) -> Iterator[tuple[str, Any]]:
+    """Its endpoint, and the address of its nearest plain socket."""
+    with contextlib.closing(ServerLimits(1 << 20, sockets=sockets)) as limits:
+        with Echo(limits.location(endpoint, tls=tls)) as node:
+            port, name = limits.sockets
+            yield node.endpoint, b"\0" + name if name else ("127.0.0.1", port)
+
+
+@contextlib.contextmanager
+def program_at(address: Any, serve: Callable[[socket.socket], Any]) -> Iterator[tuple[Any, Future[Any]]]:
+    """Another program, which takes one connection: its address, and what `serve` makes of that."""
+
+    def run() -> Any:
+        with listener.accept()[0] as connection:
+            listener.close()
+            connection.settimeout(DEADLINE_S)
+            return serve(connection)
+
+    family = socket.AF_UNIX if isinstance(address, bytes) else socket.AF_INET
+    with socket.create_server(address, family=family) as listener, ThreadPoolExecutor(1) as pool:
+        listener.settimeout(DEADLINE_S)
+        yield listener.getsockname(), pool.submit(run)
+
+
+def carrier(endpoint: str, credentials: Credentials) -> tuple[str, str]:
+    """Of a message and its echo."""
+    with credentials.client(endpoint) as made:
+        writer, reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
+        writer.write_metadata(b"x")
+        assert reader.read_chunk().app_metadata == b"x"
+        writer.close()
+    return credentials.way_to(endpoint)
+
+
+def showing_a_certificate(directory: Path) -> Callable[[socket.socket], bytes]:
+    """As any server of TLS does, which passes over a key that it does not know. Gives what it was told."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*Files(directory).pair("other", issue(authority("other"), ("elsewhere",), serves=True)))
+
+    def hear(connection: socket.socket) -> bytes:
+        with contextlib.suppress(OSError), context.wrap_socket(connection, server_side=True) as encrypted:
+            return encrypted.recv(4096)
+        return b""
+
+    return hear
+
+
+def is_dropped_while_it_trickles(connection: socket.socket, tls: bool) -> bool:
+    end, pause = time.monotonic() + DEADLINE_S, threading.Event()
+    try:
+        connection.sendall(BEGINNINGS[tls])
+        while time.monotonic() < end:
+            connection.sendall(b"0")
+            pause.wait(0.2)
+    except ConnectionError:
+        return True
+    return False
+
+
+def test_who_has_got_a_nodes_socket_since_its_restart_hears_no_token(tmp_path: Path) -> None:
+    credentials = client(token=lambda: TOKEN)
+    with node_at("127.0.0.1:0", "auto", True) as (endpoint, former):
+        assert carrier(endpoint, credentials)[0] == "unix"
+    with node_at(endpoint, "auto", True), program_at(former, showing_a_certificate(tmp_path)) as (_, heard):
+        try:
+            assert carrier(endpoint, credentials)[0] == "unix"
+        finally:
+            assert heard.result() == b""
+
+
+def test_who_answers_at_the_port_in_the_place_of_the_node_hears_no_token(tmp_path: Path) -> None:
+    with program_at(("127.0.0.1", 0), showing_a_certificate(tmp_path)) as ((_, port), heard):
+        with Echo("grpc+tls://127.0.0.1:0", tcp=str(port), name="n", key="k" * 64, tls="1") as node:
+            try:
+                assert carrier(node.endpoint, client(token=lambda: TOKEN))[0] == "grpc"
+            finally:
+                assert heard.result() == b""
+
+
+def test_who_asked_for_tls_takes_no_socket_without() -> None:
+    """A node offers such behind a proxy that ends TLS and keeps its clients' addresses."""
+    with socket.create_server(("127.0.0.1", 0)) as bare:
+        with Echo("grpc+tls://127.0.0.1:0", tcp=str(bare.getsockname()[1]), name="n", key="k" * 64) as node:
+            way = carrier(node.endpoint, client())
+        assert select.select([bare], [], [], 0)[0] == []
+    assert way == ("grpc", "its plain sockets are not encrypted: a proxy ends TLS before it")
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_client_leaves_a_socket_whose_answer_trickles(tls: bool) -> None:
+    with program_at(("127.0.0.1", 0), lambda each: is_dropped_while_it_trickles(each, tls)) as ((_, port), dropped):
+        with Echo(f"grpc{'+tls' * tls}://127.0.0.1:0", tcp=str(port), name="n", key="k" * 64, tls="1" * tls) as node:
+            assert carrier(node.endpoint, client() if tls else PLAIN)[0] == "grpc"
+        assert dropped.result()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_node_drops_a_greeting_that_trickles_and_no_stream_that_is_quiet_for_as_long(tls: bool) -> None:
+    with (
+        node_at("127.0.0.1:0", "tcp", tls) as (endpoint, address),
+        (client() if tls else PLAIN).client(endpoint) as made,
+    ):
+        writer, reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
+        with writer:
+            with socket.create_connection(address, DEADLINE_S) as stranger:
+                assert is_dropped_while_it_trickles(stranger, tls)
+            for said in (b"1", b"2", b"3"):
+                writer.write_metadata(said)
+                assert reader.read_chunk().app_metadata == said
+
+
+def test_signals_do_not_lengthen_the_wait_for_a_silent_node() -> None:
+    """A profiler sends them all the time."""
+    caller, given_up = threading.get_ident(), threading.Event()
+
+    def interrupt(_: socket.socket) -> bool:
+        end = time.monotonic() + DEADLINE_S
+        while not given_up.wait(0.05) and time.monotonic() < end:
+            signal.pthread_kill(caller, signal.SIGURG)
+        return given_up.is_set()
+
+    before = signal.signal(signal.SIGURG, lambda *_: None)
+    try:
+        with program_at(("127.0.0.1", 0), interrupt) as ((_, port), in_time):
+            with pytest.raises(fl.FlightUnavailableError):
+                carrier(f"127.0.0.1:{port}", PLAIN)
+            given_up.set()
+            assert in_time.result()
+    finally:
+        signal.signal(signal.SIGURG, before)
