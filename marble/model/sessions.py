@@ -282,8 +282,8 @@ class Sessions:
                 continue
             at = bisect_left(session.sequences, sequence, session.start)
             known = at < len(session.sequences) and session.sequences[at] == sequence
-            # As many as come may be dropped meanwhile, the lowest first.
-            if known or sequence <= session.floor or len(session) + len(entries) > SESSION_ANSWERS_MAX:
+            # The lowest are dropped first: it is forgotten only when higher ones fill the session, as those before it may be.
+            if known or sequence <= session.floor or len(session.sequences) - at + count > SESSION_ANSWERS_MAX:
                 return count
         return len(entries)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -458,3 +459,25 @@ def test_writes_are_remembered_together_only_if_they_are_new() -> None:
     assert not sessions.remember_all(2, (1,), (13,), (1,), (0, 0))
     assert not sessions.remember_all(1, (8, 9), (13, 14), (1, 1), (0, SESSION_TTL_US + 1)), "it ended between them"
     assert sessions.recall(1, 8, 0) is None
+
+
+def heads_of(sequences: list[int]) -> list[module.Head]:
+    return [(100, 0, 1, sequence, 0, 0) for sequence in sequences]
+
+
+def test_a_change_that_was_overtaken_goes_with_the_others_in_a_full_session_too() -> None:
+    sessions, late = opened(1), SESSION_ANSWERS_MAX + 10
+    for sequence in [*range(1, late), late + 1]:
+        execute(sessions, 1, sequence, sequence, Result(1))
+    assert sessions.count_new(heads_of([late + 2, late, late + 3, late + 1]), 0) == 3
+
+
+def test_whatever_is_counted_as_new_is_so_in_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "SESSION_ANSWERS_MAX", 3)
+    for before in itertools.combinations(range(1, 9), 4):
+        for coming in itertools.product(range(1, 9), repeat=3):
+            sessions = opened(1)
+            for sequence in before:
+                execute(sessions, 1, sequence, 2, Result(1))
+            for sequence in coming[: sessions.count_new(heads_of([*coming]), 0)]:
+                execute(sessions, 1, sequence, 3, Result(1))
