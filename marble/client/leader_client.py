@@ -32,7 +32,7 @@ from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.uninterrupted import acquired
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, SLOW_BYTES_PER_S
-from marble.transport.wire.acks import Stamp
+from marble.transport.wire.acks import Stamp, sequence_start
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, TOO_LONG_ON_THE_WAY, from_flight_error, is_of_proxy
 from marble.transport.wire.json_values import check_number, decode_json
@@ -222,7 +222,8 @@ class LeaderClient:
                 raise UnavailableError("the leader did not open a session in time: nothing was sent")
             if not self._has_room():
                 until_s = min(deadline, time.monotonic() + attempt_s)
-                self._session, self._sequence, self._sequence_max = open_session(client, until_s), 0, math.inf
+                session = open_session(client, until_s)
+                self._session, self._sequence, self._sequence_max = session, sequence_start(), math.inf
             self._sequence += 1
             return Stamp(self._session, self._sequence)
 

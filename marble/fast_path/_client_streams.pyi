@@ -53,8 +53,8 @@ class ClientCalls:
     - ``open_changed(group, table, session, kind)`` is as ``open_line`` of `PartitionWrites`, for whatever else changes a table; one that
       is not plain has no `PlainTable`;
     - ``open_followed(group, tables)`` gives the `Replicator`, the entry up to which what follows is known, all ids that the tables have
-      had, whether they are one whose plain writes its client can read as they stand in the log, and the entry behind which it can; or
-      None if they are not to be followed here;
+      had, whether they are one whose plain writes its client can read as they stand in the log, the entry behind which it can, and
+      whether it may read all tables; or None if they are not to be followed here;
     - ``take(stream, calls)`` takes of these what kernels leave, each ``(number, kind, group, session, sequence, payload)``, and returns
       soon. `done` or `failed` answers each, once;
     - those of `PartitionWrites`, for plain writes.

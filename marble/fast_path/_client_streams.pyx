@@ -65,6 +65,7 @@ cdef extern from "client_calls.hpp" namespace "marble" nogil:
         vector[uint32_t] ids
         cbool plain
         uint64_t altered
+        cbool reads_all
 
     cdef cppclass CPresentTable "marble::PresentTable":
         cbool known
@@ -186,7 +187,7 @@ cdef COpenedTables on_open_followed(void* self, uint32_t group, const vector[uin
     cdef COpenedTables opened
     found = (<ClientCalls>self).owner.open_followed(group, list(tables))
     if found is not None:
-        replicator, opened.known_at, opened.ids, opened.plain, opened.altered = found
+        replicator, opened.known_at, opened.ids, opened.plain, opened.altered, opened.reads_all = found
         opened.group = (<Replicator?>replicator).core.get()
     return opened
 

@@ -63,7 +63,8 @@ class ClientCalls {
       open = ReadArrived(reader, &messages);
       std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls;
       for (const auto& each : messages) status &= ReadCalls(each.app_metadata, each.data, &calls);
-      if (status.ok()) Take(std::move(calls));
+      // Rights may have ended, and who answers may still wait for the client to read.
+      if (status.ok() && !stopping_) Take(std::move(calls));
     }
     done_ = true;
     bell_.Ring();

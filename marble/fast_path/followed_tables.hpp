@@ -6,8 +6,10 @@
 //
 // Ownership: a follower is kept by this, and known to its group until it has its answer. Groups outlive all streams.
 // Thread safety: `Take` belongs to the thread that reads the stream, `TakeAnswers` to the one that answers; the bell is rung for that.
+// Invariant: transactions are given only to who may read all tables. They have the rows of others, and stamps of a session that writes others.
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <map>
 #include <memory>
@@ -26,6 +28,7 @@ struct OpenedTables {
   std::vector<uint32_t> ids;    // theirs, also former ones
   bool plain = false;           // they are one table whose entries its client can read,
   uint64_t altered = 0;         // if they are behind this one, which gave it its columns
+  bool reads_all = false;       // Its client may.
 };
 
 class FollowedTables {
@@ -60,8 +63,9 @@ class FollowedTables {
       follower->tables = opened.ids;
       const std::lock_guard lock(mutex_);
       if (ended_) return;
+      if (const auto former = followers_.find(call.number); former != followers_.end()) Forget(former);
       if (!opened.group->BeginFollowing(follower.get(), opened.known_at)) continue;
-      followers_[call.number] = {place, opened.group, opened.plain && since >= opened.altered && call.table != 0, std::move(follower)};
+      followers_[call.number] = {place, opened.group, opened.plain && since >= opened.altered && call.table != 0, opened.reads_all, std::move(follower)};
       return called_.Call(call.number);
     }
     if (known->second.group == nullptr) tables_.erase(known);
@@ -112,7 +116,7 @@ class FollowedTables {
   struct Followed {
     Place place;
     Replicator* group;
-    bool plain;
+    bool plain, reads_all;
     std::unique_ptr<Follower> follower;
     uint64_t given = 0, taken = 0;  // bytes
   };
@@ -126,8 +130,7 @@ class FollowedTables {
       std::memcpy(&found->second.taken, payload.data(), sizeof(uint64_t));
       return called_.Call(number);
     }
-    found->second.group->EndFollowing(found->second.follower.get());
-    followers_.erase(found);
+    Forget(found);
   }
 
   // Whether nothing was applied in its group, which this node leads, since it knows all. `asked`: what was said of groups a moment ago.
@@ -138,12 +141,20 @@ class FollowedTables {
   }
   void Leave(Followers::iterator each, Answers* answers) {
     answers->emplace_back(CallAnswer{each->first, 0, kElsewhere, 0, 0}, nullptr);
+    Forget(each);
+  }
+  void Forget(Followers::iterator each) {
     each->second.group->EndFollowing(each->second.follower.get());
     followers_.erase(each);
   }
 
+  static bool HasTransaction(const RecordBatch& rows) {
+    Entries entries;
+    return !OpenEntries(rows, *rows.schema(), &entries).ok() || std::count(entries.kind, entries.kind + entries.rows, kTransaction) > 0;
+  }
+
   void TakeAnswer(Followers::iterator each, Asked* asked, Answers* answers) {
-    auto& [place, group, plain, follower, given, taken] = each->second;
+    auto& [place, group, plain, reads_all, follower, given, taken] = each->second;
     if (given > taken + kFollowAheadMax) return;  // It is called again when more was taken.
     bool lent = false;
     const auto changes = group->ChangesFor(follower.get(), &lent);
@@ -153,7 +164,7 @@ class FollowedTables {
       if (!std::exchange(follower->told, true)) answers->emplace_back(CallAnswer{each->first, follower->since, kQuiet, 0, 0}, nullptr);
       return;
     }
-    if (plain && changes.ok() && changes->known) {
+    if (plain && changes.ok() && changes->known && (reads_all || !HasTransaction(*changes->entries))) {
       if (auto encoded = EncodePayload(*changes->entries); encoded.ok()) {
         given += static_cast<uint64_t>((*encoded)->size());
         follower->told = true;

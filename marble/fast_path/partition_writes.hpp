@@ -30,7 +30,7 @@ class PartitionWrites {
     while (status.ok()) {
       auto chunk = reader->Next();
       if (!chunk.ok() || (chunk->data == nullptr && chunk->app_metadata == nullptr)) break;
-      status = Take(*chunk);
+      if (!stopping_) status = Take(*chunk);
     }
     done_ = true;
     bell_.Ring();

@@ -10,6 +10,7 @@
 //  1. Once a write of a line was not taken, or nobody knows whether it was, none after it is.
 //  2. A line ends with one answer, after those to all that was taken and committed.
 //  3. Who reads never waits for who answers, so that a client may write while it hears answers.
+//  4. A line takes only what has the group, the table and the kind of its first write: rights were asked for these.
 #pragma once
 
 #include <algorithm>
@@ -71,7 +72,7 @@ class WriteLines {
       if (line == nullptr) continue;
       taking.push_back(line);
       if (line->refuses) continue;
-      if (line->group == nullptr) {
+      if (line->group == nullptr || write.group != line->first.group || write.table != line->first.table || kind != line->kind) {
         Refuse(line.get());
         continue;
       }

@@ -1,7 +1,7 @@
 """Sessions of clients: what makes a write that was sent twice take effect once (Raft §8, thesis §6.3).
 
 A session is part of the replicated state. Its number is the index of the entry that opened it; its client numbers its
-writes from 1. The first write of a number is executed and its answer kept; a repeat gets that answer and does nothing.
+writes upwards. The first write of a number is executed and its answer kept; a repeat gets that answer and does nothing.
 
 Rule 1: deterministic. Everything here is a function of the entries in their order: time is the time that entries carry,
 never less than that of an earlier entry, and sessions expire when an entry says so, not when a clock does. How entries

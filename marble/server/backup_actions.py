@@ -158,9 +158,12 @@ class BackupActions:
         table: int,
         step: Callable[[acks.Stamp | None], Future[Any]],
     ) -> bytes:
+        # Here, too: the leader does not know who came with a certificate.
+        self._backend.await_definition(table)
+        demand(context, Access.ADMIN, self._machine.table(table).name)
+
         def act() -> bytes:
-            self._confirm()  # It may have been made a moment ago.
-            demand(context, Access.ADMIN, self._machine.table(table).name)
+            self._confirm()  # It may have got rows a moment ago.
             self._wait(step(stamp_of(context)), self._node.options.propose_timeout_s, OutcomeUnknownError)
             return b"{}"
 

@@ -30,7 +30,7 @@ from marble.node.node import GROUP
 from marble.replica.futures import Committed, OfferStream
 from marble.server.call_changes import CallChanges, demand_leases
 from marble.server.call_reads import CallReads, or_elsewhere
-from marble.transport.port.authentication import demand
+from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import Access
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
@@ -170,7 +170,9 @@ class _Tables(_Lines, CallReads):
         self.take = CallChanges(backend, context).take
 
     @or_elsewhere
-    def open_followed(self, group: int, tables: Sequence[int]) -> tuple[Replicator, int, list[int], bool, int] | None:
+    def open_followed(
+        self, group: int, tables: Sequence[int]
+    ) -> tuple[Replicator, int, list[int], bool, int, bool] | None:
         machine, replicator = self._node.machines.get(group), self._node.replicator(group)
         if not isinstance(machine, TableMachine) or replicator is None or not self._node.requests(group).leading_term:
             return None
@@ -183,7 +185,8 @@ class _Tables(_Lines, CallReads):
             len(infos) == 1 and infos[0].id == tables[0] and infos[0].span is None and plain_table(infos[0]) is not None
         )
         altered = max(info.lineage.since if info.lineage else 0 for info in infos)
-        return replicator, known_at, [each.id for info in infos for each in info.definitions], plain, altered
+        ids = [each.id for info in infos for each in info.definitions]
+        return replicator, known_at, ids, plain, altered, may(self._context, Access.READ, None)
 
 
 def _index(begun: Future[Committed] | MarbleError, deadline: float) -> int:

@@ -8,6 +8,7 @@ any other; of a table with partitions, one for each.
 from __future__ import annotations
 
 import base64
+import fnmatch
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -293,7 +294,7 @@ class FlightSql:
             return pa.table([[""]], schema=pa.schema([pa.field("catalog_name", pa.string(), False)]))
         if name == "CommandGetDbSchemas":
             fields = [("catalog_name", pa.string()), pa.field("db_schema_name", pa.string(), False)]
-            there = not asked.catalog and _like(asked, "db_schema_filter_pattern", "")
+            there = _means_ours(asked)
             return pa.table([[""] * there, [""] * there], schema=pa.schema(fields))
         if name == "CommandGetTableTypes":
             return pa.table([["TABLE"]], schema=pa.schema([pa.field("table_type", pa.string(), False)]))
@@ -308,14 +309,9 @@ class FlightSql:
     def _tables(self, context: Any, asked: Any) -> pa.Table:
         fields = [("catalog_name", pa.string()), ("db_schema_name", pa.string())]
         fields += [pa.field(name, pa.string(), False) for name in ("table_name", "table_type")]
-        found = [
-            info
-            for info in self._caller(context).tables()
-            if not asked.catalog
-            and _like(asked, "db_schema_filter_pattern", "")
-            and _like(asked, "table_name_filter_pattern", info.name)
-            and (not asked.table_types or "TABLE" in asked.table_types)
-        ]
+        there = _means_ours(asked) and (not asked.table_types or "TABLE" in asked.table_types)
+        fits = _like(asked, "table_name_filter_pattern")
+        found = [info for info in self._caller(context).tables() if there and fits(info.name)]
         columns: list[list[Any]] = [[""] * len(found), [""] * len(found)]
         columns += [[info.name for info in found], ["TABLE"] * len(found)]
         if asked.include_schema:
@@ -394,15 +390,18 @@ def sql_info(wanted: Sequence[int]) -> pa.Table:
     return pa.Table.from_arrays([pa.array(numbers, pa.uint32()), union], schema=schema)
 
 
-def _like(asked: Any, field: str, name: str) -> bool:
-    """Whether `name` fits a pattern of SQL's ``like``, if one is given."""
-    if not asked.HasField(field):
-        return True
-    words = {"%": ".*", "_": "."}
-    return (
-        re.fullmatch("".join(words.get(each, re.escape(each)) for each in getattr(asked, field)), name, re.S)
-        is not None
-    )
+def _means_ours(asked: Any) -> bool:
+    """Whether a command is about the one catalog and schema that there are, which have no names."""
+    return not asked.catalog and _like(asked, "db_schema_filter_pattern")("")
+
+
+def _like(asked: Any, field: str) -> Callable[[str], bool]:
+    """What says whether a name fits a pattern of SQL's ``like``, if one is given."""
+    pattern = re.sub("%+", "%", getattr(asked, field)) if asked.HasField(field) else "%"
+    least = len(pattern) - pattern.count("%")
+    # A plain regular expression would try all ways in which the wildcards can fit.
+    wildcards = pattern.translate(str.maketrans({"%": "*", "_": "?", "*": "[*]", "?": "[?]", "[": "[[]"}))
+    return lambda name: least <= len(name) and fnmatch.fnmatchcase(name, wildcards)
 
 
 def _without_transaction(asked: Any) -> None:
@@ -447,10 +446,14 @@ def _unpacked(handle: bytes) -> tuple[str, pa.Table | None]:
 
 def _parameters(reader: Any) -> pa.Table | None:
     """What a client binds; None for nothing."""
-    table = reader.read_all()
-    if table.num_rows > PARAMETER_ROWS_MAX:
-        raise UsageError(
-            f"a statement is run for at most {PARAMETER_ROWS_MAX:,} rows of parameters: ingest rows instead"
-        )
-    table = pa.Table.from_batches([check_valid(each, "the parameters") for each in table.to_batches()], table.schema)
+    batches, rows = [], 0
+    for chunk in reader:
+        if chunk.data is None:
+            continue
+        if (rows := rows + chunk.data.num_rows) > PARAMETER_ROWS_MAX:
+            raise UsageError(
+                f"a statement is run for at most {PARAMETER_ROWS_MAX:,} rows of parameters: ingest rows instead"
+            )
+        batches.append(check_valid(chunk.data, "the parameters"))
+    table = pa.Table.from_batches(batches, reader.schema)
     return table if table.num_columns else None

@@ -424,7 +424,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     }
   };
   callbacks.open_followed = [](void* self, uint32_t group, const std::vector<uint32_t>& tables) {
-    return OpenedTables{static_cast<Server*>(self)->groups[group].get(), kIndexMax, tables, true};
+    return OpenedTables{static_cast<Server*>(self)->groups[group].get(), kIndexMax, tables, true, 0, true};
   };
   ClientCalls calls(callbacks, {&server, open_line, nullptr}, reads);
   server.calls = &calls;
@@ -465,6 +465,14 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     }
   });
   std::thread following([&] {
+    // A client of somebody else's may use a number again.
+    const uint64_t since_and_table[] = {1, plain.id};
+    CallMessage twice;
+    for (int i = 0; i < 2; ++i) {
+      AppendCall(Call{kIndexMax, 0, 0, 0, 0, kFollow}, {reinterpret_cast<const char*>(since_and_table), sizeof(since_and_table)}, &twice.heads);
+    }
+    LineWriter beside(&there);
+    Check(twice.Write(&beside).ok(), "the line is closed");
     while (!ended) {
       const auto followed = stream.Follow(0, {plain.id}, plain.id, 1);
       for (int i = 0; i < 5; ++i) {

@@ -545,3 +545,37 @@ def test_rows_of_parameters_are_left_alone_once_they_are_cancelled(
         assert ended.wait(30)
         assert next(runs) == 4
         assert table.get(1)["n"] == (3 if partitions and text.startswith("update") else 0)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "fits"),
+    [
+        ("%", True),
+        ("a%a_", True),
+        ("_" * 41, True),
+        ("_" * 42, False),
+        ("A%", False),
+        ("*", False),
+        ("?%", False),
+        ("[a]%", False),
+        ("%a" * 20 + "b", True),
+        # To try all ways in which these could fit would take Python's lock from the node for days.
+        ("%a" * 20 + "c", False),
+        ("%" * 40 + "c", False),
+    ],
+)
+def test_tables_are_listed_by_a_pattern(pattern: str, fits: bool) -> None:
+    asked = wire.make("CommandGetTables", table_name_filter_pattern=pattern)
+    assert flight_sql._like(asked, "table_name_filter_pattern")("a" * 40 + "b") == fits
+
+
+def test_too_many_rows_of_parameters_are_refused_before_their_end() -> None:
+    class Reader:
+        schema = pa.schema([("id", pa.int64())])
+
+        def __iter__(self) -> Iterator[SimpleNamespace]:
+            yield from [SimpleNamespace(data=pa.record_batch([range(flight_sql.PARAMETER_ROWS_MAX)], self.schema))] * 2
+            pytest.fail("it reads on")
+
+    with pytest.raises(UsageError, match="ingest rows instead"):
+        flight_sql._parameters(Reader())

@@ -36,6 +36,11 @@ def batch(key: int) -> pa.RecordBatch:
     return pa.record_batch({"k": [key]}, schema=SCHEMA)
 
 
+@pytest.fixture(autouse=True)
+def counted_from_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.transport.stream.writes.sequence_start", lambda: 0)
+
+
 class Server(fl.FlightServerBase):
     """Hands what arrives to the test, and answers what the test says. An answer of None ends the stream with an error."""
 

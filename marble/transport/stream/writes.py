@@ -54,7 +54,7 @@ from marble.runtime.threads import Thread, alarm, check_real, has_begun
 from marble.transport.stream import limits as patience
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream._pipeline import Message, Pipeline
-from marble.transport.wire.acks import Ack, decode_acks
+from marble.transport.wire.acks import Ack, decode_acks, sequence_start
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long
 from marble.types import EntryKind
@@ -331,7 +331,7 @@ class WriteStream:
         """Open a stream, and return its ends; None if it is a shared one. `asked`: whether the node has just said that it leads."""
         if not self._session:
             until_s = deadline if asked else min(deadline, time.monotonic() + patience.FIRST_ATTEMPT_S)
-            self._session, self._sequence = self._open_session(client, until_s), 0
+            self._session, self._sequence = self._open_session(client, until_s), sequence_start()
         if self._share is not None and time.monotonic() >= self._alone_until:
             shared = self._share()
             if shared is not None:

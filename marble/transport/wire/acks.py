@@ -11,6 +11,7 @@ Both are JSON, so that a Flight client in any language can speak it:
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -88,6 +89,11 @@ class Stamp:
 
     session: int
     sequence: int
+
+
+def sequence_start() -> int:
+    """Where a client begins to count in a new session. Anybody can name that, and who knew the next number could make a repeat of it."""
+    return secrets.randbits(62)
 
 
 def encode_ack(ack: Ack) -> bytes:

@@ -1,0 +1,221 @@
+"""Who has rights to some tables neither changes nor sees the others, whatever his client sends."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from time import monotonic
+
+import pyarrow as pa
+import pyarrow.flight as fl
+import pytest
+from server.cluster import WAIT_S, free_endpoints
+from server.test_calls import ANSWER, CALL
+from server.test_security import follower_of
+from transport import pki
+
+import marble
+from marble.client.leader_client import act, open_session
+from marble.config import RaftClusterConfig, SecurityConfig
+from marble.errors import ForbiddenError
+from marble.fast_path._client_streams import REFUSED
+from marble.lsm import payload
+from marble.transport.security.files import Credentials
+from marble.transport.wire.acks import Stamp
+from marble.transport.wire.tables import CALLS
+from marble.types import EntryKind
+
+SCHEMA = pa.schema([("id", pa.int64()), ("text", pa.string())])
+ADMIN, TENANT = "admin-0123456789", "tenant-0123456789"
+OPS = f'[tokens.ops]\ntoken = "{ADMIN}"\naccess = "admin"\n'
+TOKENS = f'{OPS}[tokens.tenant]\ntoken = "{TENANT}"\naccess = "write"\ntables = ["mine"]\n'
+SCAN, FOLLOW = 130, 129
+ELSEWHERE, QUIET = 1, 4
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[marble.RaftServer]:
+    files = pki.Files(tmp_path)
+    security = SecurityConfig(tokens=files.tokens(TOKENS), secret_file=files.secret())
+    made = marble.create_raft_server(data_dir=tmp_path / "node", node_id=1, security=security)
+    made.initialize(RaftClusterConfig("rights", free_endpoints(1)))
+    made.start()
+    with made:
+        yield made
+
+
+@pytest.fixture
+def db(server: marble.RaftServer) -> Iterator[marble.Database]:
+    with marble.connect(f"grpc://{server.endpoint}", token=ADMIN) as found:
+        for name in ("mine", "theirs"):
+            found.create_table(name, SCHEMA, ["id"])
+        yield found
+
+
+class Calls:
+    """A stream of small calls, as a client in another language has it."""
+
+    def __init__(self, client: fl.FlightClient) -> None:
+        self.client, self.session = client, open_session(client, monotonic() + WAIT_S)
+        options = fl.FlightCallOptions(timeout=WAIT_S)
+        self.writer, self.reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), options)
+        self.writer.begin(pa.schema([]))
+        self.reader.read_chunk()
+        self._said = b""
+
+    def send(self, number: int, kind: int, table: int, body: bytes, sequence: int = 0, begins: bool = False) -> None:
+        session = self.session if sequence else 0
+        self.writer.write_metadata(CALL.pack(number, session, sequence, 0, table, kind, len(body), begins) + body)
+
+    def follow(self, table: int, since: int) -> None:
+        self.send(1, FOLLOW, table, struct.pack("<QI4x", since, table))
+
+    def answer(self) -> tuple[int, int, bytes]:
+        """Index, outcome and payload of the next one."""
+        said = self._said or self.reader.read_chunk().app_metadata.to_pybytes()
+        _, index, outcome, size, _ = ANSWER.unpack_from(said)
+        self._said = said[ANSWER.size + size :]
+        return index, outcome, said[ANSWER.size : ANSWER.size + size]
+
+    def news(self) -> tuple[int, int, bytes]:
+        while (answer := self.answer())[1] == QUIET:
+            continue
+        return answer
+
+
+@contextlib.contextmanager
+def calls_of(server: marble.RaftServer, token: str) -> Iterator[Calls]:
+    with Credentials(token=lambda: token).client(server.endpoint) as client:
+        calls = Calls(client)
+        try:
+            yield calls
+        finally:
+            calls.reader.cancel()
+            with contextlib.suppress(fl.FlightError):
+                calls.writer.close()
+
+
+def row(key: int) -> bytes:
+    return bytes(payload.encode_rows(pa.record_batch([[key], ["the tenant's"]], SCHEMA)))
+
+
+def transact(db: marble.Database, text: str) -> int:
+    with db.transaction() as t:
+        t.write("mine", {"id": 1, "text": "shared"})
+        t.write("theirs", {"id": 1, "text": text})
+    assert t.index is not None
+    return t.index
+
+
+@pytest.mark.parametrize("sequence", [0, 2], ids=["by Python", "by the fast path"])
+def test_a_line_stays_with_the_table_that_it_began_with(
+    server: marble.RaftServer, db: marble.Database, sequence: int
+) -> None:
+    mine, theirs = db.table("mine"), db.table("theirs")
+    with calls_of(server, TENANT) as calls:
+        calls.send(1, EntryKind.WRITE, mine.info.id, row(1), 1, begins=True)
+        calls.answer()
+        calls.send(1, EntryKind.WRITE, theirs.info.id, row(2), sequence)
+        index, _, _ = calls.answer()
+    assert (mine.count_rows(), theirs.count_rows(), index) == (1, 0, REFUSED)
+
+
+def test_who_follows_one_table_is_sent_no_rows_of_another(server: marble.RaftServer, db: marble.Database) -> None:
+    with (
+        marble.connect(f"grpc://{server.endpoint}", token=TENANT) as tenant,
+        calls_of(server, TENANT) as some,
+        calls_of(server, ADMIN) as every,
+    ):
+        mine = tenant.table("mine")
+        mine.write({"id": 2, "text": ""})
+        since = transact(db, "")
+        for calls in (some, every):
+            calls.follow(mine.info.id, since)
+            assert calls.answer()[1] == QUIET
+        with mine.changes(since) as changes:
+            mine.write({"id": 2, "text": "alone"})
+            assert [b"alone" in calls.news()[2] for calls in (some, every)] == [True, True]
+            assert next(changes)["text"].to_pylist() == ["alone"]
+            transact(db, "a secret")
+            assert next(changes)["text"].to_pylist() == ["shared"]
+        assert b"a secret" in every.news()[2]
+        assert some.news() == (0, ELSEWHERE, b"")
+
+
+def test_who_reads_no_answers_loses_his_rights_all_the_same(
+    server: marble.RaftServer, db: marble.Database, tmp_path: Path
+) -> None:
+    mine = db.table("mine")
+    mine.write({"id": 0, "text": "x" * 200_000})
+    with calls_of(server, TENANT) as calls, calls_of(server, TENANT) as later:
+        calls.send(1, EntryKind.TRANSACTION, 0, changing(mine, 1), 1, begins=True)
+        calls.answer()
+        calls.send(2, EntryKind.WRITE, mine.info.id, row(2), 2, begins=True)
+        calls.answer()
+        # More than a socket holds: the thread that answers stays in its write.
+        scan = struct.pack("<QIIIIi4x", 1, 0, 1, 0, 0, 1)
+        head = CALL.pack(3, 0, 0, 0, mine.info.id, SCAN, len(scan), 0)
+        calls.writer.write_metadata((head + scan) * 500)
+        calls.reader.read_chunk()
+        pki.Files(tmp_path).tokens(OPS)
+        assert later.answer()[1] == ELSEWHERE
+        calls.send(2, EntryKind.WRITE, mine.info.id, row(3), 3)
+        calls.send(4, EntryKind.TRANSACTION, 0, changing(mine, 4), 4, begins=True)
+        calls.writer.done_writing()
+        for _ in calls.reader:
+            continue
+    assert mine.scan().to_table()["id"].to_pylist() == [0, 1, 2]
+
+
+def changing(table: marble.Table, key: int) -> bytes:
+    parts = [[EntryKind.WRITE], [table.info.id], [row(key)]]
+    return bytes(payload.encode_rows(pa.record_batch(parts, schema=payload.TRANSACTION_SCHEMA)))
+
+
+def test_stamps_in_the_session_of_another_client_make_no_repeats_of_his_writes(
+    server: marble.RaftServer, db: marble.Database
+) -> None:
+    """Sessions are numbered by the log, so that it takes no more than a wrong number."""
+    mine, theirs = db.table("mine"), db.table("theirs")
+    last = theirs.write({"id": 2, "text": "before"})
+    with calls_of(server, TENANT) as calls:
+        for session in range(1, last):
+            for sequence in range(1, 6):
+                with contextlib.suppress(marble.MarbleError):
+                    act(calls.client, "transaction", changing(mine, 9), WAIT_S, Stamp(session, sequence))
+    assert mine.get(9) is not None
+    theirs.write({"id": 2, "text": "after"})
+    transact(db, "after")
+    assert theirs.scan().to_table()["text"].to_pylist() == ["after", "after"]
+
+
+def test_a_follower_judges_who_restores_by_his_certificate(tmp_path: Path) -> None:
+    """The leader sees that of the follower."""
+    known = "".join(
+        f'[certificates.c{number}]\nname = "{name}"\naccess = "admin"\ntables = ["{tables}"]\n'
+        for number, (name, tables) in enumerate({**dict.fromkeys(pki.LOCAL, "*"), "tenant": "mine"}.items())
+    )
+    files, config = pki.Files(tmp_path), RaftClusterConfig("rights", free_endpoints(2), enable_ssl=True)
+    security = SecurityConfig(files.node(client_certificates=True), files.tokens(known), files.secret())
+    servers = [marble.create_raft_server(data_dir=tmp_path / f"{n}", node_id=n, security=security) for n in (1, 2)]
+    with contextlib.ExitStack() as stack:
+        for each in servers:
+            each.initialize(config)
+            each.start()
+            stack.enter_context(each)
+        follower = follower_of(servers)
+        mine, theirs = (follower.database.create_table(name, SCHEMA, ["id"]).info.id for name in ("mine", "theirs"))
+        client = stack.enter_context(pki.client("first", names=("tenant",)).client(follower.endpoint))
+
+        def restore(name: str, table: int) -> bytes:
+            body = struct.pack("<Q", table) + row(1) if name == "restore_rows" else json.dumps({"id": table}).encode()
+            return act(client, name, body, WAIT_S)
+
+        for name in ("begin_restore", "restore_rows", "end_restore"):
+            restore(name, mine)
+            with pytest.raises(ForbiddenError, match="admin access to table 'theirs'"):
+                restore(name, theirs)
+        assert [follower.database.table(name).count_rows() for name in ("mine", "theirs")] == [1, 0]
