@@ -376,7 +376,7 @@ void WriteAndWait(Pipeline* pipeline) {
       uint64_t last = 0;
       for (int64_t key = 0; key < kWritesEach; ++key) {
         const auto caller = pipeline->NewCaller();
-        Check(pipeline->Add(Row(key), 8, 1e18, caller) > 0, "a write was not taken");
+        Check(pipeline->Add(Row(key), 8, 1e18, caller, true) > 0, "a write was not taken");
         pipeline->Send();
         if (key % 10 == 3) {
           caller->Leave();
