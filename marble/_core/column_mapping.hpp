@@ -2,12 +2,12 @@
 //
 // Ownership: what stays as it is is shared. Thread safety: pure functions.
 // Invariants:
-//   1. Row i stays row i, and the key columns stay what they are: neither places of rows nor encoded keys change.
+//   1. The key columns stay what they are: neither the order of rows nor encoded keys change.
 //   2. Types have only become wider (marble/model/alteration.py): no cast loses anything of a row that can be seen, or fails. What later
 //      rows hide may have whole numbers that are no floats.
 #pragma once
 
-#include "memtable_state.hpp"
+#include "memtable.hpp"
 #include "null_column.hpp"
 
 #include <arrow/array/array_base.h>
@@ -18,6 +18,7 @@
 #include <arrow/scalar.h>
 #include <arrow/util/bit_util.h>
 
+#include <algorithm>
 #include <cstdint>
 #include <cstring>
 #include <memory>
@@ -75,15 +76,20 @@ inline arrow::Status HideDeleted(const arrow::ArrayData& deleted, arrow::ArrayDa
 }
 
 // The columns of `schema` for `rows` rows that have the `former` ones. `deleted`: which of them are tombstones; null: none.
+// `longer`: what this gave for as many rows or more, without tombstones; its defaults are shared.
 inline arrow::Result<ColumnVector> MapColumns(const ColumnMapping& mapping, const arrow::Schema& schema,
                                               const ColumnVector& former, int64_t rows,
-                                              const arrow::ArrayData* deleted) {
+                                              const arrow::ArrayData* deleted, const ColumnVector* longer = nullptr) {
   ColumnVector columns;
   columns.reserve(mapping.from.size());
   for (size_t i = 0; i < mapping.from.size(); ++i) {
     const auto& type = schema.field(static_cast<int>(i))->type();
     if (mapping.from[i] < 0 && mapping.defaults->column(static_cast<int>(i))->IsNull(0)) {
       ARROW_ASSIGN_OR_RAISE(columns.emplace_back(), NullColumn(type, rows));
+      continue;
+    }
+    if (mapping.from[i] < 0 && longer != nullptr) {
+      columns.push_back((*longer)[i]->Slice(0, rows));
       continue;
     }
     if (mapping.from[i] < 0) {
@@ -106,12 +112,24 @@ inline arrow::Result<ColumnVector> MapColumns(const ColumnMapping& mapping, cons
   return columns;
 }
 
+// Cuts the sources of `run` that have so many rows that a default for each might pass the 2 GiB of a column. Arrow would not notice.
+inline arrow::Status CutLongSources(const Layout& layout, Run* run) {
+  constexpr int64_t kRowsMax = INT32_MAX / 256;  // DEFAULT_BYTES_MAX of marble/model/alteration.py
+  const auto is_long = [](const Slot& slot) { return slot.live > 0 && !slot.source->columns.empty() && slot.source->rows > kRowsMax; };
+  if (std::ranges::none_of(run->slots, is_long)) return arrow::Status::OK();
+  std::vector<bool> chosen;
+  for (const Slot& slot : run->slots) chosen.push_back(is_long(slot));
+  ARROW_RETURN_NOT_OK(RewriteSlots(layout, chosen, /*tombstones=*/false, run));
+  return std::ranges::none_of(run->slots, is_long) ? arrow::Status::OK() : arrow::Status::OutOfMemory("no room to copy rows");
+}
+
 // What a memtable held, in the columns of `layout`. Places of rows are copied, rows only where a column is new or wider.
 inline arrow::Status MapState(const State& state, std::shared_ptr<const Layout> layout, const ColumnMapping& mapping,
                               std::shared_ptr<const State>* out) noexcept {
   return Guarded([&]() -> arrow::Status {
     ARROW_RETURN_NOT_OK(mapping.Check(*state.layout, *layout));
     auto mapped = std::make_shared<State>(state);
+    std::shared_ptr<const Source> longest;
     for (auto& run : mapped->runs) {
       auto copy = std::make_shared<Run>();
       copy->words = Words(run->size);
@@ -122,6 +140,7 @@ inline arrow::Status MapState(const State& state, std::shared_ptr<const Layout> 
       copy->tombstones = run->tombstones;
       copy->delta.store(run->delta.load(std::memory_order_relaxed), std::memory_order_relaxed);
       copy->slots = run->slots;
+      ARROW_RETURN_NOT_OK(CutLongSources(*state.layout, copy.get()));
       for (Slot& slot : copy->slots) {
         if (slot.source == nullptr || slot.source->columns.empty()) continue;  // Let go, or the keys of a delete.
         auto source = std::make_shared<Source>();
@@ -129,9 +148,11 @@ inline arrow::Status MapState(const State& state, std::shared_ptr<const Layout> 
         source->keys = slot.source->keys;
         source->index = slot.source->index;
         source->indexes = slot.source->indexes;
+        const ColumnVector* longer = longest != nullptr && longest->rows >= source->rows ? &longest->columns : nullptr;
         ARROW_ASSIGN_OR_RAISE(auto columns,
-                              MapColumns(mapping, *layout->schema, slot.source->columns, source->rows, nullptr));
+                              MapColumns(mapping, *layout->schema, slot.source->columns, source->rows, nullptr, longer));
         for (auto& column : columns) AddColumn(source.get(), std::move(column));
+        if (longer == nullptr) longest = source;
         slot.row_bytes = source->RowBytes();
         slot.source = std::move(source);
       }

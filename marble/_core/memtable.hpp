@@ -122,10 +122,9 @@ inline arrow::Status RewriteRows(const Layout& layout, const RowPlan& plan, cons
   return arrow::Status::OK();
 }
 
-// Frees memory that a merged run keeps for little. It may stop half-way (no memory, too long a row): the run is whole
-// all the same.
-inline arrow::Status RewriteSparse(const Layout& layout, bool tombstones, Run* run) {
-  const std::vector<bool> chosen = ChooseRewritten(*run, tombstones);
+// Copies what lives of the `chosen` slots into sources of a handy size. It may stop half-way (no memory, too long a row):
+// the run is whole all the same.
+inline arrow::Status RewriteSlots(const Layout& layout, const std::vector<bool>& chosen, bool tombstones, Run* run) {
   if (chosen.empty()) return arrow::Status::OK();
   const std::vector<Slot> kept = run->slots;  // Sources of the plan stay alive until it is done with.
   RowPlan plan;
@@ -156,6 +155,11 @@ inline arrow::Status RewriteSparse(const Layout& layout, bool tombstones, Run* r
   }
   TidySlots(run);
   return arrow::Status::OK();
+}
+
+// Frees memory that a merged run keeps for little.
+inline arrow::Status RewriteSparse(const Layout& layout, bool tombstones, Run* run) {
+  return RewriteSlots(layout, ChooseRewritten(*run, tombstones), tombstones, run);
 }
 
 // Bytes of the allocations that a source's columns keep alive, each once.
