@@ -33,9 +33,7 @@ def next_step(tables: Collection[TableInfo], next_id: int, there: Catalog) -> Pr
     gone = next_dropped(tables, home, next_id, there.by_id.values())
     if gone is not None:
         return Proposal(EntryKind.DROP_TABLE, gone.id, payload.encode_drop_table(gone.name))
-    # Nobody but a stranger drops one there that group 0 still has; it stays away.
-    origins = ((info, id_there(info.origin, home)) for info in tables)
-    tables = [info for info, origin in origins if origin >= there.next_id or there.has(origin)]
+    tables = [info for info in tables if not _is_astray(info, there)]
     lacking = next_definition(tables, home, there.next_id)
     if lacking is not None:
         if lacking.before is None:
@@ -55,6 +53,13 @@ def next_step(tables: Collection[TableInfo], next_id: int, there: Catalog) -> Pr
             called_off = payload.encode_alter_partitioned(Alteration(), found.promised.number)
             return Proposal(EntryKind.ALTER_JOINTLY, found.id, called_off)
     return None
+
+
+def _is_astray(table: TableInfo, there: Catalog) -> bool:
+    """Whether a stranger has dropped `table` in a group, or taken one of its ids. Then it stays as it is."""
+    ids = (id_there(each.id, table.home) for each in table.definitions)
+    latest = next((id_ for id_ in ids if id_ < there.next_id), None)
+    return latest is not None and not (there.has(latest) and there.get(latest).name == table.name)
 
 
 def creation(first: TableInfo, home: int) -> Proposal:

@@ -224,6 +224,7 @@ class Actions:
     def _create_table(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         name, definition, division = wire.decode_creation(body)
         demand(context, Access.ADMIN, name)
+        self._check_gives_ids("create_table")
         stamp = stamp_of(context)
 
         def create() -> bytes:
@@ -241,6 +242,7 @@ class Actions:
         asked = json_values.decode_object(body, "alter_table", wire.TABLE_BYTES_MAX, ("name", "id", "change"))
         name, id_ = check_table_name(asked["name"]), json_values.check_number(asked["id"], "id")
         demand(context, Access.ADMIN, name)
+        self._check_gives_ids("alter_table")
         change = wire.decode_alteration(asked["change"])
         stamp = stamp_of(context)
 
@@ -261,6 +263,8 @@ class Actions:
         )
         name, id_ = check_table_name(asked["name"]), json_values.check_whole(asked["id"], "id")
         demand(context, Access.ADMIN, name)
+        if not id_:
+            self._check_gives_ids("alter_jointly without a table")
         number = json_values.check_whole(asked["number"], "number")
         if number > GIVEN_ID_MAX:
             raise UsageError(f"number must be at most {GIVEN_ID_MAX}, the highest id that a table gets")
@@ -278,6 +282,11 @@ class Actions:
             return json_values.encode_json({"value": committed.value})
 
         return self._at_leader(context, "alter_jointly", body, alter, repeatable=stamp is None)
+
+    def _check_gives_ids(self, action: str) -> None:
+        """A partition takes the ids of its tables from group 0, and could not follow that with one that it has given out itself."""
+        if self._group != GROUP:
+            raise UsageError(f"{action} is not for one partition: send it without the header {calls.GROUP_HEADER}")
 
     def _index_table(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = json_values.decode_object(

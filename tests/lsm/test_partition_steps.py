@@ -77,3 +77,21 @@ def test_a_group_has_the_tables_of_the_catalog_in_the_end(seed: int) -> None:
         assert copy.schema.equals(here.schema)
         assert copy.indexes == here.indexes
         assert column_numbers(copy) == column_numbers(here)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_steps_come_to_an_end_in_a_group_where_a_stranger_has_made_tables(seed: int) -> None:
+    """Earlier versions let him. To raise would stop each node that comes to lead there."""
+    chance = random.Random(seed)
+    group0, there = TableMachine(), TableMachine()
+    for number in range(30):
+        propose(group0, some_change(group0, chance))
+        for _ in range(20):
+            if (step := next_step(group0.tables(), group0.catalog.next_id, there.catalog)) is None:
+                break
+            assert propose(there, step) == [None]
+        assert step is None
+        if chance.random() < 0.2:
+            propose(
+                there, Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table(f"s{number}", SCHEMA, ["k"]))
+            )

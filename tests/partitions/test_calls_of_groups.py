@@ -21,6 +21,7 @@ from marble.client.leader_client import open_session
 from marble.config import SqlConfig
 from marble.fast_path._client_streams import REFUSED
 from marble.lsm import payload
+from marble.model.alteration import Alteration
 from marble.model.requests import TableChange
 from marble.node import local_writes
 from marble.transport.link.pool import ClientPool, GroupClients
@@ -117,3 +118,19 @@ def test_a_stream_of_calls_is_refused_if_it_names_a_group_twice(endpoint: str, d
             assert (streams.at(endpoint) is not None) is taken
         finally:
             streams.close()
+
+
+def test_no_partition_gives_out_ids_of_tables(db: marble.Database) -> None:
+    """Group 0 gives the same ones to the next definitions, which that partition would then never get."""
+    table = db.table("divided")
+    backend, info = table.partition(0)._backend, table.partition(0).info
+    for act in (
+        lambda: backend.create_table("stray", SCHEMA, ["id"], info.options, False),
+        lambda: backend.alter_table(info, Alteration(pa.record_batch({"stray": [1]}))),
+        lambda: backend.alter_jointly(info, 2, None),
+    ):
+        with pytest.raises(marble.UsageError, match="not for one partition: send it without the header marble-group"):
+            act()
+    table.alter(add={"more": pa.int64()}, default={"more": 7})
+    table.write(rows(0, 20))
+    assert table.scan().to_table()["more"].to_pylist() == [7] * 20

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from random import Random
 from time import monotonic
 
 import pyarrow as pa
@@ -14,10 +16,12 @@ import pyarrow.flight as fl
 import pytest
 from server.cluster import WAIT_S, free_endpoints
 from server.test_calls import ANSWER, CALL
+from server.test_raw_calls import SEED
 from server.test_security import follower_of
 from transport import pki
 
 import marble
+from marble._core.key_codec import KeyCodec
 from marble.client.leader_client import act, open_session
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.errors import ForbiddenError
@@ -32,7 +36,7 @@ SCHEMA = pa.schema([("id", pa.int64()), ("text", pa.string())])
 ADMIN, TENANT = "admin-0123456789", "tenant-0123456789"
 OPS = f'[tokens.ops]\ntoken = "{ADMIN}"\naccess = "admin"\n'
 TOKENS = f'{OPS}[tokens.tenant]\ntoken = "{TENANT}"\naccess = "write"\ntables = ["mine"]\n'
-SCAN, FOLLOW = 130, 129
+GET, FOLLOW, SCAN = 128, 129, 130
 ELSEWHERE, QUIET = 1, 4
 
 
@@ -190,6 +194,36 @@ def test_stamps_in_the_session_of_another_client_make_no_repeats_of_his_writes(
     theirs.write({"id": 2, "text": "after"})
     transact(db, "after")
     assert theirs.scan().to_table()["text"].to_pylist() == ["after", "after"]
+
+
+def test_no_order_of_calls_reaches_another_table(server: marble.RaftServer, db: marble.Database) -> None:
+    """Numbers, stamps, kinds, tables and payloads are each right for some call, and mixed."""
+    print(f"repeat with MARBLE_TEST_SEED={SEED}")
+    random, mine, theirs = Random(SEED), db.table("mine"), db.table("theirs")
+    ids, index = [0, mine.info.id, mine.info.id, theirs.info.id], transact(db, "a secret")
+    key = pa.record_batch({"id": [1]})
+    bodies: dict[int, Callable[[], bytes]] = {
+        EntryKind.WRITE: lambda: row(2),
+        EntryKind.DELETE: lambda: bytes(payload.encode_rows(key)),
+        EntryKind.TRANSACTION: lambda: changing(random.choice([mine, theirs]), 2),
+        GET: lambda: struct.pack("<II", 1, 8) + KeyCodec(mine.info.key_schema).encode(key).to_pylist()[0],
+        SCAN: lambda: struct.pack("<QIIIIi4x", 9, 0, 1, 0, 0, 1),
+        FOLLOW: lambda: struct.pack("<QII", index, *random.choices(ids, k=2)),
+    }
+    with ThreadPoolExecutor(1) as pool, calls_of(server, TENANT) as calls:
+        heard = pool.submit(lambda: b"".join(chunk.app_metadata for chunk in calls.reader))
+        for step in range(1, 2000):
+            kind = random.choice([*bodies])
+            body = bodies[kind if random.random() < 0.9 else random.choice([*bodies])]()
+            sequence = random.choice([0, 0, step, step, step // 2])
+            calls.send(random.randint(1, 8), kind, random.choice(ids), body, sequence, random.random() < 0.7)
+            if step % 20 == 0:
+                index = transact(db, "a secret")
+        calls.writer.done_writing()
+        said = heard.result()
+    assert (b"the tenant's" in said, b"a secret" in said) == (True, False)
+    assert theirs.scan().to_table()["text"].to_pylist() == ["a secret"]
+    assert server.failure is None
 
 
 def test_a_follower_judges_who_restores_by_his_certificate(tmp_path: Path) -> None:
