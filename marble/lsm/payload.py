@@ -680,6 +680,10 @@ def decode_step(payload: pa.Buffer) -> JointStep:
         raise UsageError(f"{what}: it does not say which")
     row = _decode_row(data, STEP_SCHEMA, what)
     times, numbers = tuple(row["times"]), tuple(row["numbers"])
+    if row["kind"] == StepKind.DECIDE and (len(times) != 2 or max(numbers, default=0) >= 2**32):
+        raise UsageError(f"{what}: to decide takes two times, and the numbers of groups")
+    if row["kind"] == StepKind.MAKE and len(times) != 1:
+        raise UsageError(f"{what}: to make a part takes one time, that of the decision")
     try:
         return JointStep(StepKind(row["kind"]), row["transaction"], row["group"], times, numbers, row["sender"])
     except ValueError:

@@ -28,7 +28,7 @@ from marble.model.key_ranges import KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, expired_rows, with_dictionaries
 from marble.model.selection import filter_rows, take_rows
-from marble.model.whole_numbers import is_float_of, unfit, whole_max
+from marble.model.whole_numbers import unfit, whole_max
 
 KEYS_AT_ONCE: Final = 4096
 """Of those that an index has found."""
@@ -281,7 +281,7 @@ class TableView:
         """
         for floats in wanted:
             there = self.info.schema.field(floats.name)
-            most = whole_max(there, floats) if is_float_of(there, floats) else None
+            most = whole_max(there, floats)
             if most is None:
                 continue
             column = pc.field(floats.name)

@@ -110,7 +110,7 @@ def _check(table: TableInfo, change: Alteration, where: str, floats: bool, agree
         raise UsageError(f"{where}: rows live by column {lives_by!r}, which can only be renamed: {_anew('the table')}")
     for field in change.widen:
         former = table.schema.field(field.name)
-        alone = table.partitioning is None or not is_float_of(former, field) or whole_max(former, field) is None
+        alone = table.partitioning is None or whole_max(former, field) is None
         _check_wider(former, field, where, floats and (alone or agreed))
     for field, column in zip(change.add.schema, change.add.columns, strict=True):
         _check_default(field, column, where)
@@ -184,7 +184,7 @@ def to_promise(table: TableInfo, change: Alteration) -> pa.Schema:
     if table.partitioning is None:
         return pa.schema([])
     fields = [(table.schema.field(field.name), field) for field in change.widen if field.name in table.schema.names]
-    return pa.schema([new for old, new in fields if is_float_of(old, new) and whole_max(old, new) is not None])
+    return pa.schema([new for old, new in fields if whole_max(old, new) is not None])
 
 
 def column_numbers(table: TableInfo) -> tuple[int, ...]:

@@ -59,8 +59,10 @@ def is_float_of(field: pa.Field, wanted: pa.Field) -> bool:
 
 
 def whole_max(field: pa.Field, wanted: pa.Field) -> int | None:
-    """Up to which number, above zero and below, such floats have every integer; None if that is all that `field` can have."""
-    bits = _WHOLE_BITS.get(wanted.type, 0)
+    """Up to which number, above zero and below, such floats have every integer; None if `field` has no others, or these are no floats."""
+    if not is_float_of(field, wanted):
+        return None
+    bits = _WHOLE_BITS[wanted.type]
     return None if field.type.bit_width <= bits else 1 << bits
 
 

@@ -321,6 +321,18 @@ def test_clients_do_not_take_the_steps_of_leaders(accounts: marble.Table) -> Non
             group.change_jointly(JointStep(step, 7))
 
 
+@pytest.mark.parametrize("db", ["cluster"], indirect=True)
+@pytest.mark.parametrize("accounts", ["hashes"], indirect=True)
+def test_a_step_without_its_times_or_with_no_groups_is_refused(accounts: marble.Table) -> None:
+    for step in (
+        JointStep(StepKind.DECIDE, 7, numbers=(3,)),
+        JointStep(StepKind.DECIDE, 7, times=(2**62, 0), numbers=(2**32,)),
+        JointStep(StepKind.MAKE, 7),
+    ):
+        with pytest.raises(UsageError, match=r"takes (two times|one time)"):
+            accounts.partition(0)._backend.change_jointly(step)
+
+
 @pytest.mark.parametrize("error", [UsageError("the database is closed"), RuntimeError("can't start new thread")])
 def test_what_is_decided_is_reported_as_made_whatever_becomes_of_its_caller(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, error: Exception
