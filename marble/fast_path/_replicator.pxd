@@ -98,11 +98,16 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
     cdef cppclass CPeerSkills "marble::PeerSkills":
         cbool unpacks, unbundles
 
+    cdef cppclass CCallersSyncs "marble::CallersSyncs":
+        void Run()
+        void End()
+
     cdef cppclass CPeerStreams "marble::PeerStreams":
         CPeerStreams(uint32_t node, uint64_t cluster, int64_t entry_bytes_max, CStreamCallbacks callbacks)
         void ReadAnswers(uint64_t node, uint32_t lane, shared_ptr[CStreamWriter] writer, shared_ptr[CStreamReader] reader, CPeerSkills peer)
         void Serve(uint64_t sender, CStreamReader* reader, CStreamWriter* writer)
         void BreakStuck()
+        CCallersSyncs syncs
 
     vector[shared_ptr[CBuffer]] SplitPackets(const shared_ptr[CBuffer]& message)
     CResult[shared_ptr[CBuffer]] JoinPackets(const vector[shared_ptr[CBuffer]]& packets)

@@ -54,6 +54,11 @@ class PeerStreams:
     def break_stuck(self) -> None:
         """End the streams on which one write has lasted since this was last called. For one thread."""
 
+    def sync_for_callers(self) -> None:
+        """Sync what `Replicator.write` writes in groups with other voters, until `end_syncs`."""
+
+    def end_syncs(self) -> None: ...
+
 @final
 class Replicator:
     """A `marble.replica.lending.Borrower` with threads, files and streams.

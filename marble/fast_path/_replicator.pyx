@@ -130,6 +130,13 @@ cdef class PeerStreams:
         with nogil:
             self.core.get().BreakStuck()
 
+    def sync_for_callers(self):
+        with nogil:
+            self.core.get().syncs.Run()
+
+    def end_syncs(self):
+        self.core.get().syncs.End()
+
 
 @cython.final
 cdef class Replicator:

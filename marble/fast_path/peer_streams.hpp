@@ -18,6 +18,7 @@
 
 #include "arrivals.hpp"
 #include "arrow/flight/client.h"
+#include "callers_syncs.hpp"
 #include "flight_objects.hpp"
 #include "frame.hpp"
 #include "packed_entries.hpp"
@@ -196,10 +197,7 @@ class GroupEnd {
   ~GroupEnd() = default;
 };
 
-// Both stand in group_turns.hpp.
-// Writes to the disk what these groups have for it, with one sync.
-void SyncAll(const std::vector<GroupEnd*>& groups);
-// These groups have heard answers: sends what may go now.
+// These groups have heard answers: sends what may go now. It stands in group_turns.hpp.
 void GoOn(const std::vector<GroupEnd*>& groups);
 
 // What Python is asked for; each takes Python's lock. `self` is whoever answers.
@@ -214,6 +212,8 @@ class PeerStreams {
  public:
   PeerStreams(uint32_t node, uint64_t cluster, int64_t entry_bytes_max, StreamCallbacks callbacks)
       : node_(node), cluster_(cluster), entry_bytes_max_(entry_bytes_max), callbacks_(callbacks) {}
+
+  CallersSyncs syncs;
 
   uint64_t cluster() const { return cluster_; }
   void Add(uint32_t group, GroupEnd* end) {

@@ -8,7 +8,7 @@ Rule 3: a peer has a bounded number of streams, however many groups there are. T
 before the next: group 0 has a lane for itself.
 
 Threads: one for each peer and lane from when this node first leads a group there until it stops ("marble-fast-path-N-M-L"). While the node
-leads it opens the stream and then hears the answers in C++.
+leads it opens the stream and then hears the answers in C++. One more syncs what its process writes ("marble-fast-path-N-disk").
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
 import pyarrow as pa
@@ -130,6 +131,7 @@ class FastPathReplication:
         self._dismissed: set[tuple[int, int]] = set()
         """Those that this node gave up since it last opened them: their end was no failure, so no pause follows."""
         self._threads: dict[tuple[int, int], threading.Thread] = {}
+        self._syncer: threading.Thread | None = None
         self._streams: dict[tuple[int, int], FlightStream] = {}
         self._detours: dict[tuple[int, int], float] = {}
         self._stopped = False
@@ -173,21 +175,29 @@ class FastPathReplication:
 
     def _open_wanted(self) -> None:
         with self._lock:
-            if self._stopped or self._transport is None:
+            if self._stopped or self._peer_streams is None:
                 return
             wanted = self._led | self._asked
             self._dismissed |= self._wanted - wanted
             self._wanted = wanted
             for peer, lane in self._wanted - self._threads.keys():
-                name = f"marble-fast-path-{self._node}-{peer}-{lane}"
-                thread = threading.Thread(target=self._run, args=(peer, lane), name=name, daemon=True)
-                with contextlib.suppress(RuntimeError):  # There is none just now. The engine must not wait for one.
-                    thread.start()
+                if thread := self._start(f"{peer}-{lane}", partial(self._run, peer, lane)):
                     self._threads[peer, lane] = thread
+            if self._led and self._syncer is None:
+                self._syncer = self._start("disk", self._peer_streams.sync_for_callers)
             unwanted = [stream for place, stream in self._streams.items() if place not in self._wanted]
             self._changed.notify_all()
         for stream in unwanted:
             stream.cancel()
+
+    def _start(self, name: str, run: Callable[[], None]) -> threading.Thread | None:
+        """None: there is no thread just now. The engine must not wait for one."""
+        thread = threading.Thread(target=run, name=f"marble-fast-path-{self._node}-{name}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            return None
+        return thread
 
     def serve(self, sender: int, reader: fl.MetadataRecordBatchReader, writer: fl.MetadataRecordBatchWriter) -> None:
         """Take what node `sender` sends on a stream, until that ends. On the stream's own thread."""
@@ -244,6 +254,9 @@ class FastPathReplication:
             self._changed.notify_all()
         for stream in streams:
             stream.cancel()
+        if self._peer_streams is not None and self._syncer is not None:
+            self._peer_streams.end_syncs()
+            threads.append(self._syncer)
         for thread in threads:
             thread.join(timeout_s)
 

@@ -478,13 +478,15 @@ class Replicator final : public GroupEnd {
     write->term = leader_->term();
     write->index = AppendCertain(std::move(entry), NowUs(), slots);
     local_.push_back(write);
+    const bool has_others = streams_ != nullptr && leader_->voters() > 1;
     lock.unlock();
+    const bool beside = has_others && streams_->syncs.Ask(this);
     Send();
     const auto until = std::chrono::steady_clock::now() + kLocalWait;
-    bool news = SyncFor(write);
+    bool news = !beside && SyncFor(write);
     lock.lock();
     while (write->state == LocalWrite::State::kUnderWay && !full_ && std::chrono::steady_clock::now() < until) {
-      if (writing_ || !HasUnwritten()) {
+      if (beside || writing_ || !HasUnwritten()) {
         local_changed_.wait_until(lock, until);
         continue;
       }

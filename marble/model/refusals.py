@@ -11,6 +11,8 @@ from marble.errors import UsageError
 
 TABLE_DROPPED: Final = "that was meant has been dropped"
 
+DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
+
 
 def table_dropped(name: str | None = None) -> UsageError:
     """For who calls with the id of a table that is gone."""

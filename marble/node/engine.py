@@ -15,6 +15,7 @@ Threads: ``marble-engine-N`` (this class), ``marble-log-N`` (syncs), ``marble-ap
 from __future__ import annotations
 
 import logging
+import math
 import os
 import queue
 import threading
@@ -162,6 +163,9 @@ class Engine:
         self._caught_up: set[int] = set()
         """Groups that have applied what there was since the last tick, and since somebody asked."""
         self._ticks = 0
+        self._syncing_ticks = 0
+        """How long the present sync has lasted. A clock would also count while the process is paused."""
+        self._hanging_ticks = math.ceil(1000 * options.read_timeout_s / options.tick_ms)
         self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)
@@ -465,6 +469,7 @@ class Engine:
                 next_tick = now + tick_s
                 self._caught_up.clear()
                 self._groups.tick(int(now * 1_000_000), self._look_at_space())
+                self._time_sync()
                 self._purge |= self._log.rests(now)
                 self._tell_log |= self._lent
                 self._ticks += 1
@@ -494,6 +499,17 @@ class Engine:
         elif before and not self._lacks_space:
             logger.warning("the disk has space again")
         return self._lacks_space
+
+    def _time_sync(self) -> None:
+        """A tick has passed. A sync that has outlasted one read is taken to outlast the next."""
+        if self._syncer.outstanding:
+            self._syncing_ticks += 1
+            if self._syncing_ticks % self._hanging_ticks == 0:  # Groups may have begun since.
+                self._note_disk(hangs=True)
+
+    def _note_disk(self, hangs: bool) -> None:
+        for requests in self._requests.values():
+            requests.note_disk(hangs)
 
     def _turn(self) -> None:
         """Carry out everything that can be carried out now, and tell those who wait."""
@@ -555,7 +571,9 @@ class Engine:
         job = SyncJob(self._log, self._unsynced, self._purge, self._tell_log)
         if self._tell_log:
             self._lent = self._tell_log = False
-        here = self._syncer.quick and self._inbox.empty() and not self._purge and self._log.has_space(FREE_BYTES_MIN)
+        # Any sync may be the one that hangs. Only a node without peers has nothing better to do meanwhile.
+        here = 0 in self._requests and self._requests[0].alone and self._syncer.quick
+        here = here and self._inbox.empty() and not self._purge and self._log.has_space(FREE_BYTES_MIN)
         self._unsynced, self._purge = [], False
         if here:
             self._syncer.run_here(job)
@@ -564,6 +582,9 @@ class Engine:
         return here
 
     def _synced(self, job: SyncJob) -> None:
+        if self._syncing_ticks >= self._hanging_ticks:
+            self._note_disk(hangs=False)
+        self._syncing_ticks = 0
         self._groups.persisted(job.writes)
 
     def _applied(self, job: MachineJob) -> None:

@@ -1,6 +1,6 @@
 """Small writes of the process that a node runs in, on their way to its log.
 
-One that is waited for is written on its caller's own thread, while the log is lent to `marble.fast_path`. Those that nobody waits for are
+One that is waited for is appended on its caller's own thread, while the log is lent to `marble.fast_path`. Those that nobody waits for are
 gathered until the engine has time for them, and share an entry.
 
 Rule 1: what a thread writes keeps its order. Whatever is offered to the engine comes after what was gathered before, and what is written

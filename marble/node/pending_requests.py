@@ -20,6 +20,7 @@ from marble.lsm.held_keys import HELD
 from marble.lsm.machine import TableMachine
 from marble.model.machine import StoredMachine
 from marble.model.partitioning import FIRST_GROUP
+from marble.model.refusals import DISK_STALLED
 from marble.node.held_offers import HeldOffers
 from marble.node.latency import LatencyTracker
 from marble.node.options import NodeOptions
@@ -131,7 +132,8 @@ class PendingRequests:
         self._snapshots: list[tuple[int, Future[int]]] = []
         """Who waits for a snapshot, and what had been applied when it was asked for."""
         self._changed = Condition()
-        self._note_membership()
+        self._disk_hangs = False
+        self._note_halt()
 
     @property
     def leader_endpoint(self) -> str | None:
@@ -328,6 +330,8 @@ class PendingRequests:
         raft = self.driver.raft
         if begun := self.pending.answered(outcome.reads, raft.applied_index):
             self._watch.confirmed(begun, self._now_us() / 1_000_000)
+        if self._disk_hangs and self.pending.halted:
+            self.pending.refuse_reads(raft.persisted_index, self.pending.halted)
         if self._watch.any:
             self._watch.reached(raft.commit_index, raft.applied_index, self._now_us() / 1_000_000)
         if outcome.members_changed:
@@ -336,7 +340,7 @@ class PendingRequests:
         for event in outcome.events:
             self._note(event)
         if outcome.members_changed or outcome.events:
-            self._note_membership()
+            self._note_halt()
         self.alone = self._sole and 0 != self.leading_term == self._applied_term
         for answer in outcome.snapshots:
             self._answer_snapshots(answer)
@@ -344,12 +348,20 @@ class PendingRequests:
             self._check_handovers()
         return outcome
 
-    def _note_membership(self) -> None:
-        """Who reads or follows tables at a node that no leader will ever speak to is to know why."""
+    def note_disk(self, hangs: bool) -> None:
+        """Whether the log has got no further for long."""
+        self._disk_hangs = hangs
+        self._note_halt()
+
+    def _note_halt(self) -> None:
+        """Who reads or follows tables at a node that applies nothing of what others commit is to know why."""
         own, machine = self._options.node_id, self.driver.machine
-        left_out = self.driver.group < FIRST_GROUP and self.leader == NO_NODE and own not in self.members.all
-        why = f"node {own} is no member of the cluster: it was removed, or is not added yet; ask another one"
-        self.pending.halted = why if left_out else ""
+        why = ""
+        if self.driver.group < FIRST_GROUP and self.leader == NO_NODE and own not in self.members.all:
+            why = "is no member of the cluster: it was removed, or is not added yet"
+        elif self._disk_hangs and self.leader not in (NO_NODE, own):
+            why = DISK_STALLED
+        self.pending.halted = why and f"node {own} {why}; ask another one"
         if isinstance(machine, TableMachine):
             machine.outcomes.halt(self.pending.halted)
 

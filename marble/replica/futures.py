@@ -142,7 +142,7 @@ class PendingFutures:
         confirm_timeout_s: float | None = None,
     ) -> None:
         self.halted = ""
-        """Why no leader will confirm a read, if that is known."""
+        """Why this node falls behind the others, if that is known."""
         self._write_timeout_s = write_timeout_s
         self._read_timeout_s = read_timeout_s
         self._confirm_timeout_s = read_timeout_s if confirm_timeout_s is None else confirm_timeout_s
@@ -262,6 +262,12 @@ class PendingFutures:
             elif not read.index and read.ticks > self._ask_again_ticks:
                 del self._reads[request]
                 self._begin(read)
+
+    def refuse_reads(self, after: int, why: str) -> None:
+        """End the reads that wait for an entry behind `after`, and those whose question has had no answer: it may wait for the disk, too."""
+        for request, read in list(self._reads.items()):
+            if read.index > after or (not read.index and read.ticks >= self._ask_again_ticks):
+                self._reads.pop(request).future.set_exception(UnavailableError(why))
 
     def abandon(self, gone: MarbleError) -> None:
         """The engine has ended because of `gone`: answer everyone who still waits."""

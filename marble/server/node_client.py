@@ -11,7 +11,6 @@ import contextlib
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
@@ -36,16 +35,16 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream
+from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
 from marble.node.local import LocalBackend, PartitionBackend
 from marble.node.node import GROUP
 from marble.replica.futures import IndexFuture, OfferStream, promise
 from marble.runtime.settling import PendingWrites, is_telling
+from marble.server.moving_changes import MovingChanges
 from marble.server.node_writer import NodeWriter
 from marble.server.ordered_writes import Leading, OrderedWrites, Send
 from marble.transport.link.pool import GroupClients
@@ -387,7 +386,7 @@ class NodeClient(RemoteBackend):
         client = super().changes
 
         def follow(here: PartitionBackend) -> ChangeStream:
-            return _Followed(here.changes(request), request, client)
+            return MovingChanges(here.changes(request), request, client)
 
         try:
             return self._read("linearizable", follow, lambda: client(request))
@@ -412,64 +411,3 @@ class NodeClient(RemoteBackend):
         deadline = time.monotonic() + timeout_s
         for each in writes:
             each.stop(max(0.0, deadline - time.monotonic()))
-
-
-class _Followed:
-    """Changes of a partition out of this node's log, and once that ends here, by a client from the last entry of which all was given."""
-
-    def __init__(
-        self, here: LocalChanges, request: ChangesRequest, client: Callable[[ChangesRequest], ChangeStream]
-    ) -> None:
-        self.span = here.span
-        self._stream: ChangeStream = here
-        self._here: LocalChanges | None = here
-        self._request = request
-        self._client = client
-        self._deadline = None if request.timeout_s is None else time.monotonic() + request.timeout_s
-        self._closed = False
-
-    @property
-    def index(self) -> int | None:
-        return self._stream.index
-
-    def __next__(self) -> ChangeStep:
-        here = self._here
-        if here is None:
-            return next(self._stream)
-        try:
-            return next(here)
-        except StopIteration:
-            if here.complete or self._closed:
-                raise
-        except UnavailableError:
-            pass
-        except UsageError as error:
-            if not is_too_old(error):
-                raise
-        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
-        self._stream = self._client(replace(self._request, since=here.index, timeout_s=left_s))
-        self._here = None
-        if self._closed:
-            self._stream.close()
-        return next(self._stream)
-
-    @property
-    def is_behind(self) -> bool:
-        return self._stream.is_behind
-
-    @property
-    def deadline(self) -> float:
-        return self._stream.deadline
-
-    def rest(self, wake: Callable[[], None]) -> bool:
-        return self._stream.rest(wake)
-
-    def take_ready(self) -> ChangeStep | None:
-        try:
-            return self._stream.take_ready()
-        except (UnavailableError, UsageError):
-            return None  # A thread meets it again, and may go on elsewhere.
-
-    def close(self) -> None:
-        self._closed = True
-        self._stream.close()

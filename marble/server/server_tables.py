@@ -13,17 +13,19 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
-from marble.client.client import known_to_leader
+from marble.client.client import RemoteBackend, known_to_leader
 from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
 from marble.errors import MarbleError, NotLeaderError
 from marble.lsm.machine import TableMachine
+from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
+from marble.server.moving_changes import MovingChanges, is_stall
 from marble.server.partition_clients import NodePartition
 from marble.server.running import RunningServer
 from marble.transport.wire.json_values import encode_json
@@ -59,6 +61,13 @@ class LeaderTables(LocalBackend):
             return super().lease(request, timeout_s)
         except NotLeaderError:
             return self._partitions.get(GROUP).lease(request, timeout_s)
+
+    def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> MovingChanges:  # type: ignore[override]
+        """They end with the server, and outlast a disk that hangs."""
+        here = super().changes(request, beat_s=beat_s)
+        return MovingChanges(
+            here, request, lambda rest: RemoteBackend.changes(self._partitions.get(GROUP), rest), is_stall
+        )
 
     def _wish(self, table: TableInfo, node: int, numbers: Sequence[int]) -> None:
         try:

@@ -61,6 +61,33 @@ struct Engine {
   }
 };
 
+// With other voters, callers come back while the disk hangs, and what they wrote reaches it later.
+void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
+  PeerStreams streams(1, 1, 1 << 20, {});
+  Replicator replicator(9, 1, &streams, 0, segment, {nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }});
+  const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
+  Check(table.Fits(*Row(0)), "another schema");  // As in `Play`.
+  replicator.Lead(1, 0, 0, 3, 1 << 20);
+  replicator.Accept(true, 1'000'000);
+  std::thread syncer([&] { streams.syncs.Run(); });
+  while (!streams.syncs.Ask(&replicator)) std::this_thread::yield();
+  segment->Lock();
+  std::vector<std::jthread> writers;
+  for (int writer = 0; writer < kWriters; ++writer) {
+    writers.emplace_back([&] {
+      LocalWrite write;
+      Check(replicator.WriteHere(table, 1 << 20, kIndexMax, Row(1), &write) && write.state == LocalWrite::State::kLeft, "committed by nobody");
+    });
+  }
+  writers.clear();
+  streams.syncs.End();
+  segment->Unlock();
+  syncer.join();
+  Engine engine;
+  engine.Hear(&replicator);
+  Check(engine.persisted == kWriters && engine.left.size() == kWriters && !streams.syncs.Ask(&replicator), "a write was left to nobody");
+}
+
 // Returns entries that were written.
 std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>& segment) {
   std::atomic<int> news = 0;
@@ -607,6 +634,7 @@ int main() {
   PlayTogether(segment);
   PlayCalls(segment);
   PlayEnded(segment);
+  PlayHung(segment);
   const auto written = segment->TakeWritten();
   uint64_t at = 0;
   for (const WrittenFrame& frame : written) {

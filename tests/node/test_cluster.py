@@ -185,7 +185,7 @@ def test_a_node_that_was_away_past_the_purge_comes_back_by_a_snapshot(cluster: C
 def test_a_leader_whose_disk_hangs_steps_down_and_goes_on_when_it_is_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("marble.runtime.workers.QUICK_S", -1.0)
+    monkeypatch.setattr("marble.runtime.workers.QUICK_S", DEADLINE_S)  # Nothing has warned of it.
     cluster = Cluster(tmp_path)
     files = cluster.files[1] = HangingFiles(tmp_path / "1")
     for number in ENDPOINTS:

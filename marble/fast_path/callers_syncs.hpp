@@ -1,0 +1,56 @@
+// Syncs for callers in the node's process. With other voters they need not wait for this disk, and no deadline would get them out of one that hangs.
+//
+// Ownership: groups stay until `Run` has returned. Thread safety: all of it; one thread runs.
+// Invariant: what `Ask` has taken is synced, also after `End`.
+#pragma once
+
+#include <algorithm>
+#include <condition_variable>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+namespace marble {
+
+class GroupEnd;
+// Writes to the disk what these groups have for it, with one sync. It stands in group_turns.hpp.
+void SyncAll(const std::vector<GroupEnd*>& groups);
+
+class CallersSyncs {
+ public:
+  // False: no thread runs, and the caller is to sync by himself.
+  bool Ask(GroupEnd* group) {
+    {
+      const std::lock_guard lock(mutex_);
+      if (!runs_ || ends_) return false;
+      if (std::ranges::find(groups_, group) == groups_.end()) groups_.push_back(group);
+    }
+    asked_.notify_one();
+    return true;
+  }
+  void Run() {
+    std::unique_lock lock(mutex_);
+    runs_ = true;
+    while (true) {
+      asked_.wait(lock, [this] { return ends_ || !groups_.empty(); });
+      const auto groups = std::exchange(groups_, {});
+      if (groups.empty()) return;
+      lock.unlock();
+      SyncAll(groups);
+      lock.lock();
+    }
+  }
+  void End() {
+    const std::lock_guard lock(mutex_);
+    ends_ = true;
+    asked_.notify_one();
+  }
+
+ private:
+  std::mutex mutex_;
+  std::condition_variable asked_;
+  std::vector<GroupEnd*> groups_;
+  bool runs_ = false, ends_ = false;
+};
+
+}  // namespace marble
