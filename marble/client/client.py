@@ -121,6 +121,9 @@ T = TypeVar("T")
 OLD_TICKET: Final = "a ticket has", "a ticket for changes has an unknown key"
 """How an older marble begins to refuse who follows tables, or such with ranges of keys."""
 
+OLD_PATH: Final = "the descriptor must be"
+"""How it begins to refuse a count of what one replica has."""
+
 NEWER_KEYS: Final = {"partitions": "partitions", "home": "tables that lie together", "keep_before": "keep_before"}
 """Of a table's definition that an older marble refuses, and what they stand for."""
 
@@ -687,14 +690,18 @@ class RemoteBackend:
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         """See `marble.database.backend.CountingBackend`."""
-        if consistency != "linearizable":
-            return None
+        path = (table.name,) if consistency == "linearizable" else (table.name, GET, consistency)
 
         def ask(endpoint: str, left: float) -> int:
-            descriptor, options = fl.FlightDescriptor.for_path(table.name), call_options(left, definition=table.origin)
+            descriptor, options = fl.FlightDescriptor.for_path(*path), call_options(left, definition=table.origin)
             return int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
 
-        return self._call(ask)
+        try:
+            return self._call(ask, self._replicas(consistency))
+        except UsageError as error:
+            if str(error).startswith(OLD_PATH):
+                return None
+            raise
 
     def announce_moment(self, table: str, time_us: int) -> bool:
         """See `marble.database.backend.AnnouncedBackend`."""

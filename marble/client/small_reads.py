@@ -41,6 +41,9 @@ ELSEWHERE_S: Final = 0.2
 SEEK_AGAIN_S: Final = 3.0
 """For how long look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
 
+DEFINITIONS_FEW: Final = 8
+"""Who asks for no more is worth no stream. Transactions in partitions ask again and again, and may want nothing else of group 0."""
+
 LARGE_S: Final = 10.0
 """For how long it is believed that all rows of a table are too many for a call."""
 
@@ -102,6 +105,7 @@ class SmallReads:
         self._places: dict[tuple[int, str], _Place] = {}
         """By the id that a caller knows, which may be a former one, and the consistency."""
         self._sought_in_vain = -math.inf
+        self._definitions = 0
 
     def get_row(
         self, table: TableInfo, key: tuple[object, ...], consistency: str
@@ -185,7 +189,9 @@ class SmallReads:
 
     def _definition(self, name: str) -> bytes | None:
         self._check_open()
-        calls = None if is_telling() else self._to_leader(None)  # This alone is worth no stream.
+        self._definitions += 1
+        seeks = self._definitions > DEFINITIONS_FEW and time.monotonic() >= self._sought_in_vain + WITHOUT_S
+        calls = None if is_telling() else self._to_leader(self._brief_s if seeks else None)
         return None if calls is None else calls.definition(self._group, name.encode(), False, self._patience_s())
 
     def _patience_s(self) -> float:

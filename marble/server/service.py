@@ -46,6 +46,7 @@ from marble.errors import (
 )
 from marble.lsm.view import TableView
 from marble.model.batches import Batches
+from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_reads import read_settled
 from marble.node.latency import CallMetrics
@@ -384,11 +385,12 @@ class TablesService:
         """Schema, rows and ticket of a table."""
         if _is_command(descriptor):
             return self._flight_sql(context).get_flight_info(context, descriptor)
-        name, _, _ = _path(descriptor, ())
+        name, _, rest = _path(descriptor, (wire.GET,))
         demand(context, Access.READ, name)
-        view = self._view(name, "linearizable")
-        self._backend.check_meant(view.info, self._await_table(context))
-        return self._info(view)
+        meant, (consistency, at_index) = self._await_table(context), _moment(rest)
+        view = self._view(name, consistency, at_index)
+        self._backend.check_meant(view.info, meant)
+        return self._info(view, ScanRequest(consistency=consistency, at_index=at_index))
 
     @_answering
     def get_schema(self, context: Any, descriptor: flight.FlightDescriptor) -> flight.SchemaResult:
@@ -401,11 +403,11 @@ class TablesService:
 
     def _listed(self, table: TableInfo) -> flight.FlightInfo:
         if table.partitioning is None:
-            return self._info(self._machine.read(table.id))
+            return self._info(self._machine.read(table.id), ScanRequest())
         # Where its rows are is known from its partitions.
         return flight.FlightInfo(table.schema, flight.FlightDescriptor.for_path(table.name), [], -1, -1)
 
-    def _info(self, view: TableView) -> flight.FlightInfo:
+    def _info(self, view: TableView, request: ScanRequest) -> flight.FlightInfo:
         known = self._node.endpoints
         mine = known.get(self._node.options.node_id)
         # Every node can answer; this one is named first, as the client has found it already.
@@ -414,7 +416,7 @@ class TablesService:
         scheme = "grpc+tls" if self._credentials().tls else "grpc+tcp"
         # Not by host and port: Flight would leave out the brackets of an IPv6 address.
         locations = [flight.Location(f"{scheme}://{address}") for address in addresses]
-        endpoint = flight.FlightEndpoint(encode_ticket(view.info.name), locations)
+        endpoint = flight.FlightEndpoint(encode_ticket(view.info.name, request), locations)
         descriptor = flight.FlightDescriptor.for_path(view.info.name)
         return flight.FlightInfo(view.info.schema, descriptor, [endpoint], view.row_count, -1)
 

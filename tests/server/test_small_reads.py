@@ -297,6 +297,30 @@ def test_a_transaction_asks_for_a_name_once_unless_it_changes_the_table(monkeypa
         assert table.scan().to_table()["more"].to_pylist() == [None, None, 1]
 
 
+@pytest.mark.parametrize("ask", [lambda db, _: db.tables(), marble.Database.table], ids=["all", "one"])
+def test_who_asks_group_0_for_nothing_but_names_comes_to_small_calls(
+    shared: Cluster, table: str, ask: Callable[[marble.Database, str], object]
+) -> None:
+    """As transactions do that are all in partitions."""
+    with connect(shared) as db:
+        assert table in repr(by_call(lambda: ask(db, table)))
+
+
+def test_a_local_count_fetches_no_rows_and_asks_no_leader(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster()
+    node = cluster.follower()
+    with marble.connect(f"grpc://{cluster.config.endpoints[node]}") as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        table.write(rows(0, 100))
+        assert cluster.servers[node].database.table("t").count_rows() == 100
+        for other in {1, 2, 3} - {node}:
+            cluster.stop_node(other)
+        monkeypatch.delattr(RemoteBackend, "scan")
+        assert table.count_rows(consistency="local") == 100
+
+
 def test_transactions_of_tasks_neither_fetch_nor_open_all_tables(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
