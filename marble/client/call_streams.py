@@ -14,6 +14,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import pyarrow.flight as fl
@@ -24,6 +25,7 @@ from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
 from marble.runtime.uninterrupted import acquired, between
+from marble.transport.link.detours import until_direct
 from marble.transport.stream._calls import CallStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
@@ -100,8 +102,10 @@ class CallStreams:
         if are_greenlets():
             return None, WITHOUT_S
         try:
-            descriptor = fl.FlightDescriptor.for_path(*CALLS)
-            writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(None))
+            begin = partial(
+                self._client(endpoint).do_exchange, fl.FlightDescriptor.for_path(*CALLS), call_options(None)
+            )
+            writer, reader = begin()
         except (MarbleError, *STREAM_ERRORS) as error:
             _log.debug("%s cannot be reached for a stream: %s", endpoint, from_flight_error(error))
             return None, AGAIN_S
@@ -116,7 +120,8 @@ class CallStreams:
             return None, AGAIN_S if isinstance(told, UnavailableError | OutcomeUnknownError) else WITHOUT_S
         try:
             stream = CallStream(writer, reader)
-            thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
+            way = until_direct(endpoint, lambda: _end(*begin()), stream.cancel)
+            thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, way, writer, reader))
             thread.start()
             with self._lock:
                 self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
@@ -162,12 +167,18 @@ def _cancel(places: dict[str, _Place]) -> None:
             place.stream.cancel()
 
 
-def _hear(stream: CallStream, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> None:
+def _hear(
+    stream: CallStream,
+    way: contextlib.AbstractContextManager[None],
+    writer: fl.FlightStreamWriter,
+    reader: fl.FlightStreamReader,
+) -> None:
     """Hear answers until the end. pyarrow ends the whole exchange when its writer is collected, so it is held here."""
     tells_outcomes()
     try:
-        while stream.hear():
-            pass
+        with way:
+            while stream.hear():
+                pass
     except Exception:
         _log.exception("a stream that many share failed, and another one begins")
         stream.end()

@@ -3,6 +3,7 @@
 Rule 1: a node that is slow is waited for; one that does not even say that it is there is not. A process that was stopped, or hangs, takes
 what it is sent and answers nothing, which no deadline of a call that may take its time notices soon.
 Rule 2: writes wait for who leads. One that does no longer passes them on, perhaps to somebody who is gone: who leads is looked up anew.
+Rule 3: a stream may be lost without a word while its node is there, as behind a firewall: none stays silent for ever.
 
 One thread ("marble-client-watch") looks after all clients of a process, and their partitions, from the first `start` until the last has
 been closed or collected. It waits for nobody: nodes are asked by a thread that ends with the answers ("marble-client-probe").
@@ -31,7 +32,7 @@ from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
 from marble.transport.link.pool import GroupClients
 from marble.transport.stream._calls import CallStream
-from marble.transport.stream.limits import PROBE_AFTER_S
+from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
 from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.errors import is_refusal
 
@@ -153,6 +154,9 @@ class StreamWatchdog:
         for reader, wait in waits.items():
             if wait.deadline <= now:
                 reader.cancel()
+        for _, calls in self._silent():
+            if calls.silent_s >= SILENCE_MAX_S:
+                calls.cancel()
         puts = self._puts()
         for put in puts if self._is_forsaken() else ():
             put.rest()

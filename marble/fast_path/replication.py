@@ -29,9 +29,9 @@ from marble.fast_path._replicator import PeerStreams, Replicator
 from marble.logstore.log import Log
 from marble.model.machine import Result
 from marble.runtime.metrics import Metrics
-from marble.runtime.threads import alarm
 from marble.runtime.uninterrupted import undisturbed
 from marble.transport.link.carrier import FlightStream
+from marble.transport.link.detours import until_direct
 from marble.transport.link.handshake import BUNDLED, CONFIRMS, PACKED
 from marble.transport.wire.acks import Ack, encode_ack
 from marble.transport.wire.codec import Codec, Envelope
@@ -39,10 +39,6 @@ from marble.transport.wire.errors import STREAM_ERRORS
 
 RETRY_S: Final = 1.0
 """Between a stream to a peer that failed and the next attempt."""
-
-DETOUR_MIN_S: Final = 60.0
-DETOUR_MAX_S: Final = 3600.0
-"""After so long a stream begins anew that took gRPC because the peer's plain socket was not reached; doubling while that stays so."""
 
 TURN_S: Final = 1.0
 """How long the next message waits for the engine to take in the last one."""
@@ -68,7 +64,7 @@ class NearTransport(Protocol):
 
     codec: Codec
 
-    def way_to(self, peer: int) -> tuple[str, str]: ...
+    def reached_at(self, peer: int) -> list[str]: ...
 
     def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None: ...
 
@@ -133,7 +129,6 @@ class FastPathReplication:
         self._threads: dict[tuple[int, int], threading.Thread] = {}
         self._syncer: threading.Thread | None = None
         self._streams: dict[tuple[int, int], FlightStream] = {}
-        self._detours: dict[tuple[int, int], float] = {}
         self._stopped = False
         self._peer_streams = (
             None
@@ -308,25 +303,25 @@ class FastPathReplication:
                     return
                 self._streams[peer, lane] = stream
             skills = bool(features & PACKED), bool(features & BUNDLED)
-            with self._until_next_try(peer, lane, stream):
+            with self._until_direct(peer, lane, stream):
                 self._peer_streams.read_answers(peer, lane, *stream.ends, *skills)
         finally:
             with self._lock:
                 self._streams.pop((peer, lane), None)
             stream.close()
 
-    def _until_next_try(self, peer: int, lane: int, stream: FlightStream) -> contextlib.AbstractContextManager[None]:
-        """Ends `stream` after a while if it is on a detour: it would stay there for as long as both nodes run."""
-        assert self._transport is not None
-        if "was not reached" not in self._transport.way_to(peer)[1]:
-            self._detours.pop((peer, lane), None)
-            return contextlib.nullcontext()
-        wait_s = self._detours.get((peer, lane), DETOUR_MIN_S)
+    def _until_direct(self, peer: int, lane: int, stream: FlightStream) -> contextlib.AbstractContextManager[None]:
+        transport = self._transport
+        assert transport is not None
+
+        def try_another() -> None:
+            if opened := transport.open_fast_path(peer):
+                opened[0].close()
 
         def end() -> None:
             with self._lock:
-                self._detours[peer, lane] = min(2 * wait_s, DETOUR_MAX_S)
                 self._dismissed.add((peer, lane))
             stream.cancel()
 
-        return alarm(f"marble-fast-path-{self._node}-{peer}-{lane}-detour", wait_s, end)
+        places = transport.reached_at(peer)
+        return until_direct(places[0], try_another, end) if places else contextlib.nullcontext()

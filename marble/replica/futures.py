@@ -264,7 +264,7 @@ class PendingFutures:
                 self._begin(read)
 
     def refuse_reads(self, after: int, why: str) -> None:
-        """End the reads that wait for an entry behind `after`, and those whose question has had no answer: it may wait for the disk, too."""
+        """End the reads that wait for an entry behind `after`, or for an answer: their question may wait for the disk, too."""
         for request, read in list(self._reads.items()):
             if read.index > after or (not read.index and read.ticks >= self._ask_again_ticks):
                 self._reads.pop(request).future.set_exception(UnavailableError(why))

@@ -11,10 +11,12 @@ from typing import Final
 
 from marble.client.call_streams import CallStreams
 from marble.client.client import ClientOptions, RemotePartition
-from marble.client.endpoints import Presence
+from marble.client.endpoints import EndpointTracker, Presence
+from marble.client.watchdog import StreamWatchdog
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP
+from marble.runtime.threads import Event
 from marble.server.node_client import NodeClient, Replicas
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
@@ -112,7 +114,15 @@ class PartitionClients:
         self._partitions: dict[int, NodePartition] | None = {}
         self._presence = Presence(endpoints)
         self._clients = ClientPool(credentials)
-        self._streams = CallStreams(GroupClients(self._clients, GROUP).get)
+        self._stopped = Event()
+        nodes, tracker = GroupClients(self._clients, GROUP), EndpointTracker((), presence=self._presence)
+        self._streams = CallStreams(nodes.get, self._watch)
+        self._watchdog = StreamWatchdog(tracker, nodes, self._stopped, tuple, None, self._streams.silent, lambda: False)
+        """Of the streams, which belong to no partition."""
+
+    def _watch(self) -> None:
+        with self._lock:
+            self._watchdog.start()
 
     def get(self, group: int) -> NodePartition:
         """A partition's group. Raises UnavailableError after `stop`."""
@@ -151,4 +161,6 @@ class PartitionClients:
         for partition in partitions.values():
             partition.stop(deadline)
         self._streams.close()
+        self._stopped.set()
+        self._watchdog.join()
         self._clients.close()

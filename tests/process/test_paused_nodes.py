@@ -1,4 +1,4 @@
-"""A client with a short `timeout_s` does not wait for a paused node as long as one with the usual would."""
+"""Nobody waits for a paused node beyond his `timeout_s`, or while others have what he wants."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,10 @@ from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
 
 import marble
+from marble.client.client import ClientOptions
 from marble.errors import UnavailableError
+from marble.server.serving import WorkerTables
+from marble.transport.security.files import PLAIN
 
 CONNECT_S = 2.0
 """What an attempt to connect may take otherwise."""
@@ -42,3 +46,32 @@ def test_a_look_up_ends_in_time(tmp_path: Path) -> None:
         finally:
             os.kill(node, signal.SIGCONT)
     assert min(took) < CONNECT_S
+
+
+def test_a_worker_that_only_follows_a_partition_goes_on_with_its_next_leader(tmp_path: Path) -> None:
+    """One for which no node is free."""
+    with limited(tmp_path, 3, "1000") as (nodes, url), marble.connect(url, timeout_s=DEADLINE_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=3)
+        config = marble.RaftClusterConfig(db.status()["cluster_id"], url.removeprefix("grpc://").split(","))
+        rows = [{"id": key, "value": b""} for key in range(30)]
+        with (
+            marble.Database(WorkerTables(config, ClientOptions(DEADLINE_S), lambda: PLAIN)) as worker,
+            ThreadPoolExecutor(1) as pool,
+            worker.table("t").changes() as changes,
+        ):
+
+            def follow() -> None:
+                count = 0
+                while count < len(rows):
+                    count += next(changes).num_rows
+
+            for _ in range(20):  # Until it waits by calls.
+                table.write(rows)
+                follow()
+            node = nodes.processes[wait_for(lambda: db.partitions("t")[0].leader)].pid
+            os.kill(node, signal.SIGSTOP)
+            try:
+                table.write(rows)
+                pool.submit(follow).result(DEADLINE_S)
+            finally:
+                os.kill(node, signal.SIGCONT)

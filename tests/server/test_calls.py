@@ -546,14 +546,14 @@ def test_a_change_has_zeros_in_the_fields_that_it_does_not_use() -> None:
 
     with Listening("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
         with contextlib.closing(CallStreams(lambda _: client)) as streams, pytest.raises(OutcomeUnknownError):
-            streams.at("node").change(9, 2, 3, 4, pa.py_buffer(bytes(64)), True, WAIT_S)
+            streams.at(f"127.0.0.1:{node.port}").change(9, 2, 3, 4, pa.py_buffer(bytes(64)), True, WAIT_S)
     assert heads == [CALL.pack(1, 3, 4, 2, 0, 9, 64, 1)]
 
 
 def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -> None:
     with Leaving("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
         with contextlib.closing(CallStreams(lambda _: client)) as streams:
-            stream = streams.at("node")
+            stream = streams.at(f"127.0.0.1:{node.port}")
             assert stream is not None
             asked = stream.get_async(CallTable(0, 1, pa.schema([SCHEMA.field("id")]), SCHEMA), (1,))
             assert asked is not None

@@ -153,21 +153,25 @@ def test_what_was_answered_is_in_a_checkpoint(shared: Cluster, db: Database, tab
             assert copy.table(table).count_rows() == 20 * (number + 1)
 
 
-def test_streams_between_nodes_that_took_a_detour_try_again_and_no_write_notices(
+def test_streams_on_a_detour_stay_until_there_is_another_way_and_no_write_notices(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ways = [("grpc", "its port 1, for plain sockets, was not reached when the stream began: a firewall?")]
-    monkeypatch.setattr("marble.fast_path.replication.DETOUR_MIN_S", 0.1)
-    monkeypatch.setattr("marble.transport.port.flight.FlightTransport.way_to", lambda *_: ways[0])
+    closed, tries = True, []
+    monkeypatch.setattr("marble.transport.link.detours.TRY_MIN_S", 0.1)
+    monkeypatch.setattr("marble.transport.link.detours.TRY_MAX_S", 0.1)
+    monkeypatch.setattr("marble.transport.link.detours.is_detour", lambda endpoint: tries.append(endpoint) or closed)
     cluster = make_cluster()
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
         table = db.create_table("t", SCHEMA, ["id"])
-        detours = [server._started("a test").node.fast_path._detours for server in cluster.servers.values()]
+        follower = cluster.config.endpoints[cluster.follower()]
+        idle = db._backend._call_streams.at(follower)
         with Writer(table) as writer:
-            eventually(lambda: max([0, *detours[cluster.leader() - 1].values()]) >= 0.8, "three tries")
+            eventually(lambda: tries.count(follower) >= 20, "some tries of each stream")
             writer.wait_for_more()
-            ways[0] = "tcp", ""
-            eventually(lambda: not detours[cluster.leader() - 1], "streams that stay")
+            assert not idle.ended
+            of_nodes = cluster.servers[cluster.leader()].backend.node.fast_path._streams
+            slow, closed = set(of_nodes.copy().values()), False
+            eventually(lambda: idle.ended and slow.isdisjoint(of_nodes.copy().values()), "other streams")
             writer.wait_for_more()
         assert table.count_rows() == writer.written
         cluster.await_fast_path(lambda: table.write(rows(0)))

@@ -19,7 +19,7 @@ FIRST_ATTEMPT_S: Final = 2.0
 passed that on to a node that is gone."""
 
 SILENCE_MAX_S: Final = 8.0
-"""A stream with a session that owes answers and gives none for so long is given up, and its writes go to whoever leads then."""
+"""A stream that owes answers and gives none for so long is given up, and what it had goes to whoever leads then."""
 
 LATE_MAX_S: Final = 2.0
 """So long after its deadline at most a write ends whose stream is busy with connecting to somebody who is not there."""

@@ -1,0 +1,70 @@
+"""A firewall that begins to drop plain sockets while they are in use, and ends again: it costs nothing but speed, and that for a while."""
+
+from __future__ import annotations
+
+import faulthandler
+import subprocess
+import sys
+from pathlib import Path
+
+from machine import machine_lacks
+from process.netns import NamespacesForbidden, network
+from server.cluster import SCHEMA, Cluster, Writer, eventually, rows
+
+import marble
+from marble.config import TransportConfig, parse_endpoint
+from marble.transport.link import detours
+
+DEADLINE_S = 120.0
+
+
+def test_changes_go_on_over_flight_and_streams_come_back(tmp_path: Path) -> None:
+    try:
+        with network(["one"]) as net:
+            program = ["env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-P", __file__, str(tmp_path)]
+            ended = subprocess.run(
+                net.hosts["one"].command(*program), capture_output=True, text=True, timeout=2 * DEADLINE_S
+            )
+    except NamespacesForbidden as error:
+        machine_lacks(error)
+    assert ended.returncode == 0, ended.stderr[-5000:]
+
+
+def play(cluster: Cluster) -> None:
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    ports = ", ".join(str(parse_endpoint(each)[1]) for each in cluster.config.endpoints.values())
+    rule = f"type filter hook input priority 0; tcp dport != {{{ports}}} tcp sport != {{{ports}}} drop;"
+    with marble.connect(url, timeout_s=60) as db, marble.connect(url, timeout_s=60) as listener:
+        table = db.create_table("t", SCHEMA, ["id"])
+        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+        with listener.table("t").changes() as changes:
+            subprocess.run(["nft", f"table inet wall {{ chain in {{ {rule} }}; }}"], check=True)
+            table.write(rows(1, 2))
+            assert next(changes)["id"].to_pylist() == [1]
+
+        def streams() -> set[object]:
+            """Those to the leader, and of its fast path."""
+            leader = cluster.leader()
+            of_nodes = cluster.servers[leader].backend.node.fast_path._streams.copy()
+            return {db._backend._call_streams.at(cluster.config.endpoints[leader]), *of_nodes.values()} - {None}
+
+        with Writer(table) as writer:
+            writer.wait_for_more()
+            # A read finds out about the streams of questions, which are idle.
+            slow = eventually(lambda: table.get(0) and len(found := streams()) == 5 and found, "streams over gRPC", 60)
+            subprocess.run(["nft", "delete table inet wall"], check=True)
+            eventually(lambda: table.get(0) and not streams() & slow, "other streams", 90)
+            writer.wait_for_more()
+        assert table.count_rows() == writer.written
+        assert not detours.is_detour(cluster.config.endpoints[cluster.leader()])
+        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+
+
+if __name__ == "__main__":
+    faulthandler.dump_traceback_later(1.5 * DEADLINE_S, exit=True)
+    detours.TRY_MIN_S = detours.TRY_MAX_S = 1.0
+    three = Cluster(Path(sys.argv[1]), transport=TransportConfig(sockets="tcp"))
+    try:
+        play(three)
+    finally:
+        three.stop()
