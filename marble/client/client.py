@@ -566,15 +566,14 @@ class RemoteBackend:
         """The index of an entry that takes effect once, and what it gave."""
         name = ACTIONS_OF[kind]
         # Others would wait for what is long, and if a proxy on the way refuses it, only an action of its own says so.
-        long = body.size >= LONG_BYTES
-
+        small = body.size < LONG_BYTES and not tried and not is_telling()
         last: Stamp | None = None
 
         def send(client: fl.FlightClient, stamp: Stamp, left_s: float) -> tuple[int, int]:
             nonlocal last
             first, last = stamp is not last, stamp
             leader = self._tracker.leader
-            calls = None if leader is None or long or tried or is_telling() else self._call_streams.at(leader)
+            calls = None if leader is None or not small else self._call_streams.at(leader)
             if calls is not None:
                 done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, first, left_s)
                 if done is not None:
@@ -583,7 +582,10 @@ class RemoteBackend:
                 answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
             return int(answer["index"]), int(answer["value"])
 
-        done = self._leader_client.send(name, send, timeout_s, body.size, tried)
+        # Who leads no more refuses a small call sooner than he would answer whether he does.
+        leader = self._tracker.leader
+        likely = self._client(leader) if small and leader and self._call_streams.at(leader, connected=True) else None
+        done = self._leader_client.send(name, send, timeout_s, body.size, tried, likely)
         leader = self._tracker.leader
         if leader is not None:
             self._tracker.answered(leader)

@@ -154,11 +154,12 @@ class LeaderClient:
         timeout_s: float | None = None,
         nbytes: int = 0,
         tried: Tried | None = None,
+        likely: fl.FlightClient | None = None,
     ) -> T:
         """What `send` answers, which asks the leader, under a stamp and within so many seconds, for what changes something.
 
         It takes effect once, however often it has to be sent. `timeout_s`: how long this one may take, if not as long as any. `nbytes`:
-        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`.
+        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`. `likely`: gets the first attempt unasked.
 
         Raises
         ------
@@ -180,7 +181,7 @@ class LeaderClient:
         while True:
             client = None
             try:
-                client = self._locate(deadline, failed)
+                client = self._locate(deadline, failed) if failed or likely is None else likely
                 stamp = stamp or self._next_stamp(client, deadline, attempt_s)
                 return send(client, stamp, min(_left(deadline), attempt_s))
             except SessionExpiredError as error:

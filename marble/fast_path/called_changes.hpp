@@ -32,7 +32,7 @@ class CalledChanges {
   // The group whose log has taken `call`; null: others are to look at it.
   Replicator* Take(const Call& call, const std::shared_ptr<Buffer>& payload) {
     const auto kind = static_cast<uint8_t>(call.kind);
-    if (call.session == 0 || call.sequence == 0 || payload->size() % kPayloadAlignment != 0) return nullptr;
+    if (kind != call.kind || call.session == 0 || call.sequence == 0 || payload->size() % kPayloadAlignment != 0) return nullptr;
     std::vector<ChangePart> parts;
     if (kind == kLease) {
       parts.push_back({kLease, kLeases, nullptr});

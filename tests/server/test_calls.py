@@ -6,6 +6,7 @@ import contextlib
 import datetime
 import decimal
 import gc
+import itertools
 import struct
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from marble.node.node import Node
 from marble.runtime.deadlines import within
 from marble.transport.stream._calls import CallTable
 from marble.transport.wire.tables import CALLS
+from marble.types import EntryKind
 
 CALL, ANSWER = struct.Struct("<QQQIIIIQ16x"), struct.Struct("<QQIIq")
 
@@ -521,6 +523,36 @@ def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table:
             gc.set_threshold(*thresholds)
             gc.callbacks.remove(end_in_time)
         assert asked is None or asked.result(WAIT_S) in (None, False)
+
+
+def test_a_transaction_after_a_pause_asks_nobody_who_leads_and_finds_the_next_one(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, keys, asked, ask = make_cluster(), itertools.count(), [], RemoteBackend._ask_who_leads
+    monkeypatch.setattr("marble.client.endpoints.FRESH_S", 0.0)
+    monkeypatch.setattr(RemoteBackend, "_ask_who_leads", lambda *args: asked.append(args) or ask(*args))
+    with connect(cluster) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+
+        def asks_nobody() -> bool:
+            asked.clear()
+            table.write({"id": next(keys), "name": ""}, if_absent=True)
+            return not asked
+
+        eventually(asks_nobody, "a transaction that is one call")
+        cluster.servers[cluster.leader()].transfer_leadership(cluster.follower())
+        eventually(asks_nobody, "the same with the next leader")
+        assert table.count_rows() == next(keys)
+
+
+@pytest.mark.parametrize("kind", [200, 256 + EntryKind.LEASE, 2**31])
+def test_a_call_of_an_unknown_kind_is_told_so(shared: Cluster, kind: int, caplog: pytest.LogCaptureFixture) -> None:
+    writer, reader = shared.client(shared.leader()).do_exchange(fl.FlightDescriptor.for_path(*CALLS))
+    with writer:
+        reader.read_chunk()
+        writer.write_metadata(CALL.pack(1, 3, 4, 0, 0, kind, 64, 1) + bytes(64))
+        assert b"there is no call of kind %d" % kind in reader.read_chunk().app_metadata.to_pybytes()
+    assert "Traceback" not in caplog.text
 
 
 class Leaving(fl.FlightServerBase):

@@ -91,6 +91,22 @@ def connect(node: Node) -> socket.socket:
     return made
 
 
+def test_headers_are_limited_as_those_of_grpc(node: Node) -> None:
+    endpoint = f"127.0.0.1:{node.port}"
+    assert echo(endpoint, b"1") == b"1"
+    with PLAIN.client(endpoint) as client:
+
+        def call() -> None:
+            options = fl.FlightCallOptions(headers=[(b"a", b"")] * 1000)
+            writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""), options)
+            with writer:
+                writer.write_metadata(b"2")
+                reader.read_chunk()
+
+        with pytest.raises(fl.FlightError, match="headers of more than 16 KiB"):
+            call()
+
+
 def test_a_node_that_was_started_anew_is_found_again(node: Node) -> None:
     endpoint = f"127.0.0.1:{node.port}"
     assert echo(endpoint, b"1") == b"1"

@@ -204,7 +204,7 @@ class SocketServer {
 
  private:
   static constexpr int kGreetMs = 5000, kDrainMs = 5000, kStrangersMax = 256, kBacklog = 1024;
-  static constexpr int64_t kHeadersMax = 4 << 20, kNameMax = 256;  // a ticket of Flight's may have 2 MiB
+  static constexpr int64_t kWordsMax = 4 << 20, kNameMax = 256;  // a ticket of Flight's may have 2 MiB
 
   // Shared with the threads, which may take a moment longer than their calls.
   struct State {
@@ -331,6 +331,7 @@ class SocketServer {
     MessageLink* const link = lifted == nullptr ? socket.get() : lifted.get();
     socket->ReadUntil(SocketReader::kNever);
     link->LimitWrites(state.limits.slow_reader_ms);
+    if (!HasFewHeaders(words)) return End(link, Misuse("headers of more than 16 KiB"));
     SocketContext context(link, peer, state.tickets.IdentityOf(name), words);
     const bool gets = words[0] == SocketCall::kGet;
     arrow::Status status = context.Begin(state.factories, gets ? fl::FlightMethod::DoGet : fl::FlightMethod::DoExchange);
@@ -342,7 +343,17 @@ class SocketServer {
     }
     context.End(status);
     if (link->unread()) ++*state.limits.slow_readers;
+    End(link, status);
+  }
+  static void End(MessageLink* link, const arrow::Status& status) {
     if (link->Send(MessageLink::kEnd, EncodeEnding(status))) link->Finish(std::chrono::milliseconds(kDrainMs));
+  }
+  // As gRPC counts them (RFC 7541, 4.1): they become objects of Python's before anybody has looked at a token.
+  static bool HasFewHeaders(const Texts& words) {
+    constexpr size_t kBytesMax = 16 << 10, kBytesEach = 32;
+    size_t bytes = 0;
+    for (size_t i = 2; i + 1 < words.size(); i += 2) bytes += words[i].size() + words[i + 1].size() + kBytesEach;
+    return bytes <= kBytesMax;
   }
   static bool Greet(State& state, const std::shared_ptr<MessageSocket>& socket, std::string* name, Texts* words, std::unique_ptr<MessageLink>* lifted) {
     socket->ReadUntil(SocketReader::Clock::now() + std::chrono::milliseconds(kGreetMs));
@@ -355,7 +366,7 @@ class SocketServer {
       if (key.empty() || !socket->Send(MessageSocket::kWords, key)) return false;
     }
     for (bool asked = false;; asked = true) {
-      if (!socket->Hear(&said, kHeadersMax)) return false;
+      if (!socket->Hear(&said, kWordsMax)) return false;
       *words = Split(said);
       if (asked || state.lift.take == nullptr || words->empty() || words->front() != SocketOffer::kUcx) break;
       *lifted = state.lift.take(socket, *words);
