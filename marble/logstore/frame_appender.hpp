@@ -1,7 +1,7 @@
 // Appends frames of entries to the last segment of a log, without Python's lock.
 //
 // The Python half of the log (marble/logstore/log.py) writes there, too: whoever writes holds the lock, and leaves behind where the
-// segment ends. What is written here is told by `TakeWritten`, in order.
+// segment ends. Entries that are written here are told by `TakeWritten`, in order.
 // Invariants: those of marble/logstore/log.py and preallocation.py. Each `Write` is one frame, synced before it returns; those that come
 // while another one is at the disk go there together.
 #pragma once
@@ -89,6 +89,13 @@ class FrameAppender {
     for (Asked& each : mine) outcomes.push_back(std::move(each.outcome));
     return outcomes;
   }
+  // The same of hard states. False: they need another segment.
+  Result<bool> WriteStates(std::vector<StateRow> states) {
+    const std::vector<EntryRun> none;
+    Asked mine{&none, true, std::move(states)};
+    Write({&mine, 1});
+    return mine.outcome.Map([](Outcome outcome) { return outcome == Outcome::kWritten; });
+  }
 
   std::vector<WrittenFrame> TakeWritten() {
     const std::lock_guard lock(mutex_);
@@ -125,6 +132,7 @@ class FrameAppender {
   struct Asked {
     const std::vector<EntryRun>* runs;
     bool waits;
+    std::vector<StateRow> states{};
     Result<Outcome> outcome = Outcome::kFull;  // Belongs to the thread that writes until `done`.
     bool done = false;                         // Set under the mutex, after the sync: who waits can wake earlier.
   };
@@ -190,7 +198,7 @@ class FrameAppender {
     uint64_t at = end_.end, chain = end_.chain;
     for (Asked* asked : together) {
       std::vector<RowRange> ranges;
-      int64_t estimate = 2048;
+      int64_t estimate = 2048 + 64 * std::ssize(asked->states);
       for (const EntryRun& run : *asked->runs) {
         ranges.push_back({run.rows, 0, run.rows->num_rows()});
         estimate += run.bytes + 64 * run.rows->num_rows();
@@ -204,13 +212,12 @@ class FrameAppender {
       seal.position = at;
       seal.synced = end_.end;
       seal.chain = chain;
-      const EntryRun& run = asked->runs->front();
-      const uint32_t group = run.rows->column_data(0)->GetValues<uint32_t>(1)[0];
-      WrittenFrame frame{group, run.first, asked->runs->back().end, end_.segment, at, 0, nullptr};
-      ARROW_RETURN_NOT_OK(EncodeFrame({}, ranges, &seal, &frame.bytes, nullptr));
-      frames.push_back(frame.bytes);
-      frame.length = seal.length;
-      written.push_back(std::move(frame));
+      ARROW_RETURN_NOT_OK(EncodeFrame(asked->states, ranges, &seal, &frames.emplace_back(), nullptr));
+      if (!ranges.empty()) {
+        const EntryRun& run = asked->runs->front();
+        const uint32_t group = run.rows->column_data(0)->GetValues<uint32_t>(1)[0];
+        written.push_back({group, run.first, asked->runs->back().end, end_.segment, at, seal.length, frames.back()});
+      }
       done.push_back(asked);
       at += seal.length;
       chain = seal.checksum;

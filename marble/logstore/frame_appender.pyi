@@ -1,9 +1,12 @@
 """Where a log's last segment ends, shared by two writers. Ownership and thread safety: head of ``frame_appender.hpp``."""
 
+from collections.abc import Mapping
 from types import TracebackType
 from typing import Self, final
 
 import pyarrow as pa
+
+from marble.types import HardState
 
 def rows_of(frame: pa.Buffer) -> pa.RecordBatch:
     """The entries in the bytes of a frame that `FrameAppender.take_written` gave."""
@@ -30,6 +33,12 @@ class FrameAppender:
 
     def take_written(self) -> list[tuple[int, int, int, int, int, int, pa.Buffer]]:
         """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
+
+    def look(self) -> tuple[list[tuple[int, int, int, int, int, int, pa.Buffer]], tuple[int, int, int]]:
+        """What `take_written` and `end` give between two writes, for who has not entered it."""
+
+    def write_states(self, states: Mapping[int, HardState]) -> bool:
+        """Make those of these groups durable, together with entries that wait. False: the segment is full, or there is a `failure`."""
 
     def wait_for_written(self, seconds: float) -> None:
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""

@@ -5,7 +5,7 @@ Ownership: the descriptor is the log's; it stays open while anybody writes.
 Thread safety: all of it; see the header.
 """
 cimport cython
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
@@ -14,7 +14,7 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch
 
-from marble._core.arrow_face cimport import_pyarrow, raise_status, unwrap_buffer, wrap_batch, wrap_buffer
+from marble._core.arrow_face cimport CResult, import_pyarrow, raise_status, unwrap_buffer, wrap_batch, wrap_buffer
 
 
 cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
@@ -29,6 +29,13 @@ cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
         int descriptor
         uint64_t segment, end, chain, file_end, first_frame
 
+    cdef struct StateRow:
+        uint32_t group
+        uint8_t kind
+        uint64_t index, term, session, sequence
+
+    const uint8_t kHardState
+
     cdef cppclass CWriter "marble::FrameAppender":
         CWriter(uint64_t segment_bytes_max)
         void Lock()
@@ -36,6 +43,7 @@ cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
         void Unlock()
         CSegmentEnd end()
         void set_end(const CSegmentEnd& end)
+        CResult[cbool] WriteStates(vector[StateRow] states)
         vector[CWrittenFrame] TakeWritten()
         void WaitForWritten(double seconds)
         string failure()
@@ -49,6 +57,10 @@ import_pyarrow()
 
 cdef CWriter* writer_of(FrameAppender self) noexcept nogil:
     return <CWriter*>self.core.get()
+
+
+cdef list listed(vector[CWrittenFrame] frames):
+    return [(frame.group, frame.first, frame.end, frame.segment, frame.offset, frame.length, wrap_buffer(frame.bytes)) for frame in frames]
 
 
 def rows_of(frame):
@@ -89,8 +101,26 @@ cdef class FrameAppender:
 
     def take_written(self):
         """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
-        cdef vector[CWrittenFrame] frames = writer_of(self).TakeWritten()
-        return [(frame.group, frame.first, frame.end, frame.segment, frame.offset, frame.length, wrap_buffer(frame.bytes)) for frame in frames]
+        return listed(writer_of(self).TakeWritten())
+
+    def look(self):
+        cdef CWriter* writer = writer_of(self)
+        cdef vector[CWrittenFrame] frames
+        cdef CSegmentEnd end
+        with nogil:
+            writer.Lock()
+            frames, end = writer.TakeWritten(), writer.end()
+            writer.Unlock()
+        return listed(frames), (end.end, end.chain, end.file_end)
+
+    def write_states(self, states):
+        cdef vector[StateRow] rows
+        cdef CResult[cbool] written
+        for group, state in states.items():
+            rows.push_back(StateRow(group, kHardState, state.commit, state.term, state.vote, 0))
+        with nogil:
+            written = writer_of(self).WriteStates(rows)
+        return written.status().ok() and written.ValueOrDie()
 
     def wait_for_written(self, double seconds):
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""

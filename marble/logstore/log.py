@@ -355,6 +355,35 @@ class Log:
                 self._failure = "entries that were on their way to the disk did not arrive"
             self.appender.wait_for_written(deadline - time.monotonic())
 
+    def sync_commits(self) -> None:
+        """As `sync`. If nothing but commit indexes waits, `appender` goes on meanwhile: each step here may wait for Python's lock."""
+        with self._sync_lock:
+            synced = self._sync_commits()
+        if not synced:
+            self.sync()
+
+    def _sync_commits(self) -> bool:
+        with self._lock:
+            self._check_writable()
+            states = dict(self._states)
+            others = self._appended.late or self._starts or self._queue or any(map(self._has_new_vote, states))
+            if others or self._writer.place is None:
+                return False
+            self._appended.settle_older()
+        if states and not self.appender.write_states(states):
+            return False
+        frames, end = self.appender.look()
+        if frames or states:
+            self._take_in(frames, end)
+        with self._lock:
+            Work(states, [], [], {}).note_durable(self._extents, self._writer.tail.segment)
+            self._states = {group: state for group, state in self._states.items() if state != states.get(group)}
+        return not self.appender.failure
+
+    def _has_new_vote(self, group: int) -> bool:
+        state, durable = self._states[group], self._extents[group].on_disk.hard_state
+        return (state.term, state.vote) != (durable.term, durable.vote)
+
     def _sync(self) -> bool:
         """As `sync`; False if something must be written before by others."""
         with self._sync_lock:
@@ -429,14 +458,14 @@ class Log:
             if failure := self.appender.failure:
                 self._failure = self._failure or failure
             if frames:
-                self._take_in(frames)
+                self._take_in(frames, self.appender.end())
             yield
             self._hand_on()
 
-    def _take_in(self, frames: list[AppendedFrame]) -> None:
+    def _take_in(self, frames: list[AppendedFrame], end: tuple[int, int, int]) -> None:
         nbytes = sum(length for _, _, _, _, _, length, _ in frames)
         self.room.wrote(nbytes)
-        tail = self._writer.moved(*self.appender.end())
+        tail = self._writer.moved(*end)
         with self._lock:
             self._appended.hold(frames, nbytes)
             self._writer.tail = tail

@@ -96,7 +96,7 @@ class SyncJob:
         """Raises InvariantError if the disk fails: the node must then stop."""
         sync(self._log, self.writes)
         if self._all:
-            self._log.sync()
+            self._log.sync_commits()
         if self._purge:
             self._log.purge()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -117,6 +118,57 @@ def test_two_writers_share_a_log_that_is_found_whole(tmp_path: Path, seed: int) 
     assert numbers(again, 0, 1, last + 1) == list(range(1, last + 1))
     assert again.report.lost_durable_bytes == 0
     again.close()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_commit_indexes_are_durable_among_entries_that_go_on(tmp_path: Path, seed: int) -> None:
+    rng, log = random.Random(seed), open_log(tmp_path, 24 * 1024)
+    alone, beside, term = Alone(log), Alone(log, 1), 1
+
+    def write_beside(first: int) -> None:
+        for number in range(first, first + 3):
+            beside.write(command(number))
+
+    with ThreadPoolExecutor(1) as pool:
+        for last in range(1, 40):
+            writing = pool.submit(write_beside, 3 * last - 2)
+            alone.write(command(last, 64 * rng.randrange(1, 20)))
+            term += rng.random() < 0.1
+            state = HardState(term, 1, alone.tell_log())
+            log.append(0, state, None)
+            if rng.random() < 0.1:
+                log.start_after(0, last, 1)
+            log.sync_commits()
+            writing.result(WAIT_S)
+            if rng.random() < 0.2:
+                log.roll()
+            found = Log.open(SystemFiles(tmp_path), writable=False)
+            assert (found.groups[0].hard_state, found.first_index(0), found.last_index(0)) == (
+                state,
+                log.first_index(0),
+                last,
+            )
+            assert numbers(found, 1, 1, 3 * last + 1) == list(range(1, 3 * last + 1))
+    log.close()
+
+
+def test_entries_do_not_wait_for_python_to_note_a_commit_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = open_log(tmp_path)
+    alone = Alone(log)
+    log.append(0, HardState(1, 1, 0), None)
+    log.sync()
+    alone.write(command(1))
+    log.append(0, HardState(1, 1, alone.tell_log()), None)
+
+    def meanwhile(*_: object) -> None:
+        pool.submit(alone.write, command(2)).result(WAIT_S)
+        log.append(0, HardState(1, 1, alone.tell_log()), None)
+
+    with ThreadPoolExecutor(1) as pool, monkeypatch.context() as patch:
+        patch.setattr(SystemFiles, "overwrite", meanwhile)
+        log.sync_commits()
+    log.close()
+    assert Log.open(SystemFiles(tmp_path), writable=False).groups[0].hard_state == HardState(1, 1, 2)
 
 
 def test_frames_of_groups_that_take_turns_settle_by_themselves(tmp_path: Path) -> None:
