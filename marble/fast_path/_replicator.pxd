@@ -13,6 +13,7 @@ from marble._core.arrow_face cimport CResult
 from marble._core.entry_batch cimport ProposalData
 from marble._core.plain_table cimport CPlainTable
 from marble.logstore.frame_appender cimport CFrameAppender, FrameAppender
+from marble.runtime.actions cimport Reminder
 
 
 cdef extern from "replicator.hpp" nogil:
@@ -140,7 +141,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         vector[uint64_t] Unapplied(uint64_t first, uint64_t last)
         vector[uint64_t] TakeCertain(uint64_t first, uint64_t last)
         void Applied(const vector[COutcome]& outcomes)
-        void Send()
+        cbool SendOwn()
         cbool Sync()
         void Accept(cbool accepts, uint64_t time_us)
         void Rest(cbool asleep)
@@ -163,3 +164,4 @@ cdef class Replicator:
     cdef readonly object owner
     cdef FrameAppender segment
     cdef PeerStreams streams
+    cdef Reminder reminder

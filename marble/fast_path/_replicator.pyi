@@ -55,7 +55,7 @@ class PeerStreams:
         """End the streams on which one write has lasted since this was last called. For one thread."""
 
     def sync_for_callers(self) -> None:
-        """Sync what `Replicator.write` writes in groups with other voters, until `end_syncs`."""
+        """Sync what `Replicator.write` and `Replicator.send` leave in groups with other voters, until `end_syncs`."""
 
     def end_syncs(self) -> None: ...
 
@@ -63,8 +63,9 @@ class PeerStreams:
 class Replicator:
     """A `marble.replica.lending.Borrower` with threads, files and streams.
 
-    `owner` has the methods ``news()``, ``roll()`` and ``failed(error)``; they are called on any thread. `streams` are those to peers, of
-    which this uses `lane`; None: there are none.
+    `owner` has the methods ``news()``, ``roll()`` and ``failed(error)``; they are called on any thread. No answer waits for Python's
+    lock if the first is a `marble.runtime.actions.Reminder`. `streams` are those to peers, of which this uses `lane`; None: there are
+    none.
     """
 
     owner: Any
@@ -166,5 +167,5 @@ class Replicator:
             Why that ended: the client closed the stream; or the outcome of its last writes is "lost"; or the stream is "broken"; or
             another batch came, which is the rest of the tuple, with its metadata, when all before it had been answered.
         """
-    def send(self) -> None: ...
+    def send(self) -> bool: ...
     def sync(self) -> bool: ...

@@ -75,6 +75,10 @@ cdef void on_news(void* self) noexcept with gil:
         owner.failed(error)
 
 
+cdef void remind(void* self) noexcept nogil:
+    (<Replicator>self).reminder.actions.bell.Ring((<Replicator>self).reminder.number)
+
+
 cdef cbool on_roll(void* self) noexcept with gil:
     owner = (<Replicator>self).owner
     try:
@@ -147,6 +151,8 @@ cdef class Replicator:
         cdef CCallbacks callbacks
         callbacks.self = <void*>self
         callbacks.news, callbacks.roll, callbacks.failed = on_news, on_roll, on_failed
+        if isinstance(getattr(owner, "news", None), Reminder):
+            self.reminder, callbacks.news = owner.news, remind
         self.owner = owner
         self.segment = segment
         self.streams = streams
@@ -291,8 +297,10 @@ cdef class Replicator:
         return "other", None if chunk.data.get() == NULL else wrap_batch(chunk.data), metadata
 
     def send(self):
+        cdef cbool beside
         with nogil:
-            self.core.get().Send()
+            beside = self.core.get().SendOwn()
+        return beside
 
     def sync(self):
         cdef cbool news

@@ -39,7 +39,7 @@ inline std::shared_ptr<StreamWriter> MetadataWriterOf(const std::shared_ptr<arro
   return std::static_pointer_cast<StreamWriter>(writer);
 }
 
-// What Python is asked for; each takes Python's lock. `self` is whoever answers.
+// What Python is asked for; each may take Python's lock. `self` is whoever answers.
 struct Callbacks {
   void* self;
   void (*news)(void* self);                             // the engine is to look
@@ -264,6 +264,15 @@ class Replicator final : public GroupEnd {
     if (const Status status = leader_->Cut(); !status.ok()) return Fail(&lock, status);
     for (auto& [node, way] : ways_) SendTo(&lock, node, &way);
   }
+  // The same of what this process has appended. True: another thread syncs it meanwhile; else `Sync` is to follow.
+  bool SendOwn() {
+    std::unique_lock lock(mutex_);
+    const bool has_others = streams_ != nullptr && leader_ && leader_->voters() > 1;
+    lock.unlock();
+    const bool beside = has_others && streams_->syncs.Ask(this);
+    Send();
+    return beside;
+  }
 
   // Writes what waits for the disk, unless somebody is at it, who goes on then. Returns whether the engine is to look.
   bool Sync() { return SyncFor(nullptr); }
@@ -478,10 +487,8 @@ class Replicator final : public GroupEnd {
     write->term = leader_->term();
     write->index = AppendCertain(std::move(entry), NowUs(), slots);
     local_.push_back(write);
-    const bool has_others = streams_ != nullptr && leader_->voters() > 1;
     lock.unlock();
-    const bool beside = has_others && streams_->syncs.Ask(this);
-    Send();
+    const bool beside = SendOwn();
     const auto until = std::chrono::steady_clock::now() + kLocalWait;
     bool news = !beside && SyncFor(write);
     lock.lock();

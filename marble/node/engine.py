@@ -23,7 +23,6 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from marble._core.gathered_writes import GatheredWrites
@@ -39,6 +38,7 @@ from marble.replica.driver import Driver
 from marble.replica.futures import Offer, OfferStream, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, MachineJob, ScrubJob, WriteJob
+from marble.runtime.actions import Reminder
 from marble.runtime.env import Clock
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.logs import fields
@@ -151,6 +151,7 @@ class Engine:
         """In which tick `peers_changed` was last called. It looks at all groups, and hundreds may elect leaders one after the other."""
         self.inbox = Inbox(options.inbox_bytes_max, options.entry_bytes_max, self.check_running)
         self._inbox = self.inbox.actions
+        self._inbox.reminded = self._look
         self._offering: set[int] = set()
         self._unsynced: list[Write] = []
         self._purge = False
@@ -356,8 +357,8 @@ class Engine:
             ) from None
 
     def looking(self, group: int) -> Callable[[], None]:
-        """To be called when whoever borrows the log of `group` has news. It runs no Python, and so no handler of a signal."""
-        return partial(self._inbox.put, partial(self._look, group))
+        """To be called when whoever borrows the log of `group` has news."""
+        return Reminder(self._inbox, group)
 
     def take_in(self, envelopes: list[Envelope]) -> threading.Event:
         """As `receive`; the event is set when the engine has dealt with them, or has ended."""
@@ -456,7 +457,7 @@ class Engine:
                 self._inbox.get(timeout=max(0.0, next_tick - self._clock.monotonic()))()
                 # What has gathered meanwhile shares this turn and its sync. The count bounds a turn under a flood.
                 for _ in range(self._inbox.qsize()):
-                    self._inbox.get_nowait()()
+                    self._inbox.get()()
             except queue.Empty:
                 pass
             now = self._clock.monotonic()
@@ -573,7 +574,7 @@ class Engine:
             self._lent = self._tell_log = False
         # Any sync may be the one that hangs. Only a node without peers has nothing better to do meanwhile.
         here = 0 in self._requests and self._requests[0].alone and self._syncer.quick
-        here = here and self._inbox.empty() and not self._purge and self._log.has_space(FREE_BYTES_MIN)
+        here = here and not self._inbox.qsize() and not self._purge and self._log.has_space(FREE_BYTES_MIN)
         self._unsynced, self._purge = [], False
         if here:
             self._syncer.run_here(job)
@@ -654,7 +655,7 @@ class Engine:
         while True:
             try:
                 # Runs what was posted too late: proposals wait in their group; the rest finds its future answered below.
-                self._inbox.get_nowait()()
+                self._inbox.get()()
             except queue.Empty:
                 break
             except MarbleError:

@@ -6,7 +6,6 @@ later ends the gathering.
 
 from __future__ import annotations
 
-import queue
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
@@ -17,6 +16,7 @@ from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, UnavailableError
 from marble.replica.futures import Committed, Offer, OfferStream
+from marble.runtime.actions import Actions
 from marble.runtime.lazy_future import LazyFuture
 from marble.types import EntryKind
 
@@ -51,7 +51,7 @@ class Inbox:
     """
 
     def __init__(self, bytes_max: int, entry_bytes_max: int, check_running: Callable[[], None]) -> None:
-        self.actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.actions = Actions()
         self.lock = threading.Lock()
         """Held while the engine ends: nothing comes in behind its back."""
         self.gathered: GatheredWrites[LazyFuture] | None = None

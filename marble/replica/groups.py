@@ -374,10 +374,12 @@ class Groups:
                 writes.append(Write(driver, number, borrower))
         self.flush()
         self.settle()  # Some may have heard that a peer is not reached.
+        unsynced = []
         for write in writes:
-            if write.borrower is not None:
-                write.borrower.send()
-        return begun, writes
+            syncs_itself = write.borrower is not None and write.borrower.send()
+            if write.number or not syncs_itself:
+                unsynced.append(write)
+        return begun, unsynced
 
     def take_extended(self) -> bool:
         """Whether entries were written since the last call that the log has not been told of: they went by a borrower."""

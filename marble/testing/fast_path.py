@@ -385,8 +385,8 @@ class SimulatedReplicator:
             self._ask(kernel)
         return True
 
-    def send(self) -> None:
-        """Send the peers what they lack."""
+    def send(self) -> bool:
+        """Send the peers what they lack. The sync is left to who drives."""
         check(not self._held, "a borrower acts while somebody holds it")
         for peer in sorted(self._peers):
             while isinstance(self._kernel, FastPathLeader) and (batch := self._kernel.next_append(peer)) is not None:
@@ -405,6 +405,7 @@ class SimulatedReplicator:
                 self._post(Envelope(self._group, message, batch))
             if isinstance(self._kernel, FastPathLeader) and self._kernel.owes(peer):
                 self._tell(peer, self._kernel)
+        return False
 
     def _tell(self, peer: int, kernel: FastPathLeader) -> None:
         """Let `peer` know of what is committed, without entries."""

@@ -4,42 +4,20 @@
 // Invariant: a caller that has its answer is woken when all before it have left, or finds the answer by itself at the end of its slice.
 #pragma once
 
-#include <linux/futex.h>
 #include <sched.h>
-#include <sys/syscall.h>
-#include <unistd.h>
 
 #include <atomic>
 #include <chrono>
-#include <cmath>
 #include <cstdint>
-#include <ctime>
 #include <deque>
 #include <memory>
 #include <mutex>
 #include <utility>
 #include <vector>
 
+#include "../../runtime/turn.hpp"
+
 namespace marble {
-
-// A number that one thread waits for. It takes no lock when that changes, and a signal ends its waiting.
-class Turn {
- public:
-  // Waits for `slice_s` at most, while it is what it `was`.
-  void Wait(int32_t was, double slice_s) {
-    const timespec slice{static_cast<time_t>(slice_s), static_cast<long>((slice_s - std::floor(slice_s)) * 1e9)};
-    if (value_ == was) syscall(SYS_futex, &value_, FUTEX_WAIT_PRIVATE, was, &slice, nullptr, 0);
-  }
-  void Next() {
-    ++value_;
-    syscall(SYS_futex, &value_, FUTEX_WAKE_PRIVATE, 1, nullptr, nullptr, 0);
-  }
-  operator int32_t() const { return value_; }
-
- private:
-  std::atomic<int32_t> value_ = 0;
-};
-static_assert(sizeof(std::atomic<int32_t>) == sizeof(int32_t));
 
 class Caller;
 using CallerRef = std::shared_ptr<Caller>;

@@ -1,0 +1,49 @@
+"""Plain writes of others need no turn at Python's lock in a node's process, also where that follows them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from server.cluster import SCHEMA, eventually, free_endpoints, rows
+
+import marble
+
+WORKER = """
+import ctypes, sys
+import marble
+
+def keep_lock():
+    node._groups.settle()
+    libc.write(1, b"kept\\n", 5)
+    libc.read(0, ctypes.create_string_buffer(1), 1)
+
+libc = ctypes.PyDLL(None)
+with marble.serve(marble.RaftClusterConfig("c", [sys.argv[1]]), sys.argv[2]) as db:
+    node = db._backend._near.backend.node
+    with node.attentive():
+        while input():
+            print(node.answered(), flush=True)
+        node._engine.call(keep_lock).result()
+    print(db.table("t").count_rows())
+"""
+
+
+def test_they_go_on_while_it_is_held(tmp_path: Path) -> None:
+    [endpoint] = free_endpoints(1)
+    command = [sys.executable, "-P", "-c", WORKER, endpoint, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as worker:
+
+        def ask(line: str) -> str:
+            print(line, file=worker.stdin, flush=True)
+            return worker.stdout.readline().strip()
+
+        assert ask("answered?") == "0"
+        with marble.connect(f"grpc://{endpoint}") as db:
+            table = db.create_table("t", SCHEMA, ["id"])
+            eventually(lambda: table.write(rows(0, 1)) == int(ask("answered?")), "a write on the fast path")
+            assert ask("") == "kept"
+            for key in range(20):
+                table.write(rows(key, key + 1))
+            assert ask("") == "20"
