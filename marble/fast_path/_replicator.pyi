@@ -55,7 +55,7 @@ class PeerStreams:
         """End the streams on which one write has lasted since this was last called. For one thread."""
 
     def sync_for_callers(self) -> None:
-        """Sync what `Replicator.write` and `Replicator.send` leave in groups with other voters, until `end_syncs`."""
+        """Sync what other threads leave to this one (``callers_syncs.hpp``), until `end_syncs`."""
 
     def end_syncs(self) -> None: ...
 

@@ -1,4 +1,5 @@
-// Syncs for callers in the node's process. With other voters they need not wait for this disk, and no deadline would get them out of one that hangs.
+// Syncs that their callers do not wait for: of what has come while a stream's thread was at the disk, and of what the node's process writes in groups
+// with other voters. No deadline would get that out of a disk that hangs.
 //
 // Ownership: groups stay until `Run` has returned. Thread safety: all of it; one thread runs.
 // Invariant: what `Ask` has taken is synced, also after `End`.

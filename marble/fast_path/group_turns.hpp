@@ -21,10 +21,10 @@ class GroupTurns {
       Replicator* group;
       uint64_t lend;
     };
-    while (true) {
+    for (auto left = groups; !left.empty();) {
       std::vector<Turn> turns;
       std::vector<std::vector<EntryRun>> runs;
-      for (Replicator* group : groups) {
+      for (Replicator* group : std::exchange(left, {})) {
         const std::lock_guard lock(group->mutex_);
         if (auto next = group->BeginWrite(); !next.empty()) {
           turns.push_back({group, group->lend_});
@@ -41,6 +41,7 @@ class GroupTurns {
         std::unique_lock lock(group->mutex_);
         bool news = false;
         group->EndWrite(&lock, runs[i], lend, written, &news);
+        if (!group->LeavesRest()) left.push_back(group);
         group->news_ |= news;
         group->changed_.notify_all();
         if (!group->local_.empty()) group->local_changed_.notify_all();

@@ -8,7 +8,7 @@ Rule 3: a peer has a bounded number of streams, however many groups there are. T
 before the next: group 0 has a lane for itself.
 
 Threads: one for each peer and lane from when this node first leads a group there until it stops ("marble-fast-path-N-M-L"). While the node
-leads it opens the stream and then hears the answers in C++. One more syncs what its process writes ("marble-fast-path-N-disk").
+leads it opens the stream and then hears the answers in C++. One more syncs what others leave to it ("marble-fast-path-N-disk").
 """
 
 from __future__ import annotations
@@ -178,7 +178,7 @@ class FastPathReplication:
             for peer, lane in self._wanted - self._threads.keys():
                 if thread := self._start(f"{peer}-{lane}", partial(self._run, peer, lane)):
                     self._threads[peer, lane] = thread
-            if self._led and self._syncer is None:
+            if self._syncer is None:
                 self._syncer = self._start("disk", self._peer_streams.sync_for_callers)
             unwanted = [stream for place, stream in self._streams.items() if place not in self._wanted]
             self._changed.notify_all()

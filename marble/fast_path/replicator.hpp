@@ -900,7 +900,7 @@ class Replicator final : public GroupEnd {
         written = Write(runs, true);
         lock.lock();
       }
-      if (!EndWrite(&lock, runs, lend, written, &news)) break;
+      if (!EndWrite(&lock, runs, lend, written, &news) || (mine == nullptr && LeavesRest())) break;
     }
     changed_.notify_all();
     if (!local_.empty()) local_changed_.notify_all();
@@ -911,6 +911,8 @@ class Replicator final : public GroupEnd {
     const FastPathLog* log = Log();
     return log != nullptr && (log->given() < log->last() || (leader_ && leader_->fresh()));
   }
+  // Whether who has been at the disk is done. What came meanwhile may never end, and his own client, or other groups, wait for him.
+  bool LeavesRest() { return !HasUnwritten() || (streams_ != nullptr && streams_->syncs.Ask(this)); }
   // Others may rely on whoever was at the disk. Returns whether the engine is to see to it.
   bool HandOver() {
     const auto waits = [](const LocalWrite* write) { return write->state == LocalWrite::State::kUnderWay; };

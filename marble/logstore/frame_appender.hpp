@@ -53,7 +53,9 @@ class FrameAppender {
   // Held by whoever writes. It may be given back by another thread than took it.
   void Lock() {
     std::unique_lock lock(mutex_);
+    ++locking_;
     free_.wait(lock, [&] { return !taken_; });
+    --locking_;
     taken_ = true;
   }
   bool TryLock() {
@@ -143,7 +145,7 @@ class FrameAppender {
     std::vector<Asked*> together;
     std::unique_lock lock(mutex_);
     for (Asked& each : mine) asked_.push_back(&each);
-    free_.wait(lock, [&] { return mine.back().done || !taken_; });
+    free_.wait(lock, [&] { return mine.back().done || (!taken_ && locking_ == 0); });
     if (mine.back().done) return;
     taken_ = true;
     // Who does not wait for space on the disk is not to wait with others.
@@ -301,6 +303,7 @@ class FrameAppender {
   std::condition_variable free_;
   std::condition_variable space_, arrived_;
   bool taken_ = false, waits_for_space_ = false, lacks_space_ = false;
+  int locking_ = 0;  // They come first: writes that follow each other leave no time to wake up in.
   std::vector<Asked*> asked_;
   SegmentEnd end_;
   bool syncs_writes_ = false;

@@ -61,10 +61,21 @@ struct Engine {
   }
 };
 
+constexpr Callbacks kNobody{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+
+ProposalData Command() {
+  ProposalData command;
+  command.kind = 7;
+  command.payload = std::move(*arrow::AllocateBuffer(64));
+  std::memset(const_cast<uint8_t*>(command.payload->data()), 0, 64);
+  SetChecksum(&command);
+  return command;
+}
+
 // With other voters, callers come back while the disk hangs, and what they wrote reaches it later.
 void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
   PeerStreams streams(1, 1, 1 << 20, {});
-  Replicator replicator(9, 1, &streams, 0, segment, {nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }});
+  Replicator replicator(9, 1, &streams, 0, segment, kNobody);
   const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
   Check(table.Fits(*Row(0)), "another schema");  // As in `Play`.
   replicator.Lead(1, 0, 0, 3, 1 << 20);
@@ -86,6 +97,45 @@ void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
   Engine engine;
   engine.Hear(&replicator);
   Check(engine.persisted == kWriters && engine.left.size() == kWriters && !streams.syncs.Ask(&replicator), "a write was left to nobody");
+}
+
+// What comes while somebody is at the disk is written, whoever goes on with it, and so is that of another group.
+void PlayRest(const std::shared_ptr<FrameAppender>& segment) {
+  PeerStreams streams(1, 1, 1 << 20, {});
+  Replicator busy(10, 1, &streams, 0, segment, kNobody), other(11, 1, &streams, 0, segment, kNobody);
+  const ProposalData command = Command();
+  const auto append = [&](Replicator* group) {
+    group->Hold();
+    group->Append({&command}, 1'000'000);
+    group->Release();
+  };
+  for (Replicator* group : {&busy, &other}) group->Lead(1, 0, 0, 3, 1 << 20);
+  std::thread syncer([&] { streams.syncs.Run(); });
+  while (!streams.syncs.Ask(&other)) std::this_thread::yield();
+  std::atomic<bool> done = false;
+  std::thread writer([&] {
+    for (int i = 0; i < 50'000 && !done; ++i) append(&busy);
+  });
+  Engine engine;
+  for (uint64_t index = 1; index <= 5; ++index) {
+    GroupTurns::Sync({&busy});
+    busy.Sync();
+    append(&other);
+    Check(other.SendOwn(), "nobody syncs beside");
+    while (engine.persisted < index) {
+      other.Hold();
+      engine.Hear(&other);
+      other.Release();
+    }
+  }
+  done = true;
+  writer.join();
+  busy.Sync();
+  streams.syncs.End();
+  syncer.join();
+  Engine all;
+  all.Hear(&busy);
+  Check(all.persisted == all.last, "a write was left to nobody");
 }
 
 // Returns entries that were written.
@@ -116,11 +166,7 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
   }
   Engine engine;
   bool lent = false;
-  ProposalData command;
-  command.kind = 7;
-  command.payload = std::move(*arrow::AllocateBuffer(64));
-  std::memset(const_cast<uint8_t*>(command.payload->data()), 0, 64);
-  SetChecksum(&command);
+  const ProposalData command = Command();
   for (int turn = 0; writing > 0 || lent; ++turn) {
     replicator.Hold();
     if (!lent) {
@@ -635,6 +681,7 @@ int main() {
   PlayCalls(segment);
   PlayEnded(segment);
   PlayHung(segment);
+  PlayRest(segment);
   const auto written = segment->TakeWritten();
   uint64_t at = 0;
   for (const WrittenFrame& frame : written) {

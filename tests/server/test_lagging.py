@@ -213,7 +213,7 @@ def test_changes_that_end_after_a_time_have_all_that_was_acknowledged_by_then(
     changes = shared.servers[node].backend.changes(ChangesRequest((old.info,), None, timeout_s=WAIT_S))
     with lagging(shared, node):
         last = old.write(ROW)
-        changes.deadline = time.monotonic()
+        changes._here.deadline = time.monotonic()
         assert [step.index for step in iter(lambda: next(changes, None), None) if step.batches] == [last]
 
 
