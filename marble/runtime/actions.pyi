@@ -10,7 +10,7 @@ class Actions:
     reminded: Callable[[int], None]
 
     def put(self, action: Callable[[], None]) -> None: ...
-    def get(self, timeout: float = 0) -> Callable[[], None]:
+    def get(self, timeout: float = 0.0) -> Callable[[], None]:
         """The oldest. Raises `queue.Empty` if none comes within so many seconds, or sooner."""
 
     def qsize(self) -> int:
