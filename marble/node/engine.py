@@ -23,6 +23,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from marble._core.gathered_writes import GatheredWrites
@@ -38,7 +39,7 @@ from marble.replica.driver import Driver
 from marble.replica.futures import Offer, OfferStream, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, MachineJob, ScrubJob, WriteJob
-from marble.runtime.actions import Reminder
+from marble.runtime.actions import Actions, Reminder
 from marble.runtime.env import Clock
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.logs import fields
@@ -151,7 +152,8 @@ class Engine:
         """In which tick `peers_changed` was last called. It looks at all groups, and hundreds may elect leaders one after the other."""
         self.inbox = Inbox(options.inbox_bytes_max, options.entry_bytes_max, self.check_running)
         self._inbox = self.inbox.actions
-        self._inbox.reminded = self._look
+        if isinstance(self._inbox, Actions):
+            self._inbox.reminded = self._look
         self._offering: set[int] = set()
         self._unsynced: list[Write] = []
         self._purge = False
@@ -358,7 +360,9 @@ class Engine:
 
     def looking(self, group: int) -> Callable[[], None]:
         """To be called when whoever borrows the log of `group` has news."""
-        return Reminder(self._inbox, group)
+        if isinstance(self._inbox, Actions):
+            return Reminder(self._inbox, group)
+        return partial(self._inbox.put, partial(self._look, group))
 
     def take_in(self, envelopes: list[Envelope]) -> threading.Event:
         """As `receive`; the event is set when the engine has dealt with them, or has ended."""
@@ -457,7 +461,7 @@ class Engine:
                 self._inbox.get(timeout=max(0.0, next_tick - self._clock.monotonic()))()
                 # What has gathered meanwhile shares this turn and its sync. The count bounds a turn under a flood.
                 for _ in range(self._inbox.qsize()):
-                    self._inbox.get()()
+                    self._inbox.get(timeout=0)()
             except queue.Empty:
                 pass
             now = self._clock.monotonic()
@@ -655,7 +659,7 @@ class Engine:
         while True:
             try:
                 # Runs what was posted too late: proposals wait in their group; the rest finds its future answered below.
-                self._inbox.get()()
+                self._inbox.get(timeout=0)()
             except queue.Empty:
                 break
             except MarbleError:

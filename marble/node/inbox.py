@@ -6,6 +6,7 @@ later ends the gathering.
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
@@ -18,6 +19,7 @@ from marble.errors import MarbleError, UnavailableError
 from marble.replica.futures import Committed, Offer, OfferStream
 from marble.runtime.actions import Actions
 from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.threads import are_greenlets
 from marble.types import EntryKind
 
 GATHERED_BYTES_MAX: Final = 8 << 20
@@ -51,7 +53,10 @@ class Inbox:
     """
 
     def __init__(self, bytes_max: int, entry_bytes_max: int, check_running: Callable[[], None]) -> None:
-        self.actions = Actions()
+        # A greenlet that waited outside of Python would stop all others.
+        self.actions: Actions | queue.SimpleQueue[Callable[[], None]] = (
+            queue.SimpleQueue() if are_greenlets() else Actions()
+        )
         self.lock = threading.Lock()
         """Held while the engine ends: nothing comes in behind its back."""
         self.gathered: GatheredWrites[LazyFuture] | None = None
