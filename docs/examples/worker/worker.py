@@ -113,7 +113,11 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
                     found.setdefault(message.partition(), []).append(message)
                 for number, messages in found.items() if offsets else ():
                     if messages[0].offset() < offsets[number]:
-                        raise SystemExit(f"Kafka has lost messages of partition {number}")
+                        _, end = consumer.get_watermark_offsets(TopicPartition(topic, number), 10)
+                        if end < offsets[number]:
+                            raise SystemExit(f"Kafka has lost messages of partition {number}")
+                        offsets.clear()  # they are there: go on from the stored offsets
+                        break
                     sales = [json.loads(message.value()) for message in messages]
                     end = messages[-1].offset() + 1
                     offsets[number] = totals.add(number, offsets[number], end, sales)
