@@ -275,6 +275,37 @@ def test_a_worker_counts_nothing_again_that_kafka_has_lost_the_end_of() -> None:
         assert totals.offset(0) == 100
 
 
+def test_a_worker_counts_nothing_again_that_kafka_delivers_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    kafka = Producer({"test.mock.num.brokers": 1})
+    [broker] = kafka.list_topics(timeout=DEADLINE_S).brokers.values()
+    for cents in (1, 10, 100):
+        kafka.produce("sales", json.dumps({"time": None, "city": None, "cents": cents}), partition=0)
+    assert kafka.flush(DEADLINE_S) == 0
+    deadline, assignments = time.monotonic() + DEADLINE_S, []
+
+    class Rewinding(Consumer):
+        def assign(self, partitions: list) -> None:
+            for each in () if assignments else partitions:
+                each.offset = 0
+            assignments.append(partitions)
+            super().assign(partitions)
+
+        def consume(self, count: int, timeout: float) -> list:
+            assert time.monotonic() < deadline
+            if totals.offset(0) == 3:
+                raise SystemExit("all is read")
+            return super().consume(count, timeout=timeout)
+
+    monkeypatch.setattr("confluent_kafka.Consumer", Rewinding)
+    with marble.open(":memory:") as db:
+        totals = EXAMPLE.Totals(db)
+        totals.add(0, 0, 2, [])
+        with pytest.raises(SystemExit, match="all is read"):
+            EXAMPLE.follow_topic(totals, "sales", f"{broker.host}:{broker.port}")
+        assert totals.totals.scan(["cents"]).to_table().to_pydict() == {"cents": [100]}
+    assert len(assignments) > 1
+
+
 def test_sales_count_by_minute_and_city_also_without_one() -> None:
     sale = {"id": "a", "time": "2026-01-01T10:30:05", "city": "Oslo", "cents": 5}
     with marble.open(":memory:", max_entry_size=8192) as db:
