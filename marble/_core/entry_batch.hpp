@@ -98,25 +98,6 @@ inline void SetChecksum(ProposalData* proposal) noexcept {
                                      proposal->size());
 }
 
-// Borrowed pointers to the first row of every column.
-struct Entries {
-  int64_t rows = 0;
-  const uint32_t* group = nullptr;
-  const uint64_t* index = nullptr;
-  const uint64_t* term = nullptr;
-  const uint8_t* kind = nullptr;
-  const uint64_t* session = nullptr;
-  const uint64_t* sequence = nullptr;
-  const uint64_t* time_us = nullptr;
-  const uint32_t* table = nullptr;
-  const uint64_t* checksum = nullptr;
-  const int32_t* offsets = nullptr;
-  const uint8_t* data = nullptr;
-
-  int64_t size(int64_t row) const { return int64_t{offsets[row + 1]} - offsets[row]; }
-  const uint8_t* payload(int64_t row) const { return data + offsets[row]; }
-};
-
 inline Status OpenEntries(const RecordBatch& batch, const Schema& expected, Entries* out) {
   if (batch.schema().get() != &expected && !batch.schema()->Equals(expected, /*check_metadata=*/false)) {
     return Status::Invalid("not a batch of log entries, its schema is: ", batch.schema()->ToString());
@@ -130,20 +111,7 @@ inline Status OpenEntries(const RecordBatch& batch, const Schema& expected, Entr
       return Status::Invalid("column ", expected.field(i)->name(), " has no values");
     }
   }
-  out->group = batch.column_data(0)->GetValues<uint32_t>(1);
-  out->index = batch.column_data(1)->GetValues<uint64_t>(1);
-  out->term = batch.column_data(2)->GetValues<uint64_t>(1);
-  out->kind = batch.column_data(3)->GetValues<uint8_t>(1);
-  out->session = batch.column_data(4)->GetValues<uint64_t>(1);
-  out->sequence = batch.column_data(5)->GetValues<uint64_t>(1);
-  out->time_us = batch.column_data(6)->GetValues<uint64_t>(1);
-  out->table = batch.column_data(7)->GetValues<uint32_t>(1);
-  out->checksum = batch.column_data(8)->GetValues<uint64_t>(1);
-  const auto& payload = *batch.column_data(kPayloadColumn);
-  out->offsets = payload.GetValues<int32_t>(1);
-  // Offsets are absolute in the value buffer, so its data pointer takes no array offset.
-  static const uint8_t empty = 0;
-  out->data = payload.buffers[2] ? payload.buffers[2]->data() : &empty;
+  *out = Entries::Of(batch);
   return Status::OK();
 }
 
@@ -213,24 +181,9 @@ inline void FindChanges(const Entries& e, std::vector<uint64_t>* out) {
   }
 }
 
-// The batch of so many rows that lie there in `space`, with their payloads.
-inline std::shared_ptr<RecordBatch> EntriesIn(const std::shared_ptr<Schema>& schema, int64_t rows, const std::shared_ptr<Buffer>& space,
-                                              const EntryPlaces& places, const std::shared_ptr<Buffer>& payloads) {
-  std::vector<std::shared_ptr<arrow::ArrayData>> columns;
-  columns.reserve(kEntryColumns);
-  const auto add = [&](std::vector<std::shared_ptr<Buffer>> buffers) {
-    const auto& type = schema->field(static_cast<int>(columns.size()))->type();
-    columns.push_back(arrow::ArrayData::Make(type, rows, std::move(buffers), /*null_count=*/0));
-  };
-  for (int i = 0; i < kPayloadColumn; ++i) add({nullptr, arrow::SliceBuffer(space, places.starts[i], places.sizes[i])});
-  add({nullptr, arrow::SliceBuffer(space, places.starts[kPayloadColumn], places.sizes[kPayloadColumn]), payloads});
-  return RecordBatch::Make(schema, rows, std::move(columns));
-}
-
 // Rows for `proposals` at first_index, first_index + 1, ... All fixed-width columns share one allocation.
-inline Result<std::shared_ptr<RecordBatch>> BuildEntries(const std::shared_ptr<Schema>& schema, uint32_t group,
-                                                         uint64_t first_index, uint64_t term, uint64_t time_us,
-                                                         const std::vector<const ProposalData*>& proposals) {
+inline Result<EntriesRef> BuildEntries(uint32_t group, uint64_t first_index, uint64_t term, uint64_t time_us,
+                                       const std::vector<const ProposalData*>& proposals) {
   const int64_t rows = static_cast<int64_t>(proposals.size());
   int64_t payload_bytes = 0;
   for (const auto* proposal : proposals) payload_bytes += proposal->size();
@@ -278,15 +231,15 @@ inline Result<std::shared_ptr<RecordBatch>> BuildEntries(const std::shared_ptr<S
     offset += static_cast<int32_t>(proposal.size());
     offsets[row + 1] = offset;
   }
-  return EntriesIn(schema, rows, fixed, places, data);
+  return std::make_shared<OwnedEntries>(rows, std::move(fixed), std::move(data));
 }
 
-// All entries of `parts`, one after the other, in one batch: for small ones quicker than Arrow's way, which makes an array of each column.
-inline Result<std::shared_ptr<RecordBatch>> JoinEntries(const std::vector<std::shared_ptr<RecordBatch>>& parts) {
+// All entries of `parts`, one after the other.
+inline Result<EntriesRef> JoinEntries(const std::vector<Entries>& parts) {
   int64_t rows = 0, payload_bytes = 0;
   for (const auto& part : parts) {
-    rows += part->num_rows();
-    payload_bytes += PayloadBytes(*part);
+    rows += part.rows;
+    payload_bytes += part.payload_bytes();
   }
   if (payload_bytes > std::numeric_limits<int32_t>::max()) {
     return Status::CapacityError("payloads of ", payload_bytes, " bytes do not fit one batch");
@@ -297,10 +250,10 @@ inline Result<std::shared_ptr<RecordBatch>> JoinEntries(const std::vector<std::s
   int64_t row = 0;
   int32_t filled = 0;
   for (const auto& part : parts) {
-    filled = CopyEntries(*part, 0, part->num_rows(), places, space->mutable_data(), row, filled);
-    row += part->num_rows();
+    filled = CopyEntries(part, places, space->mutable_data(), row, filled);
+    row += part.rows;
   }
-  return EntriesIn(parts.front()->schema(), rows, space, places, arrow::SliceBuffer(space, places.end(), payload_bytes));
+  return std::make_shared<OwnedEntries>(rows, std::move(space));
 }
 
 // The two columns of an EntrySpan: terms (shared with the batch) and payload sizes (new).
@@ -360,9 +313,7 @@ inline Result<std::shared_ptr<RecordBatch>> Align(const RecordBatch& batch, cons
 }
 
 // Whether rows that Arrow finds sound are entries that a peer may send, or describe a snapshot.
-inline Status CheckEntries(const RecordBatch& rows, const Schema& schema, bool snapshot) {
-  Entries entries;
-  ARROW_RETURN_NOT_OK(OpenEntries(rows, schema, &entries));
+inline Status CheckEntries(const Entries& entries, bool snapshot) {
   ARROW_RETURN_NOT_OK(snapshot ? CheckSnapshot(entries) : CheckContiguous(entries));
   const int64_t damaged = FirstDamaged(entries);
   if (damaged < 0) return Status::OK();
@@ -382,7 +333,9 @@ inline Result<std::shared_ptr<RecordBatch>> Admit(const RecordBatch& batch, cons
   if (bytes > bytes_max) return Status::Invalid("entries of ", bytes, " bytes where ", bytes_max, " are allowed");
   ARROW_ASSIGN_OR_RAISE(auto aligned, Align(batch, schema));
   ARROW_RETURN_NOT_OK(aligned->ValidateFull());
-  ARROW_RETURN_NOT_OK(CheckEntries(*aligned, *schema, snapshot));
+  Entries entries;
+  ARROW_RETURN_NOT_OK(OpenEntries(*aligned, *schema, &entries));
+  ARROW_RETURN_NOT_OK(CheckEntries(entries, snapshot));
   return aligned;
 }
 

@@ -16,13 +16,15 @@ Invariants:
 """
 cimport cython
 from cpython.pystate cimport PyThreadState
-from libc.stdint cimport int32_t, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
+from pyarrow.includes.libarrow cimport CRecordBatch
 
+from marble._core.entry_columns cimport Entries, OwnedEntries
 from marble._core.gil cimport release_gil, take_gil
 from marble._core.plain_table cimport CPlainTable, PlainTable
 
@@ -48,9 +50,6 @@ cdef extern from "arrow/api.h" namespace "arrow" nogil:
         const uint8_t* data()
     cdef cppclass CSchema "arrow::Schema":
         pass
-    cdef cppclass CRecordBatch "arrow::RecordBatch":
-        int64_t num_rows()
-    cdef CResult[shared_ptr[CRecordBatch]] ConcatenateRecordBatches(const vector[shared_ptr[CRecordBatch]]& batches)
 
 
 cdef extern from "write_run.hpp" namespace "marble" nogil:
@@ -75,17 +74,6 @@ cdef extern from "aligned.hpp" namespace "marble":
 
 
 cdef extern from "entry_batch.hpp" namespace "marble" nogil:
-    cdef cppclass Entries:
-        int64_t rows
-        const uint32_t* group
-        const uint64_t* index
-        const uint64_t* term
-        const uint8_t* kind
-        const uint64_t* session
-        const uint64_t* sequence
-        const uint64_t* time_us
-        const uint32_t* table
-        const int32_t* offsets
     cbool IsEntry(uint8_t kind)
     cbool HasPayload(uint8_t kind)
     uint64_t EntryChecksum(uint8_t kind, uint32_t table, uint64_t session, uint64_t sequence, const uint8_t* payload, int64_t size)
@@ -93,9 +81,9 @@ cdef extern from "entry_batch.hpp" namespace "marble" nogil:
     CStatus OpenEntries(const CRecordBatch& batch, const CSchema& expected, Entries* out)
     int64_t FirstDamaged(const Entries& entries)
     CStatus CheckContiguous(const Entries& entries)
-    CResult[shared_ptr[CRecordBatch]] BuildEntries(const shared_ptr[CSchema]& schema, uint32_t group, uint64_t first_index,
-                                                   uint64_t term, uint64_t time_us,
+    CResult[shared_ptr[OwnedEntries]] BuildEntries(uint32_t group, uint64_t first_index, uint64_t term, uint64_t time_us,
                                                    const vector[const ProposalData*]& proposals)
+    CResult[shared_ptr[OwnedEntries]] JoinEntries(const vector[Entries]& parts)
     CResult[shared_ptr[CBuffer]] EncodePayload(const CRecordBatch& batch)
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] buffer, const shared_ptr[CSchema]& schema)
     CStatus SpanColumns(const CRecordBatch& batch, const Entries& entries, shared_ptr[CBuffer]* terms, shared_ptr[CBuffer]* sizes)
@@ -107,9 +95,8 @@ cdef extern from "entry_batch.hpp" namespace "marble" nogil:
 
 
 cdef extern from "packed_entries.hpp" namespace "marble" nogil:
-    CResult[shared_ptr[CBuffer]] PackEntries(const void* front, int64_t front_bytes, const CRecordBatch& rows)
-    CResult[shared_ptr[CRecordBatch]] UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows, const shared_ptr[CSchema]& schema,
-                                                    int64_t bytes_max)
+    CResult[shared_ptr[CBuffer]] PackEntries(const void* front, int64_t front_bytes, const Entries& entries)
+    CResult[shared_ptr[OwnedEntries]] UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows, int64_t bytes_max)
 
 
 cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
@@ -256,7 +243,7 @@ def decode_payload(buffer, schema):
 def build(uint32_t group, uint64_t first_index, uint64_t term, proposals, uint64_t time_us=0):
     """The rows of `proposals` as entries first_index, first_index + 1, ... of `term`, taken in at `time_us`."""
     cdef vector[const ProposalData*] values
-    cdef CResult[shared_ptr[CRecordBatch]] result
+    cdef CResult[shared_ptr[OwnedEntries]] result
     cdef Proposal proposal
     # Holds every Proposal for the time that the GIL is released, whatever happens to the caller's list meanwhile.
     cdef tuple held = tuple(proposals)
@@ -270,17 +257,17 @@ def build(uint32_t group, uint64_t first_index, uint64_t term, proposals, uint64
     if time_us > _INDEX_MAX:
         raise InvariantError(f"entries taken in at {time_us} us")
     cdef PyThreadState* released = release_gil(nbytes)
-    result = move(BuildEntries(entry_schema, group, first_index, term, time_us, values))
+    result = move(BuildEntries(group, first_index, term, time_us, values))
     take_gil(released)
     raise_unless_ok(result.status(), UsageError)
-    return wrap_batch(result.ValueOrDie())
+    return wrap_batch(result.ValueOrDie().get().Batch())
 
 
 def snapshot_row(uint32_t group, uint64_t index, uint64_t term, uint64_t session, uint64_t sequence, payload=None):
     """One row of kind SNAPSHOT."""
     cdef ProposalData value
     cdef vector[const ProposalData*] values
-    cdef CResult[shared_ptr[CRecordBatch]] result
+    cdef CResult[shared_ptr[OwnedEntries]] result
     if not 1 <= index <= _INDEX_MAX or not 1 <= term <= _INDEX_MAX:
         raise InvariantError(f"a snapshot at index {index}, term {term}")
     value.kind, value.table, value.session, value.sequence = SNAPSHOT, 0, session, sequence
@@ -291,9 +278,9 @@ def snapshot_row(uint32_t group, uint64_t index, uint64_t term, uint64_t session
     values.push_back(&value)
     with nogil:
         SetChecksum(&value)
-        result = move(BuildEntries(entry_schema, group, index, term, 0, values))
+        result = move(BuildEntries(group, index, term, 0, values))
     raise_unless_ok(result.status(), UsageError)
-    return wrap_batch(result.ValueOrDie())
+    return wrap_batch(result.ValueOrDie().get().Batch())
 
 
 # Of so few rows the numbers are looked through with the GIL held.
@@ -373,7 +360,7 @@ def admit(batch, int64_t bytes_max, cbool snapshot=False):
 def pack(batch, const uint8_t[::1] front not None):
     """The bytes `front` and, behind them, the entries of `batch`, as a peer sends a few small ones."""
     cdef shared_ptr[CRecordBatch] value = batch_of(batch)
-    cdef CResult[shared_ptr[CBuffer]] result = PackEntries(&front[0] if front.shape[0] else NULL, front.shape[0], value.get()[0])
+    cdef CResult[shared_ptr[CBuffer]] result = PackEntries(&front[0] if front.shape[0] else NULL, front.shape[0], Entries.Of(value.get()[0]))
     raise_unless_ok(result.status(), UsageError)
     return wrap_buffer(result.ValueOrDie())
 
@@ -381,9 +368,9 @@ def pack(batch, const uint8_t[::1] front not None):
 def unpack(const uint8_t[::1] packed not None, int64_t rows, int64_t bytes_max):
     """So many entries, which a peer has packed; checked like those that `admit` takes."""
     cdef const uint8_t* at = &packed[0] if packed.shape[0] else NULL
-    cdef CResult[shared_ptr[CRecordBatch]] result = UnpackEntries(at, packed.shape[0], rows, entry_schema, bytes_max)
+    cdef CResult[shared_ptr[OwnedEntries]] result = UnpackEntries(at, packed.shape[0], rows, bytes_max)
     raise_unless_ok(result.status(), ProtocolError)
-    return wrap_batch(result.ValueOrDie())
+    return wrap_batch(result.ValueOrDie().get().Batch())
 
 
 def group_of(batch):
@@ -452,17 +439,19 @@ def places_checksum(batch, uint64_t seed=0):
 def concat(batches):
     """The rows of all `batches` in one batch with contiguous buffers."""
     cdef vector[shared_ptr[CRecordBatch]] values
-    cdef CResult[shared_ptr[CRecordBatch]] result
+    cdef vector[Entries] parts
+    cdef CResult[shared_ptr[OwnedEntries]] result
     cdef Entries entries
     cdef tuple held = tuple(batches)
     for batch in held:
         values.push_back(batch_of(batch))
         raise_unless_ok(OpenEntries(values.back().get()[0], entry_schema.get()[0], &entries), UsageError)
+        parts.push_back(entries)
     if len(held) == 0:
         raise UsageError("nothing to concatenate")
     if len(held) == 1:
         return held[0]
     with nogil:
-        result = move(ConcatenateRecordBatches(values))
+        result = move(JoinEntries(parts))
     raise_unless_ok(result.status(), UsageError)
-    return wrap_batch(result.ValueOrDie())
+    return wrap_batch(result.ValueOrDie().get().Batch())

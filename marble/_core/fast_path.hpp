@@ -30,11 +30,11 @@
 
 namespace marble {
 
-// Entries [first, end), in one batch.
+// Entries [first, end).
 struct EntryRun {
   uint64_t first = 1, end = 1;
   int64_t bytes = 0;
-  std::shared_ptr<RecordBatch> rows;
+  EntriesRef rows;
 
   bool empty() const { return first == end; }
 };
@@ -67,30 +67,20 @@ class FastPathLog {
   // What the core has not heard of. It looks at each run, so small ones come as one; but not those that it may have to write itself.
   Result<std::vector<EntryRun>> TakeNew() {
     std::vector<EntryRun> taken;
-    for (auto run = At(told_ + 1); run != runs_.cend();) {
-      EntryRun next = *run;
-      std::vector<std::shared_ptr<RecordBatch>> parts = {run->rows};
-      while (++run != runs_.cend() && run->end <= persisted_ + 1 && next.bytes + run->bytes <= kToldTogetherMax) {
-        parts.push_back(run->rows);
-        next.bytes += run->bytes;
-        next.end = run->end;
-      }
-      if (parts.size() > 1) {
-        ARROW_ASSIGN_OR_RAISE(next.rows, JoinEntries(parts));
-      }
-      taken.push_back(std::move(next));
+    for (uint64_t first = told_ + 1; first <= last_; first = taken.back().end) {
+      ARROW_ASSIGN_OR_RAISE(taken.emplace_back(), Read(first, kToldTogetherMax, persisted_));
     }
     told_ = last_;
     return taken;
   }
-  // Entries from `first` on, at least one run, as far as they have `bytes_max` bytes together, in one batch.
-  Result<EntryRun> Read(uint64_t first, int64_t bytes_max) const {
+  // Entries from `first` on, as one: a run, and those behind it up to entry `last`, as far as all have `bytes_max` bytes.
+  Result<EntryRun> Read(uint64_t first, int64_t bytes_max, uint64_t last) const {
     auto run = At(first);
-    if (run == runs_.end()) return EntryRun{};
+    if (run == runs_.end()) return Status::Invalid("entry ", first, " is not kept");
     EntryRun found = *run;
-    std::vector<std::shared_ptr<RecordBatch>> parts = {run->rows};
-    while (++run != runs_.end() && found.bytes + run->bytes <= bytes_max) {
-      parts.push_back(run->rows);
+    std::vector<Entries> parts = {*run->rows};
+    while (++run != runs_.end() && run->end <= last + 1 && found.bytes + run->bytes <= bytes_max) {
+      parts.push_back(*run->rows);
       found.bytes += run->bytes;
       found.end = run->end;
     }
@@ -202,7 +192,7 @@ class FastPathLeader {
         entries.push_back(&fresh_[at++]);
       }
       run.end += entries.size();
-      ARROW_ASSIGN_OR_RAISE(run.rows, BuildEntries(EntrySchema(), group_, run.first, term_, time_us_, entries));
+      ARROW_ASSIGN_OR_RAISE(run.rows, BuildEntries(group_, run.first, term_, time_us_, entries));
       log.Append(std::move(run));
     }
     fresh_.clear();
@@ -213,7 +203,7 @@ class FastPathLeader {
   Result<EntryRun> NextAppend(uint64_t node) {
     Peer& peer = Find(node, false);
     if (!peer.in_step || peer.sent >= log.last() || peer.under_way.size() >= kMessagesMax) return EntryRun{};
-    ARROW_ASSIGN_OR_RAISE(EntryRun run, log.Read(peer.sent + 1, message_bytes_max_));
+    ARROW_ASSIGN_OR_RAISE(EntryRun run, log.Read(peer.sent + 1, message_bytes_max_, log.last()));
     peer.sent = run.end - 1;
     peer.told = std::min(commit_, peer.sent);
     peer.under_way.push_back(peer.sent);

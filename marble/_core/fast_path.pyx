@@ -7,7 +7,7 @@ cimport cython
 from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
-from libcpp.memory cimport shared_ptr, unique_ptr
+from libcpp.memory cimport make_shared, shared_ptr, unique_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
@@ -16,6 +16,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 
 from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, wrap_batch
 from marble._core.entry_batch cimport Proposal, ProposalData
+from marble._core.entry_columns cimport OwnedEntries
 from marble._core.plain_table cimport CPlainTable, PlainTable
 
 
@@ -23,7 +24,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
     cdef cppclass CEntryRun "marble::EntryRun":
         uint64_t first, end
         int64_t bytes
-        shared_ptr[CRecordBatch] rows
+        shared_ptr[OwnedEntries] rows
         cbool empty()
 
     cdef cppclass CFastPathLog "marble::FastPathLog":
@@ -37,7 +38,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
     cdef cppclass CFoundEntries "marble::RecentEntries::Found":
         cbool known
         uint64_t index
-        shared_ptr[CRecordBatch] entries
+        shared_ptr[OwnedEntries] entries
 
     cdef cppclass CRecentEntries "marble::RecentEntries":
         void Begin(uint64_t commit)
@@ -131,7 +132,7 @@ def slots_of_read(uint32_t table, keys=None):
 
 
 cdef list batches_of(vector[CEntryRun]& runs):
-    return [(run.bytes, wrap_batch(run.rows)) for run in runs]
+    return [(run.bytes, wrap_batch(run.rows.get().Batch())) for run in runs]
 
 
 cdef class _Log:
@@ -156,7 +157,7 @@ cdef class _Log:
         self.cut()
         cdef CResult[vector[CEntryRun]] runs = self.log.TakeNew()
         raise_status(runs.status())
-        return [wrap_batch(run.rows) for run in runs.ValueOrDie()]
+        return [wrap_batch(run.rows.get().Batch()) for run in runs.ValueOrDie()]
 
     def give_up(self):
         self.questions.GiveUp()
@@ -222,14 +223,14 @@ cdef class FastPathLeader(_Log):
         cdef CFoundEntries entries = found.ValueOrDie()
         if not entries.known:
             return None
-        return entries.index, None if entries.entries.get() == NULL else wrap_batch(entries.entries)
+        return entries.index, None if entries.entries.get() == NULL else wrap_batch(entries.entries.get().Batch())
 
     def next_append(self, uint64_t node):
         self.cut()
         cdef CResult[CEntryRun] run = self.core.get().NextAppend(node)
         raise_status(run.status())
         cdef CEntryRun found = run.ValueOrDie()
-        return None if found.empty() else wrap_batch(found.rows)
+        return None if found.empty() else wrap_batch(found.rows.get().Batch())
 
     def matched(self, uint64_t node, cbool votes, uint64_t index):
         self.core.get().Matched(node, votes, index)
@@ -302,8 +303,10 @@ cdef class FastPathFollower(_Log):
 
     def append(self, uint64_t first, batch, int64_t nbytes):
         cdef CEntryRun run
-        batch_of(batch, &run.rows)
-        run.first, run.end, run.bytes = first, first + <uint64_t>run.rows.get().num_rows(), nbytes
+        cdef shared_ptr[CRecordBatch] rows
+        batch_of(batch, &rows)
+        run.rows = make_shared[OwnedEntries](rows)
+        run.first, run.end, run.bytes = first, first + <uint64_t>rows.get().num_rows(), nbytes
         self.core.get().Append(run)
 
     def commit(self, uint64_t index):

@@ -50,27 +50,6 @@ struct StateRow {
   uint64_t index, term, session, sequence;
 };
 
-struct RowRange {
-  std::shared_ptr<arrow::RecordBatch> batch;
-  int64_t row, end;
-};
-
-inline const std::shared_ptr<arrow::Schema>& EntrySchema() {
-  static const std::shared_ptr<arrow::Schema> schema = arrow::schema({
-      arrow::field("group", arrow::uint32(), false),
-      arrow::field("index", arrow::uint64(), false),
-      arrow::field("term", arrow::uint64(), false),
-      arrow::field("kind", arrow::uint8(), false),
-      arrow::field("session", arrow::uint64(), false),
-      arrow::field("sequence", arrow::uint64(), false),
-      arrow::field("time_us", arrow::uint64(), false),
-      arrow::field("table", arrow::uint32(), false),
-      arrow::field("checksum", arrow::uint64(), false),
-      arrow::field("payload", arrow::binary(), false),
-  });
-  return schema;
-}
-
 constexpr int64_t Padded(int64_t size) noexcept { return (size + kAlignment - 1) / kAlignment * kAlignment; }
 
 // XXH3-64 of a frame whose checksum digits, at `digits`, count as zeros ('0').
@@ -221,15 +200,15 @@ inline void WriteBatchFront(uint8_t* frame, int64_t rows, int64_t payload_bytes,
 }
 
 // Lays `states` and then the rows of `ranges` out as one record batch frame: one allocation, each byte copied once.
-// The caller has checked (InspectEntries) that every batch has EntrySchema() and no nulls. `out_batch`: null if nobody wants its rows.
-inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std::vector<RowRange>& ranges,
+// `out_batch`: null if nobody wants its rows.
+inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std::vector<Entries>& ranges,
                                  Seal* seal, std::shared_ptr<arrow::Buffer>* out,
                                  std::shared_ptr<arrow::RecordBatch>* out_batch) {
   int64_t rows = static_cast<int64_t>(states.size());
   int64_t payload_bytes = 0;
   for (const auto& range : ranges) {
-    rows += range.end - range.row;
-    payload_bytes += PayloadBytes(*range.batch, range.row, range.end - range.row);
+    rows += range.rows;
+    payload_bytes += range.payload_bytes();
   }
   if (rows == 0) return arrow::Status::Invalid("a frame without rows");
   if (payload_bytes > INT32_MAX) return arrow::Status::Invalid("the payloads of one frame exceed 2 GiB");
@@ -258,8 +237,8 @@ inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std:
   }
   int32_t filled = 0;
   for (const auto& range : ranges) {
-    filled = CopyEntries(*range.batch, range.row, range.end - range.row, places, body, row, filled);
-    row += range.end - range.row;
+    filled = CopyEntries(range, places, body, row, filled);
+    row += range.rows;
   }
 
   seal->metadata_bytes = kBatchFrontBytes;
@@ -268,18 +247,7 @@ inline arrow::Status EncodeFrame(const std::vector<StateRow>& states, const std:
   seal->length = static_cast<uint64_t>(seal->metadata_bytes + body_bytes);
   ARROW_RETURN_NOT_OK(SealFrame(frame, seal));
   *out = space;
-  if (out_batch == nullptr) return arrow::Status::OK();
-
-  std::vector<std::shared_ptr<arrow::ArrayData>> columns;
-  columns.reserve(kColumns);
-  const auto add = [&](std::vector<std::shared_ptr<arrow::Buffer>> buffers) {
-    const auto& type = EntrySchema()->field(static_cast<int>(columns.size()))->type();
-    columns.push_back(arrow::ArrayData::Make(type, rows, std::move(buffers), 0));
-  };
-  for (int c = 0; c < kPayload; ++c) add({nullptr, arrow::SliceBuffer(space, kBatchFrontBytes + starts[c], rows * kEntryWidths[c])});
-  add({nullptr, arrow::SliceBuffer(space, kBatchFrontBytes + starts[kPayload], (rows + 1) * 4),
-       arrow::SliceBuffer(space, kBatchFrontBytes + starts[kColumns], payload_bytes)});
-  *out_batch = arrow::RecordBatch::Make(EntrySchema(), rows, std::move(columns));
+  if (out_batch != nullptr) *out_batch = OwnedEntries(rows, arrow::SliceBuffer(space, kBatchFrontBytes)).Batch();
   return arrow::Status::OK();
 }
 
@@ -330,33 +298,21 @@ inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyAndDecode(const ui
   return DecodeFrame(std::shared_ptr<arrow::Buffer>(std::move(buffer)), metadata_bytes);
 }
 
-// The columns that decisions need, as plain pointers. Null when the batch is not one of ours.
-struct EntryColumns {
-  const uint32_t* group;
-  const uint64_t* index;
-  const uint64_t* term;
-  const uint8_t* kind;
-  const int32_t* offsets;
-  int64_t rows = 0;
-
+// Those of a batch whose offsets nobody has checked.
+struct EntryColumns : Entries {
   // nullptr if `batch` may be read as rows of ENTRY_SCHEMA, otherwise why not.
   const char* Open(const arrow::RecordBatch& batch) {
     if (!batch.schema()->Equals(*EntrySchema(), /*check_metadata=*/false)) return "its schema is not ENTRY_SCHEMA";
     rows = batch.num_rows();
     for (int c = 0; c < kColumns; ++c) {
-      const auto& data = batch.column_data(c);
-      if (data->GetNullCount() != 0) return "it has nulls";
-      if (rows > 0 && data->buffers[1] == nullptr) return "a column has no values";
+      const auto& values = batch.column_data(c);
+      if (values->GetNullCount() != 0) return "it has nulls";
+      if (rows > 0 && values->buffers[1] == nullptr) return "a column has no values";
     }
     if (rows == 0) return nullptr;
-    group = batch.column_data(0)->GetValues<uint32_t>(1);
-    index = batch.column_data(1)->GetValues<uint64_t>(1);
-    term = batch.column_data(2)->GetValues<uint64_t>(1);
-    kind = batch.column_data(3)->GetValues<uint8_t>(1);
-    offsets = batch.column_data(kPayload)->GetValues<int32_t>(1);
-    const auto& payload = batch.column_data(kPayload)->buffers[2];
-    const int64_t size = payload == nullptr ? 0 : payload->size();
-    if (offsets[0] < 0 || offsets[rows] > size) return "its payload offsets leave the buffer";
+    Entries::operator=(Of(batch));
+    const auto& payloads = batch.column_data(kPayload)->buffers[2];
+    if (offsets[0] < 0 || offsets[rows] > (payloads == nullptr ? 0 : payloads->size())) return "its payload offsets leave the buffer";
     for (int64_t i = 0; i < rows; ++i) {
       if (offsets[i] > offsets[i + 1]) return "its payload offsets fall";
     }

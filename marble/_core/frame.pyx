@@ -32,7 +32,9 @@ from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.string cimport string
 from libcpp.vector cimport vector
+from pyarrow.includes.libarrow cimport CRecordBatch
 
+from marble._core.entry_columns cimport Entries
 from marble._core.gil cimport release_gil, take_gil
 
 from marble.errors import CorruptionError, InvariantError
@@ -44,8 +46,6 @@ cdef extern from "arrow/python/pyarrow.h" namespace "arrow" nogil:
         string ToString()
     cdef cppclass CBuffer "arrow::Buffer":
         pass
-    cdef cppclass CRecordBatch "arrow::RecordBatch":
-        int64_t num_rows()
     cdef cppclass CResultBatch "arrow::Result<std::shared_ptr<arrow::RecordBatch>>":
         cbool ok()
         CStatus status()
@@ -79,16 +79,7 @@ cdef extern from "frame.hpp" namespace "marble" nogil:
         uint8_t kind
         uint64_t index, term, session, sequence
 
-    cdef cppclass RowRange:
-        shared_ptr[CRecordBatch] batch
-        int64_t row, end
-
-    cdef cppclass EntryColumns:
-        const uint64_t* index
-        const uint64_t* term
-        const uint32_t* group
-        const int32_t* offsets
-        int64_t rows
+    cdef cppclass EntryColumns(Entries):
         const char* Open(const CRecordBatch& batch)
 
     cdef cppclass CRun "marble::FrameRun":
@@ -97,7 +88,7 @@ cdef extern from "frame.hpp" namespace "marble" nogil:
         int64_t row, end
 
     CStatus EncodeHeader(const string& format, CSeal* seal, shared_ptr[CBuffer]* out)
-    CStatus EncodeFrame(const vector[StateRow]& states, const vector[RowRange]& ranges, CSeal* seal,
+    CStatus EncodeFrame(const vector[StateRow]& states, const vector[Entries]& ranges, CSeal* seal,
                         shared_ptr[CBuffer]* out, shared_ptr[CRecordBatch]* out_batch)
     int64_t CheckFrame(const uint8_t* frame, int64_t available, uint64_t segment, uint64_t position, int64_t bytes_max,
                        CSeal* seal) noexcept
@@ -166,9 +157,9 @@ def encode_header(str version, uint64_t segment, uint64_t chain):
 def encode(list hard_states, list ranges, uint64_t segment, uint64_t position, uint64_t synced, uint64_t chain,
            snapshots=()):
     cdef vector[StateRow] states
-    cdef vector[RowRange] rows
+    cdef vector[Entries] rows
+    cdef vector[shared_ptr[CRecordBatch]] held
     cdef StateRow state
-    cdef RowRange part
     cdef CSeal seal
     cdef shared_ptr[CBuffer] out
     cdef shared_ptr[CRecordBatch] out_batch
@@ -183,12 +174,11 @@ def encode(list hard_states, list ranges, uint64_t segment, uint64_t position, u
         state.session, state.sequence = 0, last
         states.push_back(state)
     for batch, row, end in ranges:
-        part.batch = unwrap(batch)
-        part.row, part.end = row, end
-        if not 0 <= part.row < part.end <= part.batch.get().num_rows():
+        held.push_back(unwrap(batch))
+        if not 0 <= row < end <= held.back().get().num_rows():
             raise InvariantError(f"rows {row} to {end} of a batch of {batch.num_rows}")
-        rows.push_back(part)
-        nbytes += TotalBufferSize(part.batch.get()[0])
+        rows.push_back(Entries.Of(held.back().get()[0]).Slice(row, end - row))
+        nbytes += TotalBufferSize(held.back().get()[0])
     seal.segment, seal.position, seal.synced, seal.chain = segment, position, synced, chain
     cdef PyThreadState* released = release_gil(nbytes)
     status = EncodeFrame(states, rows, &seal, &out, &out_batch)

@@ -19,13 +19,13 @@ from marble._core.gil cimport release_gil, take_gil
 from marble._core.plain_table cimport CPlainCodec, PlainTable
 
 
-cdef extern from "arrow/api.h" namespace "arrow" nogil:
-    CResult[shared_ptr[CRecordBatch]] ConcatenateRecordBatches(const vector[shared_ptr[CRecordBatch]]& batches)
+cdef extern from "joined_columns.hpp" namespace "marble" nogil:
+    CResult[shared_ptr[CRecordBatch]] CopyBatches(const vector[shared_ptr[CRecordBatch]]& batches)
 
 
 cdef extern from "plain_table.hpp" namespace "marble" nogil:
     int64_t BytesOfBuffers(const CRecordBatch& rows)
-    int64_t CountColumns(const CRecordBatch& rows)
+    int64_t OverheadMax(const CRecordBatch& rows)
 
 
 cdef extern from "awaited_keys.hpp" namespace "marble" nogil:
@@ -37,15 +37,8 @@ import_pyarrow()
 
 # A larger write is worth an entry of its own.
 cdef int64_t WRITE_BYTES_MAX = 16 * 1024
-# What each column may take in an entry beside its values, and what each entry does.
-cdef int64_t COLUMN_BYTES = 512
-cdef int64_t ENTRY_BYTES = 4096
 # What the objects of a small write take in memory, beside its values.
 cdef int64_t OBJECT_BYTES = 1024
-
-
-cdef int64_t own_bytes(const CRecordBatch& rows) noexcept:
-    return ENTRY_BYTES + COLUMN_BYTES * CountColumns(rows)
 
 
 @cython.final
@@ -81,7 +74,7 @@ cdef class GatheredWrites:
             return none
         rows = unwrap_batch(batch).ValueOrDie()
         cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
-        if (nbytes > WRITE_BYTES_MAX or nbytes + own_bytes(rows.get()[0]) > self._entry_bytes_max
+        if (nbytes > WRITE_BYTES_MAX or nbytes + OverheadMax(rows.get()[0]) > self._entry_bytes_max
                 or self.nbytes + nbytes + OBJECT_BYTES > self._bytes_max):
             return none
         cdef CResult[shared_ptr[CRecordBatch]] aligned = aligned_batch(rows)
@@ -107,7 +100,7 @@ cdef class GatheredWrites:
         future = self._future()
         # What makes objects may run anything, and so let another thread take all of this. What follows makes none.
         cdef _Shared fresh = _Shared.__new__(_Shared)
-        fresh.table, fresh.futures, fresh.nbytes = table, [], own_bytes(rows.get()[0])
+        fresh.table, fresh.futures, fresh.nbytes = table, [], OverheadMax(rows.get()[0])
         fresh.term, fresh.lane = term, lane
         if self._entries is None:
             return None
@@ -134,7 +127,7 @@ cdef class GatheredWrites:
         found = []
         for each in entries or ():
             released = release_gil(each.nbytes)
-            joined = ConcatenateRecordBatches(each.parts)
+            joined = CopyBatches(each.parts)
             take_gil(released)
             raise_status(joined.status())
             found.append((each.table.core.id, wrap_batch(joined.ValueOrDie()), each.futures, each.term, each.lane))

@@ -1,6 +1,6 @@
 // Batches behind each other as one, without what Arrow's own way costs for each part: objects, and a look at its type.
 //
-// Ownership: what is returned shares nothing with the parts.
+// Ownership: what is returned shares nothing with the parts, unless it is the only one.
 // Thread safety: pure functions.
 #pragma once
 
@@ -37,11 +37,40 @@ inline arrow::Result<std::shared_ptr<arrow::Buffer>> JoinValues(const ColumnPart
   return joined;
 }
 
+// What the texts of `parts` take, whose offsets have 32 bits; -1: they leave their buffers, or are too much for such offsets.
+inline int64_t TextBytes(const ColumnParts& parts) {
+  int64_t bytes = 0;
+  for (const auto& part : parts) {
+    const auto* offsets = part->GetValues<int32_t>(1);
+    const int64_t first = offsets[0], end = offsets[part->length];
+    if (part->buffers[2] == nullptr || first < 0 || end < first || end > part->buffers[2]->size()) return -1;
+    bytes += end - first;
+  }
+  return bytes <= std::numeric_limits<int32_t>::max() ? bytes : -1;
+}
+
+// Texts of `bytes` in all, none of them null.
+inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinTexts(const ColumnParts& parts, int64_t rows, int64_t bytes) {
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> offsets, arrow::AllocateBuffer((rows + 1) * 4));
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> texts, arrow::AllocateBuffer(bytes));
+  auto* end = offsets->mutable_data_as<uint32_t>();
+  *end = 0;
+  for (const auto& part : parts) {
+    const auto* from = part->GetValues<uint32_t>(1);
+    const uint32_t filled = *end;
+    for (int64_t row = 1; row <= part->length; ++row) *++end = filled + from[row] - from[0];
+    std::copy_n(part->buffers[2]->data() + from[0], *end - filled, texts->mutable_data() + filled);
+  }
+  return arrow::ArrayData::Make(parts[0]->type, rows, {nullptr, std::move(offsets), std::move(texts)}, 0);
+}
+
 inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinColumn(const ColumnParts& parts, int64_t rows) {
   const auto& type = parts[0]->type;
-  const bool plain = arrow::is_fixed_width(type->id()) && type->id() != arrow::Type::DICTIONARY && type->bit_width() % 8 == 0 &&
-                     std::ranges::all_of(parts, [](const auto& part) { return part->buffers[0] == nullptr; });
-  if (plain) {
+  const bool full = std::ranges::all_of(parts, [](const auto& part) { return part->length > 0 && !part->MayHaveNulls(); });
+  if (full && arrow::is_binary_like(type->id())) {
+    if (const int64_t bytes = TextBytes(parts); bytes >= 0) return JoinTexts(parts, rows, bytes);
+  }
+  if (full && arrow::is_fixed_width(type->id()) && type->id() != arrow::Type::DICTIONARY && type->bit_width() % 8 == 0) {
     ARROW_ASSIGN_OR_RAISE(auto values, JoinValues(parts, rows, type->bit_width() / 8));
     return arrow::ArrayData::Make(type, rows, {nullptr, std::move(values)}, 0);
   }
@@ -53,8 +82,7 @@ inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinColumn(const ColumnP
 }
 
 // `batches`, at least one, are of one schema.
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> JoinBatches(const arrow::RecordBatchVector& batches) {
-  if (batches.size() == 1) return batches[0];
+inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyBatches(const arrow::RecordBatchVector& batches) {
   int64_t rows = 0;
   for (const auto& batch : batches) rows += batch->num_rows();
   std::vector<std::shared_ptr<arrow::ArrayData>> columns;
@@ -65,6 +93,10 @@ inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> JoinBatches(const arro
     ARROW_ASSIGN_OR_RAISE(columns.back(), JoinColumn(parts, rows));
   }
   return arrow::RecordBatch::Make(batches[0]->schema(), rows, std::move(columns));
+}
+// The same, but one alone stays as it is.
+inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> JoinBatches(const arrow::RecordBatchVector& batches) {
+  return batches.size() == 1 ? batches[0] : CopyBatches(batches);
 }
 
 }  // namespace marble

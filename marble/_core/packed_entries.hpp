@@ -13,20 +13,19 @@
 
 namespace marble {
 
-// `rows` behind the `front_bytes` bytes at `front`.
-inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t front_bytes, const RecordBatch& rows) {
-  const EntryPlaces places(rows.num_rows());
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> packed, arrow::AllocateBuffer(front_bytes + places.end() + PayloadBytes(rows)));
+// `entries` behind the `front_bytes` bytes at `front`.
+inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t front_bytes, const Entries& entries) {
+  const EntryPlaces places(entries.rows);
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> packed, arrow::AllocateBuffer(front_bytes + places.end() + entries.payload_bytes()));
   uint8_t* const space = packed->mutable_data() + front_bytes;
   std::memcpy(packed->mutable_data(), front, static_cast<size_t>(front_bytes));
   std::memset(space, 0, static_cast<size_t>(places.end()));
-  CopyEntries(rows, 0, rows.num_rows(), places, space, 0, 0);
+  CopyEntries(entries, places, space, 0, 0);
   return packed;
 }
 
 // So many entries, which a peer has packed into these bytes, under the conditions of `Admit`.
-inline Result<std::shared_ptr<RecordBatch>> UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows,
-                                                          const std::shared_ptr<Schema>& schema, int64_t bytes_max) {
+inline Result<EntriesRef> UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows, int64_t bytes_max) {
   if (bytes > bytes_max) return Status::Invalid("entries of ", bytes, " bytes where ", bytes_max, " are allowed");
   // Each takes more than a byte, so that the places of no more than these are worked out.
   if (rows < 1 || rows > bytes) return Status::Invalid(rows, " entries in ", bytes, " bytes");
@@ -39,9 +38,9 @@ inline Result<std::shared_ptr<RecordBatch>> UnpackEntries(const uint8_t* packed,
   if (offsets[0] != 0 || offsets[rows] != payload_bytes || !std::is_sorted(offsets, offsets + rows + 1)) {
     return Status::Invalid("payloads that do not follow each other");
   }
-  const auto batch = EntriesIn(schema, rows, space, places, arrow::SliceBuffer(space, places.end(), payload_bytes));
-  ARROW_RETURN_NOT_OK(CheckEntries(*batch, *schema, /*snapshot=*/false));
-  return batch;
+  auto entries = std::make_shared<OwnedEntries>(rows, std::move(space));
+  ARROW_RETURN_NOT_OK(CheckEntries(*entries, /*snapshot=*/false));
+  return entries;
 }
 
 }  // namespace marble

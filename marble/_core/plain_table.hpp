@@ -39,7 +39,8 @@ inline int64_t CountColumns(const std::vector<std::shared_ptr<arrow::ArrayData>>
   for (const auto& column : columns) count += 1 + CountColumns(column->child_data);
   return count;
 }
-inline int64_t CountColumns(const arrow::RecordBatch& rows) { return CountColumns(rows.column_data()); }
+// What the message of `rows` takes beside their buffers, at most.
+inline int64_t OverheadMax(const arrow::RecordBatch& rows) { return 4096 + 512 * CountColumns(rows.column_data()); }
 
 // Behind kNone in the order of MERGE_OPERATORS.
 enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast };

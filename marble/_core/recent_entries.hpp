@@ -45,22 +45,22 @@ class RecentEntries {
   }
   // The entries of `rows` from `first` to `last` are committed. `uncertain`: the indexes of those that may come to nothing, in order. Returns which
   // tables they may concern.
-  std::vector<uint32_t> Add(const std::shared_ptr<RecordBatch>& rows, uint64_t first, uint64_t last, const std::deque<uint64_t>& uncertain) {
+  std::vector<uint32_t> Add(const EntriesRef& rows, uint64_t first, uint64_t last, const std::deque<uint64_t>& uncertain) {
     std::vector<uint32_t> touched;
-    Entries entries;
-    if (first != last_ + 1 || !OpenEntries(*rows, *rows->schema(), &entries).ok()) {
+    const OwnedEntries& entries = *rows;
+    if (first != last_ + 1) {
       Skip(last);
       return {kAnyTable};
     }
     last_ = last;
-    int64_t bytes = PayloadBytes(*rows);  // All stay for as long as one does.
+    int64_t bytes = entries.payload_bytes();  // All stay for as long as one does.
     for (uint64_t index = first; index <= last; ++index) {
       const auto row = static_cast<int64_t>(index - entries.index[0]);
       const uint8_t kind = entries.kind[row];
       const bool certain = (kind == kWrite || kind == kDelete || kind == kTransaction) &&
                            !std::binary_search(uncertain.begin(), uncertain.end(), index);
-      for (const uint32_t table : TablesOf(*rows, entries, row)) {
-        changes_.push_back({index, table, certain && table != kAnyTable ? rows->Slice(row, 1) : nullptr, bytes});
+      for (const uint32_t table : TablesOf(entries, row)) {
+        changes_.push_back({index, table, certain && table != kAnyTable ? rows : nullptr, row, bytes});
         bytes_ += std::exchange(bytes, 0);
         if (std::find(touched.begin(), touched.end(), table) == touched.end()) touched.push_back(table);
       }
@@ -73,26 +73,26 @@ class RecentEntries {
   }
 
   struct Found {
-    bool known = false;                    // else somebody else is to be asked
-    uint64_t index = 0;                    // up to here nothing else concerns the tables
-    std::shared_ptr<RecordBatch> entries;  // null: there is nothing
+    bool known = false;  // else somebody else is to be asked
+    uint64_t index = 0;  // up to here nothing else concerns the tables
+    EntriesRef entries;  // null: there is nothing
   };
   // What is committed behind entry `since` and concerns one of `tables`.
   Result<Found> After(uint64_t since, const std::vector<uint32_t>& tables) const {
     if (!kept_ || since < floor_) return Found{};
-    std::vector<std::shared_ptr<RecordBatch>> parts;
+    std::vector<Entries> parts;
     uint64_t given = since;
     const auto begin = std::partition_point(changes_.begin(), changes_.end(), [since](const Change& each) { return each.index <= since; });
     for (auto change = begin; change != changes_.end(); ++change) {
       const bool concerns = change->table == kAnyTable || std::find(tables.begin(), tables.end(), change->table) != tables.end();
       if (!concerns || change->index == given) continue;
-      if (change->entry == nullptr) {
+      if (change->entries == nullptr) {
         if (parts.empty()) return Found{};
         ARROW_ASSIGN_OR_RAISE(auto entries, JoinEntries(parts));
         return Found{true, change->index - 1, std::move(entries)};
       }
       given = change->index;
-      parts.push_back(change->entry);
+      parts.push_back(change->entries->Slice(change->row, 1));
     }
     Found found{true, std::max(since, last_), nullptr};
     if (!parts.empty()) {
@@ -108,12 +108,12 @@ class RecentEntries {
   struct Change {
     uint64_t index;
     uint32_t table;
-    std::shared_ptr<RecordBatch> entry;  // null: it is not certain to take effect
-    int64_t bytes;
+    EntriesRef entries;  // null: it is not certain to take effect
+    int64_t row, bytes;
   };
 
   // Whose rows an entry may change.
-  static std::vector<uint32_t> TablesOf(const RecordBatch& rows, const Entries& entries, int64_t row) {
+  static std::vector<uint32_t> TablesOf(const OwnedEntries& entries, int64_t row) {
     switch (entries.kind[row]) {
       case kNoop:
       case kCommand:
@@ -136,7 +136,7 @@ class RecentEntries {
     }
     const uint8_t kind = entries.kind[row];
     if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return {kAnyTable};
-    const auto parts = DecodePayload(PayloadSlice(rows, entries, row), SchemaOfParts(kind != kTransaction));
+    const auto parts = DecodePayload(entries.Payload(row), SchemaOfParts(kind != kTransaction));
     if (!parts.ok()) return {kAnyTable};
     const auto* kinds = (*parts)->column_data(0)->GetValues<uint8_t>(1);
     const auto* changed = (*parts)->column_data(1)->GetValues<uint32_t>(1);

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "entry_batch.hpp"
+#include "joined_columns.hpp"
 #include "plain_table.hpp"
 
 namespace marble {
@@ -37,7 +38,7 @@ inline Result<WriteRun> TakeWriteRun(const RecordBatch& batch, const Entries& en
     parts.push_back(*std::move(rows));
   }
   if (parts.empty()) return run;
-  ARROW_ASSIGN_OR_RAISE(run.rows, arrow::ConcatenateRecordBatches(parts));
+  ARROW_ASSIGN_OR_RAISE(run.rows, CopyBatches(parts));
   ARROW_ASSIGN_OR_RAISE(run.indexes, arrow::AllocateBuffer(total * 8));
   auto* index = reinterpret_cast<uint64_t*>(run.indexes->mutable_data());
   for (size_t i = 0; i < run.counts.size(); ++i) {

@@ -11,6 +11,7 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 
 from marble._core.arrow_face cimport CResult
 from marble._core.entry_batch cimport ProposalData
+from marble._core.entry_columns cimport OwnedEntries
 from marble._core.plain_table cimport CPlainTable
 from marble.logstore.frame_appender cimport CFrameAppender, FrameAppender
 from marble.runtime.actions cimport Reminder
@@ -57,7 +58,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
     cdef cppclass CEntryRun "marble::EntryRun":
         uint64_t first, end
         int64_t bytes
-        shared_ptr[CRecordBatch] rows
+        shared_ptr[OwnedEntries] rows
 
     cdef cppclass CReport "marble::Report":
         cbool lent

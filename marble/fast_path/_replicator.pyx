@@ -211,7 +211,7 @@ cdef class Replicator:
         if not report.lent:
             return None
         return (
-            [wrap_batch(run.rows) for run in report.runs],
+            [wrap_batch(run.rows.get().Batch()) for run in report.runs],
             report.persisted,
             report.commit,
             dict(report.matches),

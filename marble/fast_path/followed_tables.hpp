@@ -148,10 +148,7 @@ class FollowedTables {
     followers_.erase(each);
   }
 
-  static bool HasTransaction(const RecordBatch& rows) {
-    Entries entries;
-    return !OpenEntries(rows, *rows.schema(), &entries).ok() || std::count(entries.kind, entries.kind + entries.rows, kTransaction) > 0;
-  }
+  static bool HasTransaction(const Entries& entries) { return std::count(entries.kind, entries.kind + entries.rows, kTransaction) > 0; }
 
   void TakeAnswer(Followers::iterator each, Asked* asked, Answers* answers) {
     auto& [place, group, plain, reads_all, follower, given, taken] = each->second;
@@ -165,7 +162,7 @@ class FollowedTables {
       return;
     }
     if (plain && changes.ok() && changes->known && (reads_all || !HasTransaction(*changes->entries))) {
-      if (auto encoded = EncodePayload(*changes->entries); encoded.ok()) {
+      if (auto encoded = EncodePayload(*changes->entries->Batch()); encoded.ok()) {
         given += static_cast<uint64_t>((*encoded)->size());
         follower->told = true;
         answers->emplace_back(CallAnswer{each->first, changes->index, kDone, 0, 0}, *std::move(encoded));

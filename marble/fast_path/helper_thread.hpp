@@ -16,7 +16,7 @@
 namespace marble {
 
 // Writing fewer bytes to the disk takes hardly longer than waking another thread for it, which a processor would rather spend on others.
-constexpr int64_t kBesideBytesMin = 32 << 10;
+constexpr int64_t kBesideBytesMin = 64 << 10;
 
 class HelperThread {
  public:

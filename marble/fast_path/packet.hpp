@@ -29,14 +29,15 @@ struct OnePacket {
 };
 #pragma pack(pop)
 static_assert(sizeof(PacketHeader) == 40 && sizeof(WireMessage) == 56);
+constexpr int64_t kPacketBytes = sizeof(OnePacket);
 
 constexpr uint8_t kAppendEntries = 5, kAppendEntriesResponse = 6;
 constexpr uint8_t kConfirm = 19, kConfirmResponse = 20;
 constexpr uint8_t kReject = 1, kHasRows = 2;  // flags
 
-inline uint64_t PacketChecksum(const OnePacket& packet, uint64_t rows_checksum) {
+inline uint64_t PacketChecksum(const OnePacket& packet, const Entries* entries) {
   const auto* bytes = reinterpret_cast<const uint8_t*>(&packet);
-  return XXH3_64bits_withSeed(bytes + 16, sizeof(packet) - 16, rows_checksum);
+  return XXH3_64bits_withSeed(bytes + 16, sizeof(packet) - 16, entries == nullptr ? 0 : PlacesChecksum(*entries, 0));
 }
 
 // Who talks to whom, in which cluster.
@@ -45,17 +46,13 @@ struct Route {
   uint32_t from, to;
 };
 
-inline Result<std::shared_ptr<Buffer>> EncodePacket(const Route& route, const WireMessage& message, const RecordBatch* rows) {
+inline Result<std::shared_ptr<Buffer>> EncodePacket(const Route& route, const WireMessage& message, const Entries* entries) {
   OnePacket packet{{{'M', 'B', 'L', 'P'}, 1, 0, 0, route.cluster, route.from, route.to, 1, 0}, message};
-  uint64_t seed = 0;
-  if (rows != nullptr) {
-    Entries entries;
-    ARROW_RETURN_NOT_OK(OpenEntries(*rows, *rows->schema(), &entries));
-    packet.header.rows = static_cast<uint32_t>(rows->num_rows());
+  if (entries != nullptr) {
+    packet.header.rows = static_cast<uint32_t>(entries->rows);
     packet.message.flags |= kHasRows;
-    seed = PlacesChecksum(entries, 0);
   }
-  packet.header.checksum = PacketChecksum(packet, seed);
+  packet.header.checksum = PacketChecksum(packet, entries);
   ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> buffer, arrow::AllocateBuffer(sizeof(packet)));
   std::memcpy(buffer->mutable_data(), &packet, sizeof(packet));
   return buffer;
@@ -65,21 +62,12 @@ inline Result<std::shared_ptr<Buffer>> EncodePacket(const Route& route, const Wi
 // there; then `packet` is set. What is not goes to the codec, which judges it. The checksum is looked at by `IsSound`, when the rows are
 // known to be good.
 inline bool ReadPacket(const Buffer& metadata, const Route& route, uint8_t kind, OnePacket* packet, bool packed = false) {
-  constexpr auto kBytes = static_cast<int64_t>(sizeof(OnePacket));
-  if (metadata.size() < kBytes || (metadata.size() > kBytes && !packed)) return false;
+  if (metadata.size() < kPacketBytes || (metadata.size() > kPacketBytes && !packed)) return false;
   std::memcpy(packet, metadata.data(), sizeof(OnePacket));
   const PacketHeader& header = packet->header;
   return std::memcmp(header.magic, "MBLP", 4) == 0 && header.version == 1 && header.zero == 0 && header.messages == 1 &&
          header.cluster == route.cluster && header.sender == route.from && header.to == route.to && packet->message.kind == kind;
 }
-inline bool IsSound(const OnePacket& packet, const RecordBatch* rows) {
-  uint64_t seed = 0;
-  if (rows != nullptr) {
-    Entries entries;
-    if (!OpenEntries(*rows, *rows->schema(), &entries).ok()) return false;
-    seed = PlacesChecksum(entries, 0);
-  }
-  return PacketChecksum(packet, seed) == packet.header.checksum;
-}
+inline bool IsSound(const OnePacket& packet, const Entries* entries) { return PacketChecksum(packet, entries) == packet.header.checksum; }
 
 }  // namespace marble

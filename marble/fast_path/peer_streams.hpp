@@ -39,7 +39,7 @@ struct PeerSkills {
 // A packet, and the entries that it brings, if any.
 struct Packet {
   std::shared_ptr<Buffer> metadata;
-  std::shared_ptr<RecordBatch> rows;
+  EntriesRef rows;
 };
 
 // The lane of questions: on the others a follower answers when its disk has done its part.
@@ -114,7 +114,7 @@ class PeerStream {
 
   // Packs small entries. What cannot be packed goes as it is.
   void Pack(Packet* packet) const {
-    if (packet->rows == nullptr || !peer_.unpacks || PayloadBytes(*packet->rows) > kPackedBytesMax) return;
+    if (packet->rows == nullptr || !peer_.unpacks || packet->rows->payload_bytes() > kPackedBytesMax) return;
     auto packed = PackEntries(packet->metadata->data(), packet->metadata->size(), *packet->rows);
     if (packed.ok()) *packet = {std::move(*packed), nullptr};
   }
@@ -122,7 +122,7 @@ class PeerStream {
     if (broken_) return false;
     const auto& [metadata, rows] = packet;
     steps_.fetch_add(1, std::memory_order_relaxed);
-    const bool written = (rows == nullptr ? writer_->WriteMetadata(metadata) : writer_->WriteWithMetadata(*rows, metadata)).ok();
+    const bool written = (rows == nullptr ? writer_->WriteMetadata(metadata) : writer_->WriteWithMetadata(*rows->Batch(), metadata)).ok();
     steps_.fetch_add(1, std::memory_order_relaxed);
     if (!written) Break();
     return written;
@@ -178,7 +178,7 @@ class AnswerStream {
 class GroupEnd {
  public:
   // Takes an append in, which is durable when `Finish` has returned true. That needs a `SyncAll`.
-  virtual bool Begin(uint64_t sender, const WireMessage& message, const std::shared_ptr<RecordBatch>& rows, uint64_t* lend) = 0;
+  virtual bool Begin(uint64_t sender, const WireMessage& message, const EntriesRef& rows, uint64_t* lend) = 0;
   virtual bool Finish(const WireMessage& message, int64_t rows, uint64_t lend) = 0;
   virtual bool TakeCommit(uint64_t sender, const WireMessage& message) = 0;
   // `GoOn` follows.
@@ -324,7 +324,7 @@ class PeerStreams {
       GroupEnd* end;
       Chunk* chunk;
       WireMessage message;
-      int64_t rows;
+      EntriesRef rows;
       uint64_t lend;
     };
     std::vector<Begun> begun;
@@ -347,19 +347,19 @@ class PeerStreams {
       const bool append = ReadPacket(*chunk.app_metadata, route, kAppendEntries, &packet, /*packed=*/chunk.data == nullptr);
       const WireMessage& message = packet.message;
       GroupEnd* end = append && !passed.contains(message.group) ? Find(message.group) : nullptr;
+      EntriesRef rows;
       if (append && chunk.data == nullptr && chunk.app_metadata->size() == sizeof(packet)) {
         if (end != nullptr && IsSound(packet, nullptr) && message.flags == 0 && end->TakeCommit(sender, message)) continue;
       } else if (append) {
-        const auto rows = RowsOf(packet, &chunk);
+        rows = RowsOf(packet, chunk);
         uint64_t lend = 0;
-        if (end != nullptr && rows.ok() && IsSound(packet, rows->get()) && IsPlain(message, **rows) &&
-            end->Begin(sender, message, *rows, &lend)) {
-          begun.push_back({end, &chunk, message, (*rows)->num_rows(), lend});
+        if (end != nullptr && rows != nullptr && IsSound(packet, rows.get()) && IsPlain(message, *rows) && end->Begin(sender, message, rows, &lend)) {
+          begun.push_back({end, &chunk, message, std::move(rows), lend});
           continue;
         }
       }
       if (append) passed.insert(message.group);
-      others.push_back(&chunk);
+      others.push_back(Unpacked(&chunk, rows));
     }
     if (!begun.empty()) {
       std::vector<GroupEnd*> ends;
@@ -367,11 +367,11 @@ class PeerStreams {
       SyncAll(ends);
     }
     for (const auto& [end, chunk, message, rows, lend] : begun) {
-      if (!end->Finish(message, rows, lend)) {
-        others.push_back(chunk);
+      if (!end->Finish(message, rows->rows, lend)) {
+        others.push_back(Unpacked(chunk, rows));
         continue;
       }
-      const WireMessage answer{message.group, kAppendEntriesResponse, 0, 0, message.term, message.log_index + static_cast<uint64_t>(rows),
+      const WireMessage answer{message.group, kAppendEntriesResponse, 0, 0, message.term, message.log_index + static_cast<uint64_t>(rows->rows),
                                0, 0, 0, end->Watches()};
       const auto metadata = EncodePacket(back, answer, nullptr);
       if (!metadata.ok()) return false;
@@ -391,20 +391,25 @@ class PeerStreams {
     return std::all_of(chunks.begin(), chunks.end(), takes);
   }
 
-  // The entries that `packet` brings, if they are sound. If they are packed behind it, `chunk` has them apart then, as the codec knows them.
-  Result<std::shared_ptr<RecordBatch>> RowsOf(const OnePacket& packet, arrow::flight::FlightStreamChunk* chunk) const {
-    if (chunk->data != nullptr) return Admit(*chunk->data, EntrySchema(), entry_bytes_max_, /*snapshot=*/false);
-    constexpr auto kFront = static_cast<int64_t>(sizeof(packet));
-    const auto& all = *chunk->app_metadata;
-    ARROW_ASSIGN_OR_RAISE(chunk->data, UnpackEntries(all.data() + kFront, all.size() - kFront, packet.header.rows, EntrySchema(), entry_bytes_max_));
-    chunk->app_metadata = arrow::SliceBuffer(chunk->app_metadata, 0, kFront);
-    return chunk->data;
+  // The entries that `packet` brings, if they are sound; else null.
+  EntriesRef RowsOf(const OnePacket& packet, const Chunk& chunk) const {
+    if (chunk.data != nullptr) {
+      auto batch = Admit(*chunk.data, EntrySchema(), entry_bytes_max_, /*snapshot=*/false);
+      return batch.ok() ? std::make_shared<OwnedEntries>(*std::move(batch)) : nullptr;
+    }
+    const auto& all = *chunk.app_metadata;
+    return UnpackEntries(all.data() + kPacketBytes, all.size() - kPacketBytes, packet.header.rows, entry_bytes_max_).ValueOr(nullptr);
+  }
+  // `chunk` as the codec knows it: with its `rows` apart, if they were packed.
+  static Chunk* Unpacked(Chunk* chunk, const EntriesRef& rows) {
+    if (rows == nullptr || chunk->data != nullptr) return chunk;
+    chunk->data = rows->Batch();
+    chunk->app_metadata = arrow::SliceBuffer(chunk->app_metadata, 0, kPacketBytes);
+    return chunk;
   }
 
   // Whether these entries change positions only.
-  static bool IsPlain(const WireMessage& message, const RecordBatch& rows) {
-    Entries entries;
-    if (!OpenEntries(rows, *EntrySchema(), &entries).ok()) return false;
+  static bool IsPlain(const WireMessage& message, const Entries& entries) {
     if (entries.group[0] != message.group || entries.index[0] != message.log_index + 1) return false;
     for (int64_t row = 0; row < entries.rows; ++row) {
       if (entries.kind[row] == kMembership || entries.term[row] != message.term) return false;

@@ -333,7 +333,7 @@ class Replicator final : public GroupEnd {
       if (changes->index < leader_->recent.last()) follower->Call();
       answered_ = std::max<uint64_t>(answered_, changes->index);
       const std::lock_guard counting(counts_mutex_);
-      counts_.followed_bytes += PayloadBytes(*changes->entries);
+      counts_.followed_bytes += changes->entries->payload_bytes();
     }
     return changes;
   }
@@ -523,7 +523,7 @@ class Replicator final : public GroupEnd {
   bool Watches() const override { return watching_ > 0 || SteadyUs() < watched_us_ + kWatchedUs; }
 
   // False: it does not follow on what is here, or nothing is lent.
-  bool Begin(uint64_t sender, const WireMessage& message, const std::shared_ptr<RecordBatch>& rows, uint64_t* lend) override {
+  bool Begin(uint64_t sender, const WireMessage& message, const EntriesRef& rows, uint64_t* lend) override {
     std::unique_lock lock(mutex_);
     const auto follows = [&] {
       return follower_ && follower_->Follows(sender, message.term, message.log_index, message.log_term);
@@ -536,10 +536,8 @@ class Replicator final : public GroupEnd {
       if (!follows()) return false;
     }
     *lend = lend_;
-    const uint64_t end = message.log_index + 1 + static_cast<uint64_t>(rows->num_rows());
-    const auto& payload = *rows->column_data(kPayloadColumn);
-    const auto* offsets = payload.GetValues<int32_t>(1);
-    follower_->Append({message.log_index + 1, end, offsets[rows->num_rows()] - offsets[0], rows});
+    const uint64_t end = message.log_index + 1 + static_cast<uint64_t>(rows->rows);
+    follower_->Append({message.log_index + 1, end, rows->payload_bytes(), rows});
     heard_ = heard_lately_ = true;
     CountMessages(sender, 1, 1);
     return true;
@@ -955,7 +953,7 @@ class Replicator final : public GroupEnd {
   struct Parcel {
     std::shared_ptr<PeerStream> stream;
     WireMessage message;
-    std::shared_ptr<RecordBatch> rows;
+    EntriesRef rows;
   };
   // All that has gathered for `node`, or else a word of what is committed, if that is owed. Nothing if somebody is at it, who goes on; else
   // `Sent` follows.

@@ -46,6 +46,22 @@ struct SegmentEnd {
   uint64_t first_frame = 0;  // where the first frame of entries may begin
 };
 
+constexpr uint64_t kAheadMax = 1 << 20;
+
+// How many zeros are to be written behind frames of `nbytes` at `end` of a segment that has `room`: see marble/logstore/preallocation.py.
+inline uint64_t ZerosBehind(uint64_t end, uint64_t room, uint64_t nbytes, uint64_t segment_bytes_max) {
+  constexpr uint64_t kTerminator = 64, kPage = 4096, kAheadMin = 16 << 10, kFramesAhead = 16;
+  constexpr uint64_t kFrameMax = 128 << 10;  // Beyond this, writing everything twice costs more than the journal does.
+  const uint64_t after = end + nbytes;
+  // Up to the end of a page: the page that the next write begins in need not be read before it is written.
+  const uint64_t terminator = kTerminator + (kPage - (after + kTerminator) % kPage) % kPage;
+  if (nbytes + terminator <= room) return terminator;
+  if (nbytes > kFrameMax || after >= segment_bytes_max) return 0;
+  // The segment doubles at most, so that a log of a few entries is a small file.
+  const uint64_t ahead = std::min({std::max(after, kAheadMin), std::clamp(kFramesAhead * nbytes, kAheadMax / 4, kAheadMax), segment_bytes_max - after});
+  return ahead >= kTerminator ? ahead : 0;
+}
+
 class FrameAppender {
  public:
   explicit FrameAppender(uint64_t segment_bytes_max) : segment_bytes_max_(segment_bytes_max) {}
@@ -168,8 +184,6 @@ class FrameAppender {
     free_.notify_all();
   }
 
-  static constexpr uint64_t kTerminator = 64, kPage = 4096;
-  static constexpr uint64_t kFrameMax = 32 * 1024, kAheadMin = 16 * 1024, kAheadMax = 256 * 1024;
   static constexpr size_t kPartsMax = 512;  // of one call; the system takes 1,024
 
   // Whether a write with RWF_DSYNC is known to be on the disk when it returns, as after fdatasync: that is quicker than two calls.
@@ -180,17 +194,6 @@ class FrameAppender {
            (found.f_type == EXT4_SUPER_MAGIC || found.f_type == kXfs || found.f_type == BTRFS_SUPER_MAGIC);
   }
 
-  // `zeros_behind` of marble/logstore/preallocation.py.
-  uint64_t ZerosBehind(uint64_t nbytes) const {
-    const uint64_t after = end_.end + nbytes, room = end_.file_end - end_.end;
-    const uint64_t rest = (after + kTerminator) % kPage;
-    const uint64_t terminator = kTerminator + (rest == 0 ? 0 : kPage - rest);
-    if (nbytes + terminator <= room) return terminator;
-    if (nbytes > kFrameMax || after >= segment_bytes_max_) return 0;
-    const uint64_t ahead = std::min({std::max(after, kAheadMin), kAheadMax, segment_bytes_max_ - after});
-    return ahead >= kTerminator ? ahead : 0;
-  }
-
   // Writes a frame for each of `together` that has room in this segment, and syncs them. All of them have their outcomes then, unless it fails.
   Status WriteLocked(const std::vector<Asked*>& together, bool waits) {
     if (end_.descriptor < 0) return Status::IOError("the log is closed");
@@ -199,11 +202,11 @@ class FrameAppender {
     std::vector<Asked*> done;
     uint64_t at = end_.end, chain = end_.chain;
     for (Asked* asked : together) {
-      std::vector<RowRange> ranges;
+      std::vector<Entries> ranges;
       int64_t estimate = 2048 + 64 * std::ssize(asked->states);
       for (const EntryRun& run : *asked->runs) {
-        ranges.push_back({run.rows, 0, run.rows->num_rows()});
-        estimate += run.bytes + 64 * run.rows->num_rows();
+        ranges.push_back(*run.rows);
+        estimate += run.bytes + 64 * run.rows->rows;
       }
       if (at > end_.first_frame && at + static_cast<uint64_t>(estimate) > segment_bytes_max_) {
         asked->outcome = Outcome::kFull;
@@ -217,16 +220,16 @@ class FrameAppender {
       ARROW_RETURN_NOT_OK(EncodeFrame(asked->states, ranges, &seal, &frames.emplace_back(), nullptr));
       if (!ranges.empty()) {
         const EntryRun& run = asked->runs->front();
-        const uint32_t group = run.rows->column_data(0)->GetValues<uint32_t>(1)[0];
-        written.push_back({group, run.first, asked->runs->back().end, end_.segment, at, seal.length, frames.back()});
+        written.push_back({run.rows->group[0], run.first, asked->runs->back().end, end_.segment, at, seal.length, frames.back()});
       }
       done.push_back(asked);
       at += seal.length;
       chain = seal.checksum;
     }
     if (done.empty()) return Status::OK();
+    const uint64_t zeros = ZerosBehind(end_.end, end_.file_end - end_.end, at - end_.end, segment_bytes_max_);
     const auto begun = std::chrono::steady_clock::now();
-    ARROW_ASSIGN_OR_RAISE(const bool room, WriteAll(frames, ZerosBehind(at - end_.end), waits));
+    ARROW_ASSIGN_OR_RAISE(const bool room, WriteAll(frames, zeros, waits));
     for (Asked* asked : done) asked->outcome = room ? Outcome::kWritten : Outcome::kNoSpace;
     if (!room) return Status::OK();
     if (!syncs_writes_ && fdatasync(end_.descriptor) != 0) return Status::IOError("fdatasync: ", std::strerror(errno));
@@ -243,14 +246,14 @@ class FrameAppender {
 
   // False: there is no space, and nobody who waits for it.
   Result<bool> WriteAll(const std::vector<std::shared_ptr<Buffer>>& frames, size_t zeros, bool waits) {
-    static const std::vector<uint8_t> kZeros(kAheadMax + 2 * kPage, 0);
+    static uint8_t blank[kAheadMax];  // Never written, so it takes no memory.
     std::vector<iovec> parts;
     for (const auto& frame : frames) parts.push_back({const_cast<uint8_t*>(frame->data()), static_cast<size_t>(frame->size())});
     uint64_t at = end_.end;
     for (size_t next = 0; next < parts.size();) {
       const size_t last = std::min(parts.size(), next + kPartsMax);
       std::vector<iovec> now(parts.begin() + static_cast<int64_t>(next), parts.begin() + static_cast<int64_t>(last));
-      if (zeros > 0 && last == parts.size()) now.push_back({const_cast<uint8_t*>(kZeros.data()), zeros});
+      if (zeros > 0 && last == parts.size()) now.push_back({blank, zeros});
       const int flags = syncs_writes_ ? RWF_DSYNC : 0;
       const ssize_t written = pwritev2(end_.descriptor, now.data(), static_cast<int>(now.size()), static_cast<off_t>(at), flags);
       if (written < 0) {

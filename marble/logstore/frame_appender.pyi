@@ -8,6 +8,9 @@ import pyarrow as pa
 
 from marble.types import HardState
 
+def zeros_behind(end: int, room: int, nbytes: int, segment_bytes_max: int) -> int:
+    """How many zeros are to be written behind a frame of `nbytes` at `end` of a segment that has `room`."""
+
 def rows_of(frame: pa.Buffer) -> pa.RecordBatch:
     """The entries in the bytes of a frame that `FrameAppender.take_written` gave."""
 

@@ -23,6 +23,7 @@ cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
         uint64_t first, end, segment, offset, length
         shared_ptr[CBuffer] bytes
 
+    uint64_t ZerosBehind(uint64_t end, uint64_t room, uint64_t nbytes, uint64_t segment_bytes_max)
     CStatus RowsOfFrame(const shared_ptr[CBuffer]& bytes, shared_ptr[CRecordBatch]* rows)
 
     cdef cppclass CSegmentEnd "marble::SegmentEnd":
@@ -61,6 +62,10 @@ cdef CWriter* writer_of(FrameAppender self) noexcept nogil:
 
 cdef list listed(vector[CWrittenFrame] frames):
     return [(frame.group, frame.first, frame.end, frame.segment, frame.offset, frame.length, wrap_buffer(frame.bytes)) for frame in frames]
+
+
+def zeros_behind(uint64_t end, uint64_t room, uint64_t nbytes, uint64_t segment_bytes_max):
+    return ZerosBehind(end, room, nbytes, segment_bytes_max)
 
 
 def rows_of(frame):

@@ -26,7 +26,7 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core import entry_batch, frame
 from marble.errors import CorruptionError, InvariantError, UsageError, check
 from marble.logstore.appended_frames import AppendedFrame, AppendedFrames
 from marble.logstore.cache import FrameCache
@@ -639,7 +639,7 @@ class Log:
             if stop < rows.num_rows:
                 break
         check(parts, f"a read of the empty range {first} to {end}")
-        return parts[0] if len(parts) == 1 else pa.concat_batches(parts)
+        return parts[0] if len(parts) == 1 else entry_batch.concat(parts)
 
     def replay(self, group: int, first: int, end: int) -> Iterator[pa.RecordBatch]:
         """All entries ``[first, end)`` of `group` in order, some MiB at a time. Raises as `read` does."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
+from marble.logstore.frame_appender import zeros_behind as zeros_behind
 from marble.logstore.segment import DIRECTORY, TEMPORARY_SUFFIX, segment_path
 from marble.runtime.env import AppendFile, Files
 
@@ -30,28 +31,6 @@ SPARES_MAX: Final = 4
 REST_S: Final = 1.0
 REST_BYTES: Final = 1024 * 1024
 """Who writes less than this in `REST_S` does well without spares, unless somebody says otherwise."""
-
-_PAGE_BYTES: Final = 4096
-_FRAME_BYTES_MAX: Final = 32 * 1024
-"""Behind a longer frame no zeros are written ahead: writing everything twice costs more than the journal does."""
-_AHEAD_BYTES_MIN: Final = 16 * 1024
-_AHEAD_BYTES_MAX: Final = 256 * 1024
-
-
-def zeros_behind(end: int, room: int, nbytes: int, segment_bytes_max: int) -> int:
-    """How many zeros are to be written behind a frame of `nbytes` at `end` of a segment that has `room`.
-
-    Room that is made doubles the segment, within limits, so that a log of a few entries is a small file.
-    """
-    after = end + nbytes
-    # Up to the end of a page: the page that the next write begins in need not be read before it is written.
-    terminator = TERMINATOR_BYTES + -(after + TERMINATOR_BYTES) % _PAGE_BYTES
-    if nbytes + terminator <= room:
-        return terminator
-    if nbytes > _FRAME_BYTES_MAX:
-        return 0
-    ahead = min(max(after, _AHEAD_BYTES_MIN), _AHEAD_BYTES_MAX, segment_bytes_max - after)
-    return ahead if ahead >= TERMINATOR_BYTES else 0
 
 
 class SegmentPreallocator:

@@ -186,7 +186,7 @@ class SystemRandom:
 
 
 LOCK_RETRY_S: Final = 0.05
-_ZEROS: Final = memoryview(bytes(256 * 1024))
+_ZEROS: Final = memoryview(bytes(1024 * 1024))
 _DISK_IS_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 

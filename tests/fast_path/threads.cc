@@ -47,11 +47,11 @@ struct Engine {
     Report report;
     Check(replicator->Take(&report).ok() && report.lent, "nothing is lent");
     for (const auto& run : report.runs) {
-      Check(run.first == last + 1 && run.rows->num_rows() == static_cast<int64_t>(run.end - run.first), "a gap in the log");
+      Check(run.first == last + 1 && run.rows->rows == static_cast<int64_t>(run.end - run.first), "a gap in the log");
       last = run.end - 1;
       newest = {run};
       Entries entries;
-      Check(OpenEntries(*run.rows, *EntrySchema(), &entries).ok(), "no entries");
+      Check(OpenEntries(*run.rows->Batch(), *EntrySchema(), &entries).ok(), "no entries");
       sequences.insert(sequences.end(), entries.sequence, entries.sequence + entries.rows);
     }
     Check(report.commit <= last && report.commit <= report.persisted && report.commit >= commit, "committed, but not there");

@@ -47,12 +47,12 @@ def test_long_frames_have_no_zeros_written_ahead() -> None:
     files = disk()
     log = Log.open(files)
     for index in range(1, 4):
-        log.append(1, None, entries(index, [1], size=50 * KIB))
+        log.append(1, None, entries(index, [1], size=150 * KIB))
         log.sync()
         assert files.size(SEGMENT(1)) == log.nbytes
 
 
-@pytest.mark.parametrize("nbytes", [64, 832, 4096, 20 * KIB, 32 * KIB, 33 * KIB, 500 * KIB])
+@pytest.mark.parametrize("nbytes", [64, 832, 4096, 20 * KIB, 128 * KIB, 129 * KIB, 500 * KIB])
 def test_zeros_end_what_is_written_and_stay_within_bounds(nbytes: int) -> None:
     for end, room, limit in itertools.product(
         (832, 4096, 70_016, 1 << 20), (0, 4096, 40 * KIB, 1 << 20), (8192, 1 << 21)
@@ -60,13 +60,13 @@ def test_zeros_end_what_is_written_and_stay_within_bounds(nbytes: int) -> None:
         zeros = zeros_behind(end, room, nbytes, limit)
         after = end + nbytes
         assert zeros == 0 or zeros >= TERMINATOR_BYTES
-        assert zeros <= 256 * KIB
+        assert zeros <= min(max(256 * KIB, 16 * nbytes), 1024 * KIB, max(after, 16 * KIB))
         if nbytes + TERMINATOR_BYTES + 4096 <= room:
             assert 0 < zeros < TERMINATOR_BYTES + 4096
             assert (after + zeros) % 4096 == 0
         elif nbytes + zeros > room:
             assert zeros == 0 or after + zeros <= limit
-            assert zeros == 0 or nbytes <= 32 * KIB
+            assert zeros == 0 or nbytes <= 128 * KIB
 
 
 def test_a_segment_that_is_followed_by_another_has_no_room() -> None:

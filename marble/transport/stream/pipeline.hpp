@@ -32,7 +32,9 @@
 #include "awaited_keys.hpp"
 #include "callers.hpp"
 #include "flight_objects.hpp"
+#include "joined_columns.hpp"
 #include "line_stream.hpp"
+#include "plain_table.hpp"
 
 namespace marble {
 
@@ -452,17 +454,19 @@ class Pipeline {
     arrow::RecordBatchVector parts;
     std::vector<JoinedWrite> joined;
     for (const Write& write : writes) {
+      if (!write.rows->schema()->Equals(*writes.front().rows->schema())) return {1};
       parts.push_back(write.rows);
       joined.emplace_back(write.rows->num_rows(), write.awaited);
     }
-    int64_t size = 0;
-    // Many columns of few rows: each alone may be an entry, all together perhaps not.
-    if (!arrow::ConcatenateRecordBatches(parts).Value(rows).ok() || !arrow::ipc::GetRecordBatchSize(**rows, &size).ok() ||
-        size > std::min(gather_max_, kGatheredMax)) {
-      return {1};
-    }
+    if (!JoinBatches(parts).Value(rows).ok() || !FitsEntry(**rows)) return {1};
     if (codec == nullptr) return {writes.size()};
     return WritesPerEntry(*codec, **rows, joined).ValueOr(std::vector<size_t>{1});
+  }
+  // Many columns of few rows: each write alone may be an entry, all together perhaps not.
+  bool FitsEntry(const arrow::RecordBatch& rows) const {
+    const int64_t limit = std::min(gather_max_, kGatheredMax);
+    int64_t size = BytesOfBuffers(rows) + OverheadMax(rows);
+    return size <= limit || (arrow::ipc::GetRecordBatchSize(rows, &size).ok() && size <= limit);
   }
 
   void Read(std::unique_lock<std::mutex>* lock) {

@@ -1,0 +1,24 @@
+"""What Cython modules use of ``entry_columns.hpp``."""
+from libc.stdint cimport int32_t, int64_t, uint8_t, uint32_t, uint64_t
+from libcpp.memory cimport shared_ptr
+from pyarrow.includes.libarrow cimport CRecordBatch
+
+
+cdef extern from "entry_columns.hpp" namespace "marble" nogil:
+    cdef cppclass Entries:
+        int64_t rows
+        const uint32_t* group
+        const uint64_t* index
+        const uint64_t* term
+        const uint8_t* kind
+        const uint64_t* session
+        const uint64_t* sequence
+        const uint64_t* time_us
+        const uint32_t* table
+        const int32_t* offsets
+        @staticmethod
+        Entries Of(const CRecordBatch& batch)
+        Entries Slice(int64_t first, int64_t count)
+
+    cdef cppclass OwnedEntries(Entries):
+        shared_ptr[CRecordBatch] Batch()
