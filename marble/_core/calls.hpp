@@ -84,7 +84,8 @@ struct CallMessage {
   static constexpr size_t kTogetherMax = 1 << 20;
 };
 
-constexpr int64_t kApartMin = 16 << 10;
+// To copy less takes no longer than what Flight does with a batch.
+constexpr int64_t kApartMin = 64 << 10;
 
 // What one message has, each with its payload. An error if that is not what stands there.
 template <typename Head>

@@ -119,72 +119,34 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
   return parts;
 }
 
-inline Result<std::shared_ptr<Buffer>> EncodePartsAnew(const std::vector<ChangePart>& parts, bool conditional) {
-  arrow::UInt8Builder kinds;
-  arrow::UInt32Builder tables;
-  arrow::BinaryBuilder payloads;
-  const auto names = std::make_shared<arrow::StringBuilder>();
-  arrow::ListBuilder columns(arrow::default_memory_pool(), names, SchemaOfParts(true)->field(3)->type());
-  arrow::UInt64Builder since;
-  for (const ChangePart& part : parts) {
-    ARROW_RETURN_NOT_OK(kinds.Append(part.kind));
-    ARROW_RETURN_NOT_OK(tables.Append(part.table));
-    ARROW_RETURN_NOT_OK(payloads.Append(std::string_view(*part.payload)));
-    if (!conditional) continue;
-    ARROW_RETURN_NOT_OK(columns.Append());
-    for (const std::string& name : part.columns) ARROW_RETURN_NOT_OK(names->Append(name));
-    ARROW_RETURN_NOT_OK(since.Append(part.since));
-  }
-  arrow::ArrayVector arrays(conditional ? 5 : 3);
-  ARROW_RETURN_NOT_OK(kinds.Finish(&arrays[0]));
-  ARROW_RETURN_NOT_OK(tables.Finish(&arrays[1]));
-  ARROW_RETURN_NOT_OK(payloads.Finish(&arrays[2]));
-  if (conditional) {
-    ARROW_RETURN_NOT_OK(columns.Finish(&arrays[3]));
-    ARROW_RETURN_NOT_OK(since.Finish(&arrays[4]));
-  }
-  return EncodePayload(*RecordBatch::Make(SchemaOfParts(conditional), static_cast<int64_t>(parts.size()), std::move(arrays)));
-}
-
-// The payload that `PartsOf` reads. `conditional`: as that of an entry with conditions. A thread mostly sends the same again with other values, which
-// then take the place of the former ones.
+// The payload that `PartsOf` reads. `conditional`: as that of an entry with conditions.
 inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>& parts, bool conditional) {
-  struct Known {
-    bool conditional;
-    std::vector<ChangePart> parts;  // without payloads,
-    std::vector<int64_t> sizes;     // which had these
-    std::string payload;
-    int64_t payloads_at, since_at;
-  };
-  const auto is_alike = [&](const Known& each) {
-    if (each.conditional != conditional || each.parts.size() != parts.size()) return false;
-    for (size_t i = 0; i < parts.size(); ++i) {
-      const ChangePart &part = parts[i], &other = each.parts[i];
-      if (part.kind != other.kind || part.table != other.table || part.payload->size() != each.sizes[i] || part.columns != other.columns) return false;
-    }
-    return true;
-  };
-  static thread_local KnownOnes<Known> alike;
-  if (const Known* known = alike.Find(is_alike)) {
-    ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> payload, arrow::AllocateBuffer(static_cast<int64_t>(known->payload.size())));
-    uint8_t* const to = payload->mutable_data();
-    std::memcpy(to, known->payload.data(), known->payload.size());
-    int64_t at = known->payloads_at;
-    for (size_t i = 0; i < parts.size(); at += known->sizes[i++]) {
-      std::memcpy(to + at, parts[i].payload->data(), static_cast<size_t>(known->sizes[i]));
-      if (conditional) std::memcpy(to + known->since_at + i * sizeof(uint64_t), &parts[i].since, sizeof(uint64_t));
-    }
-    return payload;
+  std::vector<uint8_t> kinds;
+  std::vector<uint32_t> tables, payload_ends{0}, list_ends{0}, name_ends{0};
+  std::vector<uint64_t> since;
+  std::string payloads, names;
+  int64_t bytes = 0;
+  for (const ChangePart& part : parts) bytes += part.payload->size();
+  if (bytes >= INT32_MAX) return Status::CapacityError("parts of ", bytes, " bytes do not fit one entry");
+  payloads.reserve(static_cast<size_t>(bytes));
+  for (const ChangePart& part : parts) {
+    kinds.push_back(part.kind);
+    tables.push_back(part.table);
+    payload_ends.push_back(static_cast<uint32_t>(payloads.append(std::string_view(*part.payload)).size()));
+    for (const std::string& name : part.columns) name_ends.push_back(static_cast<uint32_t>(names.append(name).size()));
+    list_ends.push_back(static_cast<uint32_t>(name_ends.size() - 1));
+    since.push_back(part.since);
   }
-  ARROW_ASSIGN_OR_RAISE(auto payload, EncodePartsAnew(parts, conditional));
-  const auto is_empty = [](const ChangePart& part) { return part.payload->size() == 0; };
-  if (payload->size() > kAlikeBytesMax || parts.empty() || std::any_of(parts.begin(), parts.end(), is_empty)) return payload;
-  ARROW_ASSIGN_OR_RAISE(const auto read, DecodePayload(payload, SchemaOfParts(conditional)));
-  const auto place_of = [&](int column, int buffer) { return read->column_data(column)->buffers[static_cast<size_t>(buffer)]->data() - payload->data(); };
-  Known known{conditional, parts, {}, payload->ToString(), place_of(2, 2), conditional ? place_of(4, 1) : 0};
-  for (ChangePart& part : known.parts) known.sizes.push_back(std::exchange(part.payload, nullptr)->size());
-  alike.Add(std::move(known));
-  return payload;
+  DirectWriter writer(6);
+  writer.AddColumn(parts.size(), kinds);
+  writer.AddColumn(parts.size(), tables);
+  writer.AddColumn(parts.size(), payload_ends, payloads);
+  if (conditional) {
+    writer.AddColumn(parts.size(), list_ends);
+    writer.AddColumn(list_ends.back(), name_ends, names);
+    writer.AddColumn(parts.size(), since);
+  }
+  return writer.Finish();
 }
 
 // What is added to a column of `type`: integers may be negative, whatever the column. Null: that is not for here.

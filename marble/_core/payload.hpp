@@ -2,7 +2,7 @@
 //
 // Ownership: what is returned owns its memory, or shares that of the payload. Thread safety: pure. No Python object is touched, so the caller may drop
 // the GIL.
-// Invariants: head of entry_batch.hpp; and what is known of earlier messages (alike_messages.hpp) changes no answer.
+// Invariants: heads of entry_batch.hpp and direct_messages.hpp.
 #pragma once
 
 #include <cstdint>
@@ -10,11 +10,11 @@
 #include <memory>
 #include <utility>
 
-#include "alike_messages.hpp"
 #include "arrow/api.h"
 #include "arrow/io/memory.h"
 #include "arrow/ipc/api.h"
 #include "arrow/util/bit_util.h"
+#include "direct_messages.hpp"
 #include "empty_columns.hpp"
 
 namespace marble {
@@ -83,14 +83,13 @@ inline Result<std::shared_ptr<RecordBatch>> DecodePayload(std::shared_ptr<Buffer
     std::memcpy(copy->mutable_data(), buffer->data(), static_cast<size_t>(buffer->size()));
     buffer = std::move(copy);
   }
+  if (auto usual = DirectReader(buffer).Read(schema)) return MendEmptyColumns(std::move(usual));
   const int64_t metadata_length = LoadU32(buffer->data(), 4);
   if (LoadU32(buffer->data(), 0) != 0xFFFFFFFFu || metadata_length < 8 || metadata_length > buffer->size() - 8) {
     return Status::Invalid("a payload that is not an encapsulated IPC message");
   }
   auto metadata = arrow::SliceBuffer(buffer, 8, metadata_length);
   auto body = arrow::SliceBuffer(buffer, 8 + metadata_length);
-  static thread_local AlikeMessages alike;
-  if (auto known = alike.Read(*metadata, body, schema)) return MendEmptyColumns(std::move(known));
   ARROW_ASSIGN_OR_RAISE(auto message, arrow::ipc::Message::Open(metadata, body));
   if (message->type() != arrow::ipc::MessageType::RECORD_BATCH) return Status::Invalid("a payload without record batch");
   if (message->metadata_version() != arrow::ipc::MetadataVersion::V5) return Status::Invalid("a payload not of IPC V5");
@@ -103,22 +102,19 @@ inline Result<std::shared_ptr<RecordBatch>> DecodePayload(std::shared_ptr<Buffer
   arrow::ipc::DictionaryMemo memo;
   ARROW_ASSIGN_OR_RAISE(auto batch, arrow::ipc::ReadRecordBatch(*message, schema, &memo,
                                                                 arrow::ipc::IpcReadOptions::Defaults()));
-  alike.Learn(*metadata, *body, body_length, *batch);
   ARROW_RETURN_NOT_OK(batch->Validate());
   return MendEmptyColumns(std::move(batch));
 }
 
 // The encapsulated IPC message of `batch`, its end filled with zeros to a whole number of 64 bytes.
 inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch) {
-  static thread_local AlikePayloads alike;
-  const bool small = AlikePayloads::May(batch);
-  if (small) {
-    if (auto known = alike.Encode(batch)) return known;
-  }
+  const auto& columns = batch.column_data();
+  DirectWriter usual(columns.size());
+  if (!columns.empty() && std::ranges::all_of(columns, [&](const auto& column) { return usual.Add(*column); })) return usual.Finish();
   auto options = arrow::ipc::IpcWriteOptions::Defaults();
   options.alignment = kPayloadAlignment;
   arrow::ipc::IpcPayload payload;
-  ARROW_RETURN_NOT_OK(arrow::ipc::GetRecordBatchPayload(small ? *AlikePayloads::Trimmed(batch) : batch, options, &payload));
+  ARROW_RETURN_NOT_OK(arrow::ipc::GetRecordBatchPayload(batch, options, &payload));
   const int64_t size = arrow::ipc::GetPayloadSize(payload, options);
   const int64_t padded = arrow::bit_util::RoundUpToMultipleOf64(size);
   ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> buffer, arrow::AllocateBuffer(padded));
@@ -128,9 +124,6 @@ inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch) {
   ARROW_RETURN_NOT_OK(arrow::ipc::WriteIpcPayload(payload, options, &stream, &metadata_length));
   ARROW_ASSIGN_OR_RAISE(const int64_t written, stream.Tell());
   if (written != size) return Status::UnknownError("wrote ", written, " bytes where ", size, " were announced");
-  if (small) {
-    if (const auto read = DecodePayload(buffer, batch.schema()); read.ok()) alike.Learn(**read, *buffer);
-  }
   return buffer;
 }
 

@@ -16,7 +16,6 @@ from reference import entry_batch as reference
 
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
-from marble._core.validity import fault_of
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.model.schema import ENTRY_SCHEMA
 from marble.types import INDEX_MAX, EntryKind
@@ -376,14 +375,6 @@ def test_no_damaged_payload_crashes() -> None:
     assert {"valid", "refused", "invalid"} <= outcomes
 
 
-def outcome(payload: bytes, schema: pa.Schema) -> str:
-    try:
-        batch = entry_batch.decode_payload(pa.py_buffer(payload), schema)
-        return fault_of(batch) or str(batch.to_pylist())
-    except ProtocolError as error:
-        return str(error)
-
-
 def test_payloads_that_are_alike_are_read_and_written_as_arrow_does() -> None:
     random = Random(3)
     types = [pa.int64(), pa.int32(), pa.uint8(), pa.float64(), pa.string(), pa.bool_(), pa.decimal128(30, 2)]
@@ -413,22 +404,6 @@ def test_a_payload_does_not_depend_on_what_its_thread_wrote_before() -> None:
 
     with ThreadPoolExecutor(1) as fresh:
         assert len(set(fresh.submit(first_and_later).result())) == 1
-
-
-@pytest.mark.parametrize(
-    "columns",
-    [{"a": [1, 2, None], "b": ["x", "", "y"]}, {"a": [["x"], [], None], "b": [{"c": 1}, None, {"c": None}]}],
-    ids=["flat", "nested"],
-)
-def test_what_a_thread_has_read_before_changes_no_answer(columns: dict[str, list[object]]) -> None:
-    batch = pa.record_batch(columns)
-    good = entry_batch.encode_payload(batch).to_pybytes()
-    bad = [good[:at] + bytes([good[at] ^ flip]) + good[at + 1 :] for at in range(len(good)) for flip in (0x01, 0x80)]
-    assert outcome(good, batch.schema) == str(batch.to_pylist())
-    for each in bad:
-        here = outcome(each, batch.schema)
-        with ThreadPoolExecutor(1) as fresh:
-            assert fresh.submit(outcome, each, batch.schema).result() == here
 
 
 def test_encode_refuses_what_arrow_cannot_write() -> None:

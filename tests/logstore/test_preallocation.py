@@ -43,6 +43,18 @@ def test_small_frames_go_into_room_and_leave_the_size_of_the_file_alone() -> Non
     assert files.size(SEGMENT(1)) == log.nbytes, "a closed log has no room"
 
 
+def test_frames_of_many_writers_go_into_room_too() -> None:
+    files = disk()
+    log = Log.open(files)
+    sizes = set()
+    for index in range(1, 101):
+        log.append(1, None, entries(index, [1], size=50 * KIB))
+        log.sync()
+        sizes.add(files.size(SEGMENT(1)))
+    assert len(sizes) < 12
+    assert read_by_arrow(files, 1) == list(range(1, 101))
+
+
 def test_long_frames_have_no_zeros_written_ahead() -> None:
     files = disk()
     log = Log.open(files)

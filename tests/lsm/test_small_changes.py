@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from math import inf, nan
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
+from reference.entry_batch import aligned_payload
 
 from marble._core.entry_batch import Proposal, build
 from marble._core.lsm import Reader
@@ -338,7 +338,7 @@ def test_leases_are_held_for_the_same_entries_whoever_judges_them(seed: int, mon
     assert together == with_leases(seed, together=False)
 
 
-def test_what_a_thread_has_encoded_before_changes_no_payload() -> None:
+def test_parts_are_encoded_as_arrow_would() -> None:
     draw = random.Random(5)
     for _ in range(1500):
         conditional = draw.random() < 0.7
@@ -347,10 +347,12 @@ def test_what_a_thread_has_encoded_before_changes_no_payload() -> None:
                 draw.choice([3, 67]),
                 draw.choice([1, 1, 1, 2]),
                 pa.py_buffer(draw.randbytes(draw.choice([64, 64, 64, 128]))),
-                draw.choice([(), (), (), ("a",), ("b",)]),
+                draw.choice([(), (), (), ("a",), ("b", "größe")]),
                 draw.getrandbits(63),
             )
             for _ in range(draw.choice([1, 1, 2]))
         ]
-        with ThreadPoolExecutor(1) as fresh:
-            assert encode_parts(parts, conditional) == fresh.submit(encode_parts, parts, conditional).result()
+        schema = payload.CONDITIONAL_SCHEMA if conditional else payload.TRANSACTION_SCHEMA
+        columns = list(zip(*((kind, table, bytes(data), *rest) for kind, table, data, *rest in parts), strict=True))
+        by_arrow = aligned_payload(pa.record_batch(columns[: len(schema)], schema=schema))
+        assert bytes(encode_parts(parts, conditional)) == by_arrow

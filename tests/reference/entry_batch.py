@@ -47,6 +47,14 @@ def encode_payload(batch: pa.RecordBatch) -> bytes:
     return message + bytes(-len(message) % 64)
 
 
+def aligned_payload(batch: pa.RecordBatch) -> bytes:
+    """The same with its metadata filled up to 64 bytes: the very bytes."""
+    message = batch.serialize().to_pybytes()
+    end = 8 + int.from_bytes(message[4:8], "little")
+    metadata, body = message[8:end] + bytes(-end % 64), message[end:]
+    return message[:4] + len(metadata).to_bytes(4, "little") + metadata + body + bytes(-len(body) % 64)
+
+
 def changes(batch: pa.RecordBatch) -> tuple[int, ...]:
     return tuple(row["index"] for row in batch.to_pylist() if row["kind"] == 8)
 

@@ -77,7 +77,7 @@ inline Failure Explain(const arrow::Status& status) {
 
 // What a write counts as: the bytes that it refers to, told exactly only where that matters.
 inline int64_t BytesOf(const arrow::RecordBatch& rows) {
-  const int64_t total = arrow::util::TotalBufferSize(rows);
+  const int64_t total = BytesOfBuffers(rows);
   return total <= 64 * 1024 ? total : arrow::util::ReferencedBufferSize(rows).ValueOr(total);
 }
 
