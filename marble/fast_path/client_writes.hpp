@@ -21,6 +21,7 @@
 #include "aligned.hpp"
 #include "calls.hpp"
 #include "change_parts.hpp"
+#include "bell.hpp"
 #include "entry_batch.hpp"
 #include "plain_table.hpp"
 
@@ -39,30 +40,6 @@ struct ClientTable {
   uint64_t known_at = 0;               // what is said here was so when this entry had been applied
   uint64_t session = 0, sequence = 0;  // the last write of the client that was applied by then
   uint64_t term = 0;
-};
-
-// Wakes who answers several streams.
-class Bell {
- public:
-  void Ring() {
-    if (rung_.exchange(true)) return;
-    const std::lock_guard lock(mutex_);
-    heard_.notify_one();
-  }
-  void Wait() {
-    std::unique_lock lock(mutex_);
-    heard_.wait(lock, [&] { return rung_.exchange(false); });
-  }
-  // False: it was not rung for so long.
-  bool WaitFor(std::chrono::milliseconds most) {
-    std::unique_lock lock(mutex_);
-    return heard_.wait_for(lock, most, [&] { return rung_.exchange(false); });
-  }
-
- private:
-  std::mutex mutex_;
-  std::condition_variable heard_;
-  std::atomic<bool> rung_ = false;
 };
 
 // One stream of writes under way.

@@ -38,6 +38,7 @@ class GroupTurns {
         // What found no room in this segment begins the next one.
         const bool full = outcomes[i].ok() && *outcomes[i] == FrameAppender::Outcome::kFull;
         const auto written = full ? group->Write(runs[i], true) : outcomes[i].ok() ? Result<bool>(true) : outcomes[i].status();
+        const Bell::Later later;
         std::unique_lock lock(group->mutex_);
         bool news = false;
         group->EndWrite(&lock, runs[i], lend, written, &news);

@@ -231,6 +231,7 @@ class Replicator final : public GroupEnd {
   };
   // These have been. All at once, so that a client gets them in one message.
   void Applied(const std::vector<Outcome>& outcomes) {
+    const Bell::Later later;
     const std::lock_guard lock(mutex_);
     std::vector<ClientStream*> told;
     for (const auto& [index, answer, why] : outcomes) {
@@ -278,6 +279,7 @@ class Replicator final : public GroupEnd {
   bool Sync() { return SyncFor(nullptr); }
 
   bool TakeAnswer(uint64_t sender, const WireMessage& message) override {
+    const Bell::Later later;
     const std::lock_guard lock(mutex_);
     if (!leader_ || leader_->term() != message.term || !leader_->Answered(sender, message.log_index, message.context != 0)) return false;
     CountMessages(sender, 0, 1);
@@ -437,6 +439,7 @@ class Replicator final : public GroupEnd {
   }
   void TakeWord(uint64_t node, const WireMessage& message) override {
     {
+      const Bell::Later later;
       const std::lock_guard lock(mutex_);
       const bool yes = (message.flags & kReject) == 0;
       const bool leads = leader_ && leader_->term() == message.term, follows = follower_ && follower_->term() == message.term;
