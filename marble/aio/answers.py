@@ -15,8 +15,8 @@ from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from marble.aio.window import Window
-from marble.database.window import ANSWER_TIMEOUT_S
-from marble.errors import OutcomeUnknownError, UsageError
+from marble.database.window import ANSWER_TIMEOUT_S, undecided
+from marble.errors import UsageError
 from marble.model.sessions import CONDITIONS_TOLD_MAX
 
 T = TypeVar("T")
@@ -171,11 +171,7 @@ class _Deadlines:
 
 
 def _leave_open(waiter: asyncio.Future[int]) -> None:
-    waiter.set_exception(
-        OutcomeUnknownError(
-            f"the write was not decided within {ANSWER_TIMEOUT_S:g} s (a disk that hangs?): it may still take effect"
-        )
-    )
+    waiter.set_exception(undecided(ANSWER_TIMEOUT_S))
 
 
 def closed() -> UsageError:

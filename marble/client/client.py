@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import math
 import os
 import threading
 import time
@@ -235,6 +236,7 @@ class RemoteBackend:
             refresh,
             self._own_calls.silent,
             lambda: self._call_streams.forsaken,
+            self._expire_own,
         )
 
     def _call_on(self, streams: CallStreams) -> None:
@@ -593,9 +595,13 @@ class RemoteBackend:
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         self._check_open()
-        if timeout_s is not None and request.action is not LeaseAction.TAKE:  # For that the caller has named a time.
-            timeout_s = min(timeout_s, self._options.timeout_s)
-        return self._order(EntryKind.LEASE, payload.encode_lease(request), timeout_s)[1]
+        return self._order(EntryKind.LEASE, payload.encode_lease(request), self._lease_s(request, timeout_s))[1]
+
+    def _lease_s(self, request: LeaseRequest, timeout_s: float | None) -> float:
+        """How long `request` may take. Only who takes a lease can ask for more time than other calls have."""
+        if timeout_s is None:
+            return self._options.timeout_s
+        return timeout_s if request.action is LeaseAction.TAKE else min(timeout_s, self._options.timeout_s)
 
     def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
         self._check_open()
@@ -999,6 +1005,10 @@ class RemoteBackend:
         if self._closed.is_set() or (begins and self._closing):
             self._check_not_dropped()
             raise UsageError("the connection is closed")
+
+    def _expire_own(self, now: float) -> float:
+        """See ``expire`` of `StreamWatchdog`: here all writes go by streams."""
+        return math.inf
 
     def _open_puts(self) -> list[WriteStream]:
         with self._lock:

@@ -72,6 +72,8 @@ class StreamWatchdog:
         Gives the streams of calls on which answers are owed for long, and to which nodes they lead.
     is_forsaken
         Whether nobody can close the client any more. Idle writes then leave their streams, which would keep it from being collected.
+    expire
+        Ends other writes whose time is over now, and gives the next deadline.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class StreamWatchdog:
         refresh: Callable[[], None] | None,
         silent: Callable[[], Sequence[tuple[str, CallStream]]],
         is_forsaken: Callable[[], bool],
+        expire: Callable[[float], float] = lambda now: math.inf,
     ) -> None:
         self._tracker = tracker
         self._clients = clients
@@ -91,6 +94,7 @@ class StreamWatchdog:
         self._refresh = refresh
         self._silent = silent
         self._is_forsaken = is_forsaken
+        self._expire = expire
         self._lock = threading.Lock()
         self._waits: dict[fl.FlightStreamReader, _Wait] = {}
         self._failures = CurrentFailures()
@@ -160,7 +164,7 @@ class StreamWatchdog:
         puts = self._puts()
         for put in puts if self._is_forsaken() else ():
             put.rest()
-        self._due = min([self._due, *(put.expire(now) for put in puts)])
+        self._due = min([self._due, self._expire(now), *(put.expire(now) for put in puts)])
         if self._probe is None and (questions := self._questions(now, waits, puts)):
             with self._lock:
                 if not self._closed.is_set():

@@ -7,13 +7,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Final
+from typing import Final, TypeVar
 
 from marble.database.indexes import following
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.conditions import explained
 from marble.model.features import NOT_SAID
 from marble.model.requests import TableCondition
+
+T = TypeVar("T")
 
 WRITES_IN_FLIGHT_MAX: Final = 64
 """Batches of one stream that wait for their acknowledgement. More would not fill a sync any better."""
@@ -24,15 +26,23 @@ WRITES_IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 ANSWER_TIMEOUT_S: Final = 120.0
 """Backends answer long before; this holds when an engine hangs, as on a disk that no longer answers."""
 
+LATE_CAUSES: Final = "(no majority of the nodes, or a disk that hangs?)"
 
-def outcome(future: Future[int]) -> int:
+
+def undecided(timeout_s: float) -> OutcomeUnknownError:
+    """What a write ends in that has no answer after so long."""
+    return OutcomeUnknownError(
+        f"the write was not decided within {timeout_s:.3g} s {LATE_CAUSES}: it may still take effect"
+    )
+
+
+def outcome(future: Future[T], timeout_s: float | None = None) -> T:
     """Wait for a write. Raises its error, or OutcomeUnknownError if there is none in time."""
+    timeout_s = ANSWER_TIMEOUT_S if timeout_s is None else timeout_s
     try:
-        return future.result(ANSWER_TIMEOUT_S)
+        return future.result(timeout_s)
     except TimeoutError:
-        raise OutcomeUnknownError(
-            f"the write was not decided within {ANSWER_TIMEOUT_S:g} s (a disk that hangs?): it may still take effect"
-        ) from None
+        raise undecided(timeout_s) from None
 
 
 def outcome_if(future: Future[int], conditions: Sequence[TableCondition]) -> int:

@@ -177,7 +177,9 @@ def carried_out(transaction: int, groups: Iterable[int]) -> Generator[Steps, Seq
             raise
         yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]
         if isinstance(error, OutcomeUnknownError):
-            raise UnavailableError(f"nothing was done: {error}") from error
+            raise UnavailableError(
+                "nothing was done: a group that takes part did not answer in time; retry later"
+            ) from error
         raise
     if not decided:
         yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]

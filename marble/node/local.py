@@ -28,7 +28,8 @@ from marble.database import Backend, Database, check_scan
 from marble.database.backend import Begun
 from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
-from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.database.window import LATE_CAUSES, outcome
+from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.keyrange import KeyRange
@@ -59,6 +60,7 @@ from marble.node.partition_reads import look_up
 from marble.replica.futures import Committed, IndexFuture, OfferStream, promise
 from marble.replica.identity import EMBEDDED
 from marble.replica.looking import is_backup, looked_into
+from marble.runtime.deadlines import left_s
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles
 from marble.runtime.memory_shares import LOG_CACHE_BYTES_MAX, MEMORY_BYTES_MIN, MemoryShares
@@ -569,10 +571,10 @@ class LocalBackend:
             return index
         try:
             return self.node.read_index(group, lease=self.lease_reads).result(
-                self.node.options.read_timeout_s + ANSWER_MARGIN_S
+                left_s(self.node.options.read_timeout_s + ANSWER_MARGIN_S)
             )
         except TimeoutError:
-            raise UnavailableError("the engine does not answer (a disk that hangs?)") from None
+            raise UnavailableError(f"the read was not confirmed in time {LATE_CAUSES}") from None
 
     def await_definition(self, definition: int) -> None:
         """Wait until this node knows of the table with this id, which a caller has seen elsewhere: a new leader may lag, too."""
@@ -585,12 +587,8 @@ class LocalBackend:
             raise table_dropped(present.name)
 
     def _committed(self, future: Future[Committed], timeout_s: float | None = None) -> Committed:
-        try:
-            return future.result(
-                2 * self.node.options.propose_timeout_s + ANSWER_MARGIN_S if timeout_s is None else timeout_s
-            )
-        except TimeoutError:
-            raise OutcomeUnknownError("the engine does not answer (a disk that hangs?): it may take effect") from None
+        longest_s = 2 * self.node.options.propose_timeout_s + ANSWER_MARGIN_S
+        return outcome(future, left_s(longest_s) if timeout_s is None else timeout_s)
 
     def _check_open(self) -> None:
         if self._closed:

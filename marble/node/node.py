@@ -49,6 +49,7 @@ from marble.replica.identity import LOCK_FILE, PeerIncarnations, bind
 from marble.replica.lending import Lending
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
+from marble.runtime.deadlines import left_s
 from marble.runtime.disk_space import starting
 from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
 from marble.runtime.lazy_future import LazyFuture
@@ -439,7 +440,7 @@ class Node:
                 asked[group] = replicator
                 if not leads:
                     self.fast_path.ask_at(leader)
-        indexes = confirm(asked.values(), self.options.quick_read_s) if asked else []
+        indexes = confirm(asked.values(), left_s(self.options.quick_read_s)) if asked else []
         return {group: index for group, index in zip(asked, indexes, strict=True) if index}
 
     def is_there(self, other: int) -> bool:
@@ -494,7 +495,7 @@ class Node:
         if index is None and self.is_caught_up(group):
             return
         if (later := self.applying(group, self.answered(group) if index is None else index)) is not None:
-            self._engine.answer(later, 2 * self.options.read_timeout_s)
+            self._engine.answer(later, left_s(2 * self.options.read_timeout_s))
 
     def applying(self, group: int, index: int) -> Future[int] | None:
         """Have entry `index` of `group` applied soon; the future ends then. None: it is."""

@@ -3,11 +3,13 @@
 Rule 1: what changes something is done by the leader alone, and again only after a refusal: then nothing was done.
 Rule 2: a read that this node cannot answer now is answered by another one.
 Rule 3: the node may come, and go, while the client is in use.
+Rule 4: ``timeout_s`` holds for this node as for any other. Of a read's time it gets half, so that others can still answer.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -28,7 +30,6 @@ from marble.errors import (
     CorruptionError,
     MarbleError,
     NotLeaderError,
-    OutcomeUnknownError,
     UnavailableError,
     UsageError,
 )
@@ -43,10 +44,11 @@ from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend, PartitionBackend
 from marble.node.node import GROUP
 from marble.replica.futures import IndexFuture, OfferStream, promise
+from marble.runtime.deadlines import in_time, left_s, until, within
 from marble.runtime.settling import PendingWrites, is_telling
 from marble.server.moving_changes import MovingChanges
 from marble.server.node_writer import NodeWriter
-from marble.server.ordered_writes import Leading, OrderedWrites, Send
+from marble.server.ordered_writes import Leading, OrderedWrites, Send, as_unavailable
 from marble.transport.link.pool import GroupClients
 from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
@@ -148,25 +150,32 @@ class NodeClient(RemoteBackend):
     ) -> T:
         """What `here` reads of this node's replica, if that can answer, else what `client` does."""
         replica = self.replica_for(table, consistency)
-        if replica is not None:
-            try:
+        if replica is None:
+            return client()
+        begun, timeout_s = time.monotonic(), self._options.timeout_s
+        try:
+            if consistency == "local" or replica.replica.alone:
+                return here(replica)  # It waits for no other node.
+            with within(left_s(timeout_s) / 2):
                 return here(replica)
-            except (NotLeaderError, UnavailableError):
-                pass  # It has gone, or is cut off.
-            except CorruptionError:
-                with contextlib.suppress(UnavailableError):
-                    return client()  # Others may have the file.
-                raise
-        return client()
+        except (NotLeaderError, UnavailableError):
+            pass  # It has gone, or is cut off.
+        except CorruptionError:
+            with contextlib.suppress(UnavailableError):
+                return client()  # Others may have the file.
+            raise
+        with within(begun + timeout_s - time.monotonic()):
+            return client()
 
+    @in_time
     def _change(self, here: Callable[[PartitionBackend], T], client: Callable[[], T]) -> T:
         """What `here` does at this node while it leads, else what `client` does."""
-        backoff = Backoff(time.monotonic() + self._options.timeout_s, self._closed)
+        backoff = Backoff(until(self._options.timeout_s), self._closed)
         while (leader := self._leader()) is not None:
             try:
                 return here(leader)
             except (NotLeaderError, UnavailableError) as error:
-                backoff.wait(error)
+                backoff.wait(as_unavailable(error))
         return client()
 
     # -- writes --------------------------------------------------------------------------------------------------------
@@ -178,7 +187,7 @@ class NodeClient(RemoteBackend):
 
     def settle(self) -> None:
         """Wait for those from before the call; see `marble.runtime.settling`."""
-        self._pending.settle(self._options.timeout_s)
+        self._pending.settle(left_s(self._options.timeout_s))
 
     def settle_beside(self, table: TableInfo) -> None:
         for id_ in self._written.beside(table):
@@ -187,7 +196,9 @@ class NodeClient(RemoteBackend):
 
     def writer(self, table: TableInfo) -> NodeWriter | None:  # type: ignore[override]  # one `TableWriter` for another
         client = super().writer(table)
-        return None if client is None else NodeWriter(table, self._leader, client, self._pending, self._writes)
+        if client is None:
+            return None
+        return NodeWriter(table, self._leader, client, self._pending, self._writes, self._options.timeout_s)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if is_telling():
@@ -197,10 +208,7 @@ class NodeClient(RemoteBackend):
         return written
 
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
-        try:
-            return self.write(table, batch).result(timeout_s)
-        except TimeoutError:
-            raise OutcomeUnknownError(f"the write was not decided within {timeout_s:g} s: it may take effect") from None
+        return outcome(self.write(table, batch), timeout_s)
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if is_telling():
@@ -215,6 +223,7 @@ class NodeClient(RemoteBackend):
         if found is None:
             with self._lock:
                 self._check_open()
+                self._watchdog.start()
                 self._written.note(table)
                 write, delete = partial(super().write, table), partial(super().delete, table)
                 client: Send = write if kind is EntryKind.WRITE else lambda keys, _: delete(keys)
@@ -224,6 +233,9 @@ class NodeClient(RemoteBackend):
                     OrderedWrites(lambda: self._leading(kind, table.id, plain), client, self._options.timeout_s),
                 )
         return found
+
+    def _expire_own(self, now: float) -> float:
+        return min((each.expire(now) for each in self._writes.copy().values()), default=math.inf)
 
     def _leading(self, kind: EntryKind, table: int, plain: PlainTable | None) -> Leading | None:
         """`plain`: the table, if small writes may share an entry."""
@@ -240,6 +252,7 @@ class NodeClient(RemoteBackend):
 
         return Leading(term, offer, leader.node.inbox.join)
 
+    @in_time
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self.settle()
         client = super().change
@@ -247,7 +260,7 @@ class NodeClient(RemoteBackend):
         try:
             answer.set_result(
                 self._change(
-                    lambda leader: outcome(leader.change(changes, conditions)),
+                    lambda leader: outcome(leader.change(changes, conditions), left_s(math.inf)),
                     lambda: client(changes, conditions).result(),
                 )
             )
@@ -265,12 +278,14 @@ class NodeClient(RemoteBackend):
         except (NotLeaderError, UnavailableError):
             return None
 
+        deadline = until(self._options.timeout_s)
+
         def finish() -> int:
             with contextlib.suppress(NotLeaderError, UnavailableError):  # Then nothing was done.
-                return outcome(answer)
+                return outcome(answer, max(0.0, deadline - time.monotonic()))
             return self.change(changes, conditions).result()
 
-        return Begun(answer, finish)
+        return Begun(answer, finish, self._options.timeout_s)
 
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
@@ -284,7 +299,7 @@ class NodeClient(RemoteBackend):
         leader = self._leader()
         if leader is not None:
             with contextlib.suppress(NotLeaderError, UnavailableError):  # Then nothing was done.
-                return leader.lease(request, timeout_s)
+                return leader.lease(request, self._lease_s(request, timeout_s))
         return super().lease(request, timeout_s)
 
     # -- reads ---------------------------------------------------------------------------------------------------------

@@ -36,6 +36,8 @@ class NodeWriter:
         What has no answer yet.
     writes
         The ways that keep the order, by table and kind.
+    timeout_s
+        How long a write may take at this node.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class NodeWriter:
         client: RemoteWriter,
         pending: PendingWrites,
         writes: Mapping[tuple[int, EntryKind], OrderedWrites],
+        timeout_s: float,
     ) -> None:
         self._table = table
         self._place = table.id, EntryKind.WRITE
@@ -52,24 +55,25 @@ class NodeWriter:
         self._client = client
         self._pending = pending
         self._writes = writes
+        self._timeout_s = timeout_s
         self._here: tuple[PartitionBackend, LocalWriter | None] | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        return self._change(lambda writer: writer.write(batch, timeout_s))
+        return self._change(lambda writer, wait_s: writer.write(batch, wait_s), timeout_s)
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
-        return self._change(lambda writer: writer.delete(keys, timeout_s))
+        return self._change(lambda writer, wait_s: writer.delete(keys, wait_s), timeout_s)
 
-    def _change(self, change: Callable[[TableWriter], int]) -> int:
+    def _change(self, change: Callable[[TableWriter, float], int], timeout_s: float) -> int:
         if not self._pending.is_empty:
             return 0
         leader, here = self._leader(), self._here
         if leader is None:
-            return change(self._client)
+            return change(self._client, timeout_s)
         if here is None or here[0] is not leader:
             self._here = here = leader, leader.writer(self._table)
         try:
-            return 0 if here[1] is None else change(here[1])
+            return 0 if here[1] is None else change(here[1], min(timeout_s, self._timeout_s))
         except (NotLeaderError, UnavailableError):
             return 0  # Nothing was written, and it may lead no more.
 

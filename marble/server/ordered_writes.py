@@ -6,20 +6,24 @@ Invariants:
 - nothing else is sent again here: what may have taken effect ends in OutcomeUnknownError.
 
 Threads: any thread may write. One of its own ("marble-partition-writes") sends what had to wait, and ends with the last of it.
+Another one of that name tells those whose time is over.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import pyarrow as pa
 
+from marble.database.window import undecided
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.deadlines import within
@@ -33,6 +37,15 @@ Send = Callable[[pa.RecordBatch, bool], Future[int]]
 """Of rows, and whether they are awaited: see `marble.database.backend.QueueingBackend.write`."""
 
 Join = Callable[[object, bool, Future[int]], bool]
+
+
+def as_unavailable(refusal: MarbleError) -> MarbleError:
+    """`refusal`, for a caller who writes whoever leads."""
+    return (
+        UnavailableError(f"nobody took the write in time: {refusal}")
+        if isinstance(refusal, NotLeaderError)
+        else refusal
+    )
 
 
 class Leading(NamedTuple):
@@ -54,6 +67,7 @@ class _Write:
     futures: list[Future[int]]
     deadline: float
     refusal: MarbleError | None = None
+    expired: bool = False
     joined: list[pa.RecordBatch] = field(default_factory=list)
     """Rows of later ones that went out with it, each with one of the `futures`."""
 
@@ -75,7 +89,7 @@ class OrderedWrites:
     client
         Sends a write to whoever leads. What it answers is final.
     timeout_s
-        How long a write may wait to be sent.
+        How long a write may wait to be sent, and for this node's answer.
     """
 
     def __init__(self, leading: Callable[[], Leading | None], client: Send, timeout_s: float) -> None:
@@ -92,7 +106,7 @@ class OrderedWrites:
         self._waiting: deque[_Write] = deque()
         self._waiting_bytes = 0
         self._refused: list[_Write] = []
-        self._under_way: set[int] = set()
+        self._under_way: dict[int, _Write] = {}
         """By their numbers."""
         self._term = 0
         """Under which leadership of this node that is; 0: by the client."""
@@ -129,7 +143,7 @@ class OrderedWrites:
                         self._waiting_bytes += batch.nbytes
                         self._waiting.append(write)
                         return future
-                    self._under_way.add(number)
+                    self._under_way[number] = write
                 self._send(send, write)
             except BaseException:
                 with self._state:  # After Ctrl-C its outcome may never be heard of.
@@ -150,6 +164,27 @@ class OrderedWrites:
             write.futures.append(future := LazyFuture())
             return future
 
+    def expire(self, now: float) -> float:
+        """End what this node has not decided in time; returns the next deadline. A client looks after its own.
+
+        Later writes cannot overtake these: they queue behind them here, or belong to a later term.
+        """
+        with self._state:
+            deadlines = [write.deadline for write in self._here()]
+        if any(deadline <= now for deadline in deadlines):
+            # Their callbacks may take long.
+            Thread("marble-partition-writes", partial(self._give_up, now)).start_if_possible()
+        return min((deadline for deadline in deadlines if deadline > now), default=math.inf)
+
+    def _give_up(self, now: float) -> None:
+        with self._state:
+            late = [write for write in self._here() if write.deadline <= now]
+            for write in late:
+                write.expired = True
+                self._end(write.number)
+        for write in late:
+            write.end(undecided(self._timeout_s))
+
     def stop(self, timeout_s: float) -> None:
         """Take no more, and wait up to `timeout_s` seconds for what is under way. Idempotent."""
         with self._state:
@@ -161,6 +196,10 @@ class OrderedWrites:
             thread.join(timeout_s)
 
     # -- under `_state` ------------------------------------------------------------------------------------------------
+
+    def _here(self) -> Iterable[_Write]:
+        """What is under way at this node."""
+        return self._under_way.values() if self._term else ()
 
     def _has_room(self) -> bool:
         waiting = len(self._waiting)
@@ -182,7 +221,7 @@ class OrderedWrites:
         return lambda batch, awaited: offer(batch, awaited, term, lane)
 
     def _end(self, number: int) -> None:
-        self._under_way.discard(number)
+        self._under_way.pop(number, None)
         if number == self._count:
             self._last = None
         if not self._under_way:
@@ -208,7 +247,7 @@ class OrderedWrites:
             self._hear(write, here, error, 0)
             return
         with self._lock:
-            if write.number == self._count:
+            if write.number == self._count and not write.expired:
                 self._last = write, sent
         sent.add_done_callback(
             lambda done: self._hear(write, here, done.exception(), 0 if done.exception() else done.result())
@@ -216,12 +255,14 @@ class OrderedWrites:
 
     def _hear(self, write: _Write, here: bool, error: BaseException | None, index: int) -> None:
         with self._state:
+            if write.expired:
+                return
             again = here and isinstance(error, NotLeaderError | UnavailableError) and write.number in self._under_way
             self._end(write.number)
             if again := again and self._mend():
                 write.batch, write.joined = pa.concat_batches([write.batch, *write.joined]), []
                 assert isinstance(error, MarbleError)
-                write.refusal = error
+                write.refusal = as_unavailable(error)
                 self._refused.append(write)
         if not again:
             write.end(error, index)
@@ -271,7 +312,7 @@ class OrderedWrites:
                         return False
                     write = self._waiting.popleft()
                     self._waiting_bytes -= write.batch.nbytes
-                    self._under_way.add(write.number)
+                    self._under_way[write.number] = write
                     self._state.notify_all()
                 with within(write.deadline - time.monotonic()):
                     self._send(send, write)

@@ -168,3 +168,31 @@ def test_a_write_that_finds_no_thread_to_send_it_again_ends_and_holds_up_no_othe
     assert writes.is_settled
     writes.write(batch(2))
     assert [number for number, _ in group.elsewhere] == [2]
+
+
+@pytest.mark.parametrize("answer", [7, NotLeaderError("over")], ids=["written", "refused"])
+def test_a_write_whose_time_is_over_ends_once_and_is_not_sent_again(answer: int | Exception) -> None:
+    group = Group(0)
+    writes = OrderedWrites(group.leading, group.send, DEADLINE_S)
+    first = writes.write(batch(0))
+    deadline = writes.expire(0.0)
+    second = writes.write(batch(1))
+    (_, offered, _), (_, later, _) = group.here
+    assert writes.expire(deadline) > deadline
+    assert isinstance(first.exception(DEADLINE_S), OutcomeUnknownError)
+    assert not second.done()
+    (offered.set_result if isinstance(answer, int) else offered.set_exception)(answer)
+    later.set_result(8)
+    assert second.result(0) == 8
+    assert isinstance(first.exception(0), OutcomeUnknownError)
+    assert writes.is_settled
+    assert (group.sent_here, group.sent_elsewhere) == (2, 0)
+
+
+def test_who_writes_whoever_leads_is_not_told_that_this_node_does_not() -> None:
+    group = Group(0)
+    writes = OrderedWrites(group.leading, group.send, 0.0)
+    written = writes.write(batch(0))
+    group.here[0][1].set_exception(NotLeaderError("over"))
+    assert isinstance(written.exception(DEADLINE_S), UnavailableError)
+    writes.stop(DEADLINE_S)
