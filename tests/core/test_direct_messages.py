@@ -35,6 +35,8 @@ VALUES: dict[pa.DataType, list[object]] = {
 }
 UNUSED_AT = 12
 """A byte of the metadata that Arrow does not look at. Kernels leave a message to Arrow that has no zero there."""
+POINTERS = slice(16, 40), slice(48, 72)
+"""Damaged, these may lead to that byte."""
 
 
 @pytest.fixture
@@ -98,17 +100,14 @@ def test_a_damaged_payload_fares_as_with_arrows_reader(rng: Random) -> None:
         batch = flat_batch(rng, some_types(rng)[:2], rows)
         if rng.random() < 0.5:
             batch = batch.append_column("nested", some_column(rng, some_field(rng, "", 2).type, rows, 0.3))
+        good = bytes(encode_payload(batch))
         for _ in range(50):
-            payload = bytearray(encode_payload(batch))
+            payload = bytearray(good)
             for _ in range(rng.choice([0, 1, 1, 1, 2, 3])):
                 damage(rng, payload)
-            if (
-                payload[16:40] != bytes(encode_payload(batch))[16:40]
-                or payload[48:72] != bytes(encode_payload(batch))[48:72]
-            ):
-                outcome(payload, batch.schema)  # Its tables may lead to the byte that else is unused.
-                continue
             direct = outcome(payload, batch.schema)
+            if any(payload[part] != good[part] for part in POINTERS):
+                continue
             payload[UNUSED_AT] = 1
             assert direct == outcome(payload, batch.schema), (batch.schema, payload.hex())
             seen[direct[0]] += 1
