@@ -18,7 +18,7 @@ inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t fr
   const EntryPlaces places(entries.rows);
   ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> packed, arrow::AllocateBuffer(front_bytes + places.end() + entries.payload_bytes()));
   uint8_t* const space = packed->mutable_data() + front_bytes;
-  std::memcpy(packed->mutable_data(), front, static_cast<size_t>(front_bytes));
+  std::copy_n(static_cast<const uint8_t*>(front), front_bytes, packed->mutable_data());
   std::memset(space, 0, static_cast<size_t>(places.end()));
   CopyEntries(entries, places, space, 0, 0);
   return packed;
