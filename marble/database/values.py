@@ -18,6 +18,7 @@ import pyarrow.types as pt
 from marble._core.validity import mended
 from marble.errors import UsageError
 from marble.model.alteration import is_wider
+from marble.model.decimals import check_rescaling
 
 ENTRY_BYTES_MAX: Final = 4 << 20
 """Of one entry, far below what nodes accept unless told otherwise."""
@@ -89,6 +90,7 @@ def is_number(type_: pa.DataType) -> bool:
 def cast(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
     """As Arrow's, and by way of a third type where that has no cast. Raises as that does."""
     type_ = column.type
+    check_rescaling(type_, wanted)
     if pt.is_integer(type_) and pt.is_decimal(wanted):
         # Else they are judged by their type, and not by their values.
         column = column.cast(pa.decimal256(76, wanted.scale))

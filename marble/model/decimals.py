@@ -9,6 +9,16 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 _WHOLE: Final = {32: pa.int32(), 64: pa.int64(), 128: pa.decimal128(38), 256: pa.decimal256(76)}
+_DIGITS: Final = {32: 9, 64: 18, 128: 38, 256: 76}
+
+
+def check_rescaling(type_: pa.DataType, wanted: pa.DataType) -> None:
+    """Raise ArrowInvalid where a cast moves the point by more digits than there are: Arrow would read beyond its powers of ten."""
+    if not pt.is_decimal(type_) or not (pt.is_decimal(wanted) or pt.is_integer(wanted)):
+        return
+    scale, width = (wanted.scale, wanted.bit_width) if pt.is_decimal(wanted) else (0, 0)
+    if abs(type_.scale - scale) > _DIGITS[max(type_.bit_width, width)]:
+        raise pa.ArrowInvalid(f"their scales, {type_.scale} and {scale}, are too far apart")
 
 
 def unscaled(column: pa.Array) -> pa.Array:

@@ -574,7 +574,7 @@ class LocalBackend:
                 left_s(self.node.options.read_timeout_s + ANSWER_MARGIN_S)
             )
         except TimeoutError:
-            raise UnavailableError(f"the read was not confirmed in time {LATE_CAUSES}") from None
+            raise UnavailableError(f"the engine does not answer the read in time {LATE_CAUSES}") from None
 
     def await_definition(self, definition: int) -> None:
         """Wait until this node knows of the table with this id, which a caller has seen elsewhere: a new leader may lag, too."""
