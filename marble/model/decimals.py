@@ -14,6 +14,8 @@ _DIGITS: Final = {32: 9, 64: 18, 128: 38, 256: 76}
 
 def check_rescaling(type_: pa.DataType, wanted: pa.DataType) -> None:
     """Raise ArrowInvalid where a cast moves the point by more digits than there are: Arrow would read beyond its powers of ten."""
+    if pt.is_decimal(wanted) and abs(wanted.scale) > _DIGITS[256] and not (pt.is_decimal(type_) or pt.is_null(type_)):
+        raise pa.ArrowInvalid(f"only decimals can be cast to a scale of {wanted.scale}")
     if not pt.is_decimal(type_) or not (pt.is_decimal(wanted) or pt.is_integer(wanted)):
         return
     scale, width = (wanted.scale, wanted.bit_width) if pt.is_decimal(wanted) else (0, 0)
