@@ -25,6 +25,9 @@ from marble.model.table_options import fill
 _STRINGS: Final = (pa.string(), pa.large_string(), pa.string_view())
 _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view())
 
+_UNWRAPPED_TYPES: Final = (21, 22)
+"""Ids of types for whose arrays pyarrow has no class."""
+
 _DECODED_BYTES_MAX: Final = 1 << 30
 """Of dictionaries or views of lists, written out: far above any entry, and below what a few bytes could be made to grow to."""
 
@@ -90,7 +93,12 @@ def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: s
     if batch.schema.equals(schema, check_metadata=True):
         return batch
     _check_same_names(batch.schema.names, schema.names, where, noun)
-    columns = [conform_column(batch.column(field.name), field, where) for field in schema]
+    try:
+        columns = [conform_column(batch.column(field.name), field, where) for field in schema]
+    except KeyError as error:
+        if error.args[0] not in _UNWRAPPED_TYPES:
+            raise
+        raise UsageError(f"{where}: pyarrow cannot read intervals of months, or of days: send durations") from None
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 

@@ -113,3 +113,11 @@ def test_memory_out_of_proportion_is_a_finding() -> None:
     greedy = Target("greedy", lambda: [b""], lambda data: bytearray(b"x") * 2**29, ())
     with pytest.raises(Finding, match="bytes of memory"):
         greedy.attack(b"")
+
+
+def test_each_byte_of_a_batch_may_name_another_type_or_scale() -> None:
+    [target] = [each for each in TARGETS if each.name == "rich batch"]
+    good = seeds_of(target.name)[0]
+    taken = [target.attack(good[:at] + bytes([byte]) + good[at + 1 :]) for at in range(len(good)) for byte in range(28)]
+    assert any(taken)
+    assert not all(taken)
