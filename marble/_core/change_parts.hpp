@@ -128,7 +128,10 @@ inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>
   int64_t bytes = 0;
   for (const ChangePart& part : parts) bytes += part.payload->size();
   if (bytes >= INT32_MAX) return Status::CapacityError("parts of ", bytes, " bytes do not fit one entry");
-  payloads.reserve(static_cast<size_t>(bytes));
+  ARROW_RETURN_NOT_OK(Guarded([&] {
+    payloads.reserve(static_cast<size_t>(bytes));
+    return Status::OK();
+  }));
   for (const ChangePart& part : parts) {
     kinds.push_back(part.kind);
     tables.push_back(part.table);

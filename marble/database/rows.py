@@ -25,7 +25,7 @@ from marble.model.table_options import fill
 _STRINGS: Final = (pa.string(), pa.large_string(), pa.string_view())
 _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view())
 
-_UNWRAPPED_TYPES: Final = (21, 22)
+_UNREADABLE_INTERVALS: Final = (21, 22)
 """Ids of types for whose arrays pyarrow has no class."""
 
 _DECODED_BYTES_MAX: Final = 1 << 30
@@ -96,7 +96,7 @@ def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: s
     try:
         columns = [conform_column(batch.column(field.name), field, where) for field in schema]
     except KeyError as error:
-        if error.args[0] not in _UNWRAPPED_TYPES:
+        if not any(key in _UNREADABLE_INTERVALS for key in error.args):
             raise
         raise UsageError(f"{where}: pyarrow cannot read intervals of months, or of days: send durations") from None
     return pa.RecordBatch.from_arrays(columns, schema=schema)

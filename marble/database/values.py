@@ -109,7 +109,7 @@ def cast(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | 
 def _numbers(texts: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
     """Arrow lets some that are too large wrap around, or makes them infinite."""
     texts = texts.cast(pa.large_string()) if pt.is_string_view(texts.type) else texts
-    # See `check_rescaling`.
+    # Arrow would read beyond its powers of ten.
     if pt.is_decimal(wanted) and pc.any(tiny := pc.match_substring_regex(texts, r"[eE]-0*[1-9]\d\d|\.\d{200}")).as_py():
         raise pa.ArrowInvalid(f"{texts.filter(tiny)[0].as_py():.100} has more places than {wanted} holds")
     found = texts.cast(wanted)
