@@ -14,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
+from marble.aio.patience import Patience
 from marble.aio.window import Window
 from marble.database.window import ANSWER_TIMEOUT_S, undecided
 from marble.errors import UsageError
@@ -22,7 +23,7 @@ from marble.model.sessions import CONDITIONS_TOLD_MAX
 T = TypeVar("T")
 
 READ_PATIENCE_S: Final = 2.0
-"""After so long a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
+"""After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
 
 GivenUp = Callable[[Future[Any]], object]
@@ -56,15 +57,16 @@ class Answers:
         So many writes in a row had no other beside them.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, patience: Patience) -> None:
         self.loop: Final = loop
+        self._patience = patience
         self.window: Final = Window()
         self.transactions: Final = asyncio.Semaphore(CONDITIONS_TOLD_MAX)
         self.alone = 0
         self._done: deque[tuple[asyncio.Future[Any], Future[Any], int | None]] = deque()
         self._woken = False
-        self._writes = _Deadlines(loop, ANSWER_TIMEOUT_S, _leave_open)
-        self._reads = _Deadlines(loop, READ_PATIENCE_S, lambda waiter: waiter.set_result(False))
+        self._writes = _Deadlines(loop, _leave_open)
+        self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
 
     async def wait(self, source: Future[T], size: int | None = None, given_up: GivenUp | None = None) -> T:
         """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
@@ -74,7 +76,7 @@ class Answers:
 
     async def index(self, sent: Future[Any], size: int, given_up: GivenUp, *, nested: bool) -> int:
         """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
-        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up))
+        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up), ANSWER_TIMEOUT_S)
         sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, size))
         try:
             return await waiter
@@ -83,7 +85,7 @@ class Answers:
 
     async def row(self, asked: Future[Any]) -> Any:
         """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
-        waiter = self._reads.watch(self.loop.create_future())
+        waiter = self._reads.watch(self.loop.create_future(), min(READ_PATIENCE_S, self._patience.timeout_s / 2))
         asked.add_done_callback(functools.partial(self._put, waiter, None))
         try:
             return await waiter
@@ -127,32 +129,30 @@ class Answers:
             waiter, source, size = self._done.popleft()
             if size is not None:
                 self.window.leave(size)
+            error = closed() if source.cancelled() else source.exception()
+            if error is not None:
+                self._patience.note(error)
             if waiter.done():
                 continue
-            if source.cancelled():
-                waiter.set_exception(closed())
-            elif (error := source.exception()) is not None:
+            if error is not None:
                 waiter.set_exception(error)
             else:
                 waiter.set_result(source.result())
 
 
 class _Deadlines:
-    """Waiters that `late` ends after `seconds`, with one timer for all. Who has his answer leaves ``owed``."""
+    """Waiters that `late` ends in the order in which they came, with one timer for all. Who has his answer leaves ``owed``."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, seconds: float, late: Callable[[asyncio.Future[Any]], None]
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, late: Callable[[asyncio.Future[Any]], None]) -> None:
         self.owed: Final[dict[asyncio.Future[Any], float]] = {}
         self._loop = loop
-        self._seconds = seconds
         self._late = late
         self._timer: asyncio.TimerHandle | None = None
 
-    def watch(self, waiter: asyncio.Future[Any]) -> asyncio.Future[Any]:
-        self.owed[waiter] = self._loop.time() + self._seconds
+    def watch(self, waiter: asyncio.Future[Any], seconds: float) -> asyncio.Future[Any]:
+        self.owed[waiter] = self._loop.time() + seconds
         if self._timer is None:
-            self._timer = self._loop.call_later(self._seconds, self._expire)
+            self._timer = self._loop.call_later(seconds, self._expire)
         return waiter
 
     def end(self) -> None:

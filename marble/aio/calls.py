@@ -20,6 +20,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from marble.aio.answers import Answers, closed
 from marble.aio.finishing import Finishing
+from marble.aio.patience import Patience, call_before
 from marble.database.backend import Backend, Begun
 from marble.database.window import told
 from marble.database.write_gathering import size_of
@@ -64,7 +65,8 @@ class Calls:
         self._looking = ThreadPoolExecutor(THREADS, "marble-aio-look-up")
         self._pools = self._pool, self._long, self._looking
         self._lock = threading.Lock()
-        self._latest = Answers(loop)
+        self.patience: Final = Patience()
+        self._latest = Answers(loop, self.patience)
         self._loops = [self._latest]
         self._abandoned: set[Future[Any]] = set()
         self._lanes: weakref.WeakSet[Pool] = weakref.WeakSet()
@@ -85,7 +87,7 @@ class Calls:
             self._loops = [each for each in self._loops if not each.loop.is_closed()]
             found = next((each for each in self._loops if each.loop is loop), None)
             if found is None:
-                found = Answers(loop)
+                found = Answers(loop, self.patience)
                 self._loops.append(found)
             self._latest = found
             return found
@@ -106,7 +108,7 @@ class Calls:
             with submitting:
                 if not submitted:
                     raise UnavailableError(_NO_THREAD)  # The pool has kept the job for which it found no thread.
-            return function(*args, **kwargs)
+            return self.patience.observe(functools.partial(function, *args, **kwargs))
 
         try:
             with submitting:
@@ -117,21 +119,19 @@ class Calls:
             raise UnavailableError(_NO_THREAD) if is_lacking(error) else error from None
         return future
 
+    def queued(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Callable[[], T]:
+        """A task's call of `function`, which waits for its turn from now on: see `Patience`."""
+        return functools.partial(
+            self.patience.take_turn, time.monotonic(), functools.partial(function, *args, **kwargs)
+        )
+
     async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` on a shared thread. Cancelled before its turn, it is not called; after that it goes on to its end."""
-        return await self._result(self.submit(function, *args, **kwargs))
+        return await self._result(self.submit(self.queued(function, *args, **kwargs)))
 
     async def look_up(self, read: Callable[[], T], deadline: float) -> T:
         """As `run`, of a look-up that ends at `deadline` (``time.monotonic()``), however long it has waited for a thread."""
-
-        def in_time() -> T:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                raise UnavailableError("the look-up has no answer in time, nor have those before it: is a node away?")
-            with within(left_s):
-                return read()
-
-        return await self._result(self._submit(self._looking, in_time))
+        return await self._result(self._submit(self._looking, call_before, deadline, read))
 
     async def _result(self, source: Future[T]) -> T:
         try:
@@ -141,17 +141,18 @@ class Calls:
             raise
 
     async def run_for_all(self, read: Callable[[], T]) -> T:
-        """As `run`. Who comes before a call of `read` has begun shares its result."""
+        """As `run`. Who comes before a call of `read` has begun shares its result, if he has about the same deadline."""
         self.check_open()
-        source: Future[T] | None = self._not_begun.get(read)
+        place = read, time.monotonic() // (self.patience.timeout_s / 10)
+        source: Future[T] | None = self._not_begun.get(place)
         if source is None:
             with self._lock:
-                source = self._not_begun[read] = self.submit(self._read_for_all, read)
+                source = self._not_begun[place] = self.submit(self._read_for_all, place, self.queued(read))
         return await self.wait(source)
 
-    def _read_for_all(self, read: Callable[[], T]) -> T:
+    def _read_for_all(self, place: object, read: Callable[[], T]) -> T:
         with self._lock:
-            self._not_begun.pop(read, None)
+            self._not_begun.pop(place, None)
         return read()
 
     def submit_long(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -161,7 +162,7 @@ class Calls:
     async def run_long(
         self, stop: Callable[[], bool], function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """As `run`, for what may read for long.
+        """As `run`, for what may read for long, and is `queued` by its caller.
 
         When this is cancelled, or the database closed, `stop` ends it soon. It says whether nothing was changed, and nothing will be.
         """
@@ -181,8 +182,11 @@ class Calls:
 
     async def change(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """As `run`, for what changes something."""
+        return await self._change(self.queued(function, *args, **kwargs))
+
+    async def _change(self, queued: Callable[[], T]) -> T:
         await self.settle()
-        return await self._end_of(self.submit(function, *args, **kwargs))
+        return await self._end_of(self.submit(queued))
 
     async def _end_of(self, source: Future[T], size: int | None = None) -> T:
         """As `wait`, for a change that a shared thread is to make. Cancelled before its turn, it is not made."""
@@ -202,12 +206,13 @@ class Calls:
         """The index of `Backend.change`, without a thread where that can be. Errors come out as `told` says."""
         begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
         size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
+        on_a_thread = self.queued(backend.change, changes, conditions)
         try:
             if begin is not None and size <= AT_ONCE_BYTES_MAX:
-                index = await self._begun(functools.partial(begin, changes, conditions))
+                index = await self._begun(self.queued(begin, changes, conditions))
                 if index is not None:
                     return index
-            return await self.outcome(await self.change(backend.change, changes, conditions))
+            return await self.outcome(await self._change(on_a_thread))
         except (ConditionError, UsageError) as failed:
             raise told(failed, conditions) from None
 
@@ -277,6 +282,7 @@ class Calls:
         `write_alone` does it on a thread, and is quicker while writes come one at a time.
         """
         self.check_open()
+        came, take_turn = time.monotonic(), self.patience.take_turn
         if self._abandoned:
             await self.settle()
         here = self.here
@@ -286,7 +292,7 @@ class Calls:
         if write_alone is not None and here.alone > ALONE_AFTER:
             try:
                 await self.settle()
-                alone = self.submit(write_alone)
+                alone = self.submit(take_turn, came, write_alone)
             except BaseException:
                 window.leave(size)
                 raise
@@ -294,7 +300,7 @@ class Calls:
         try:
             self.check_open()
             nested = size > AT_ONCE_BYTES_MAX
-            sent: Future[Any] | None = self.submit(send) if nested else send()
+            sent: Future[Any] | None = self.submit(take_turn, came, send) if nested else take_turn(came, send)
         except BaseException:
             window.leave(size)
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
@@ -32,6 +33,7 @@ class Database:
         self._plain = plain
         self._backend = plain._backend
         self._calls = Calls() if calls is None else calls
+        self._calls.patience.timeout_s = plain._partitions.timeout_s or math.inf
 
     def __repr__(self) -> str:
         return repr(self._plain).replace("marble.Database", "marble.aio.Database", 1)
@@ -97,9 +99,9 @@ class Database:
 
     async def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
         """Run one SQL statement over the tables; see `marble.database.Database.sql`. Cancelled while it only reads, it ends at once."""
+        stop, statement = Stop(), self._calls.queued(self._plain.sql, query, parameters)
         await self._calls.settle()
-        stop = Stop()
-        return await self._calls.run_long(stop.stop, stop.run, self._plain.sql, query, parameters)
+        return await self._calls.run_long(stop.stop, stop.run, statement)
 
     def transaction(self) -> Transaction:
         """Several changes that take effect at one index, all or none: ``async with db.transaction() as t: t.write("state", rows)``."""

@@ -21,6 +21,7 @@ from marble.aio.forgotten import AsyncOnly
 from marble.database.lease import LeaseKeeper, place_of
 from marble.errors import UsageError
 from marble.model.leases import LeaseRequest
+from marble.runtime.deadlines import carried, within
 
 WAIT_S: Final = 2.0
 """How long the wait for a lease can go on after it was cancelled."""
@@ -96,7 +97,9 @@ class Lease(AsyncOnly):
         """Give it back now, so that the next one need not wait for its end. Idempotent."""
         if not self._calls.is_closed:  # Closing gives it back, too.
             # Not `Calls.run`: a cancelled task must not keep the lease.
-            await self._calls.wait(self._calls.submit(self._release))
+            with within(self._calls.patience.timeout_s):
+                released = self._calls.submit(carried(self._release))
+            await self._calls.wait(released)
 
     async def __aenter__(self) -> Lease:
         if self._taken is not None and self._waiting.given_up.is_set():

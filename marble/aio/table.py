@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,10 +26,11 @@ from marble.database.entries import fits
 from marble.database.indexes import GroupIndexes
 from marble.database.table import warn_beside
 from marble.database.write_gathering import size_of
-from marble.errors import UnavailableError, UsageError
+from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import CalledOff
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class Table:
 
         def check() -> None:
             if given_up.is_set():
-                raise UnavailableError("nobody waits for this write any more")
+                raise CalledOff("nobody waits for this write any more")
 
         try:
             return await self._calls.change(send, check)
@@ -191,7 +191,7 @@ class Table:
             if row is not False:
                 return row
         again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
-        return await self._calls.look_up(again, begun + self._timeout_s)
+        return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
     async def get_many(
         self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
@@ -203,12 +203,7 @@ class Table:
             if found := await self._answer(asking.ask_rows(self.info, wanted, consistency)):
                 return found[0]
         again = functools.partial(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
-        return await self._calls.look_up(again, begun + self._timeout_s)
-
-    @property
-    def _timeout_s(self) -> float:
-        timeout_s: float | None = getattr(self._plain._backend, "timeout_s", None)
-        return math.inf if timeout_s is None else timeout_s
+        return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
     def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
         """Who takes such a look-up without a thread."""
@@ -221,7 +216,7 @@ class Table:
 
     async def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
-        known = await self._calls.run_long(lambda: True, self._plain._known_count, consistency)
+        known = await self._calls.run_long(lambda: True, self._calls.queued(self._plain._known_count, consistency))
         return await self.scan([self.key[0]], consistency=consistency).count_rows() if known is None else known
 
     def scan(
@@ -329,7 +324,7 @@ class Scan(AsyncOnly):
     async def _read(self, use: Callable[Concatenate[database.Scan, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """`use` the scan. Cancelled, that ends with the next batch."""
         reading = _Reading(self._plain)
-        return await self._calls.run_long(reading.stop, use, reading, *args, **kwargs)
+        return await self._calls.run_long(reading.stop, self._calls.queued(use, reading, *args, **kwargs))
 
     def __aiter__(self) -> Rows:
         return Rows(self._plain, self._calls)
@@ -356,7 +351,7 @@ class _Reading(database.Scan):
     def _until_stopped(self, batches: Batches) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             if self._stopped:
-                raise UnavailableError("nobody waits for these rows any more")
+                raise CalledOff("nobody waits for these rows any more")
             yield batch
 
 
@@ -376,7 +371,7 @@ class Rows:
         if self._taken:
             raise UsageError("another task waits for the next batch already: one at a time reads")
         if self._step is None:
-            self._step = self._calls.submit_long(next, self._batches, None)
+            self._step = self._calls.submit_long(self._calls.queued(next, self._batches, None))
         self._taken = True
         try:
             batch = await self._calls.wait(self._step)

@@ -83,7 +83,7 @@ from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.runtime import forks
-from marble.runtime.deadlines import in_time, left_s, until, within
+from marble.runtime.deadlines import check_timeout, in_time, left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.main_thread import interruptible
 from marble.runtime.settling import is_telling
@@ -271,20 +271,16 @@ class RemoteBackend:
             table,
             lambda: self._stream(table, UPSERT, table.schema),
             lambda: self._stream(table, DELETE, table.key_schema),
-            lambda: self._settle(table, verbs=(UPSERT,)),
             lambda: all(stream.is_settled for stream in self._puts_into((table,), (UPSERT,))),
             self._check_open,
         )
 
+    @in_time
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.DELETE, table, keys)])
-        return self._deletes(table).write_async(keys)
-
-    def _deletes(self, table: TableInfo) -> WriteStream:
-        """The stream of deletes, which come after writes that have no answer yet."""
         self._settle(table, verbs=(UPSERT,))
-        return self._stream(table, DELETE, table.key_schema)
+        return self._stream(table, DELETE, table.key_schema).write_async(keys)
 
     def _settle(self, *tables: TableInfo, verbs: Sequence[str] = (UPSERT, DELETE)) -> None:
         """What goes another way into these tables comes after what has no answer yet."""
@@ -832,17 +828,14 @@ class RemoteBackend:
     ) -> tuple[fl.FlightStreamReader, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
         ticket = fl.Ticket(encode_ticket(table.name, request))
+        # Flight's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still.
+        options = call_options(SCAN_TIMEOUT_S, definition=table.origin)
+        deadline = until(self._options.timeout_s)
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
-            # A call's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still. But
-            # DoGet itself waits for the first answer, uninterruptibly: ask first whether there is somebody to give it.
-            self._watchdog.ping(endpoint, left)
-            reader = self._client(endpoint).do_get(ticket, call_options(SCAN_TIMEOUT_S, definition=table.origin))
-            with self._watched(reader, left, endpoint):
-                reader.schema  # noqa: B018
-            return endpoint, reader
+            return endpoint, self._do_get(endpoint, ticket, options, left, deadline)
 
-        backoff = Backoff(until(self._options.timeout_s), self._closed)
+        backoff = Backoff(deadline, self._closed)
         while True:
             endpoint, reader = self._call(begin, self._replicas(request.consistency))
             try:
@@ -853,6 +846,14 @@ class RemoteBackend:
                 backoff.wait(error)
             else:
                 return reader, iter(()) if first is None else itertools.chain([first], self._batches(reader))
+
+    def _do_get(
+        self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, ping_s: float, deadline: float
+    ) -> fl.FlightStreamReader:
+        """See `StreamWatchdog.do_get`. A node that is there gets all the time: it may search an index first."""
+        self._start_watch()
+        self._watchdog.ping(endpoint, ping_s)  # An attempt to connect cannot be cut short.
+        return self._watchdog.do_get(endpoint, ticket, options, deadline)
 
     @in_time
     def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
@@ -909,18 +910,15 @@ class RemoteBackend:
     def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:
         """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
         without: set[str] = set()
+        deadline = until(self._options.timeout_s)
         if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
-            self._seek_leader(until(self._options.timeout_s))
+            self._seek_leader(deadline)
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             if closed.is_set():
                 raise UsageError("the changes are closed")
-            self._watchdog.ping(endpoint, left)
             try:
-                # A refusal comes with this call, or with the first answer.
-                reader = self._client(endpoint).do_get(fl.Ticket(ticket), call_options(None))
-                with self._watched(reader, left, endpoint):
-                    reader.schema  # noqa: B018
+                reader = self._do_get(endpoint, fl.Ticket(ticket), call_options(None), left, deadline)
             except STREAM_ERRORS as failure:
                 error = from_flight_error(failure, peer=endpoint)
                 if isinstance(error, UsageError) and str(error).startswith(OLD_TICKET):
@@ -1193,9 +1191,11 @@ def connect(
     Raises
     ------
     UsageError
-        If `url` is not of that form, or a file is not what it should be.
+        If `url` is not of that form, or `timeout_s` or a file is not what it should be.
     """
-    options = ClientOptions(timeout_s, credentials_for(url, token, token_file, tls_ca, tls_cert, tls_key))
+    options = ClientOptions(
+        check_timeout(timeout_s), credentials_for(url, token, token_file, tls_ca, tls_cert, tls_key)
+    )
     backend = RemoteBackend(parse_url(url), options)
     database = Database(backend)
     weakref.finalize(database, setattr, backend._own_calls, "forsaken", True)

@@ -22,8 +22,8 @@ class RemoteWriter:
         The table.
     writes, deletes
         Give the streams of these.
-    settle, is_settled
-        Waits for writes that have no answer yet, and must not come after a delete; whether there are none.
+    is_settled
+        Whether all writes have their answers: none may come after a delete.
     check_open
         Raises if the connection is closed, or another process's.
     """
@@ -33,14 +33,12 @@ class RemoteWriter:
         table: TableInfo,
         writes: Callable[[], WriteStream],
         deletes: Callable[[], WriteStream],
-        settle: Callable[[], None],
         is_settled: Callable[[], bool],
         check_open: Callable[[], None],
     ) -> None:
         self._plain = checked_table(table)
         self._open = writes
         self._open_deletes = deletes
-        self._settle = settle
         self._is_settled = is_settled
         self._check_open = check_open
         self._stream: WriteStream | None = None
@@ -54,9 +52,8 @@ class RemoteWriter:
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         self._check_open()
-        if is_telling():
+        if is_telling() or not self._is_settled():
             return 0
-        self._settle()
         return self._deleting().write(keys, timeout_s)
 
     def delete_async(self, keys: pa.RecordBatch) -> Future[int] | None:

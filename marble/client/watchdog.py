@@ -30,6 +30,7 @@ from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
+from marble.transport.http2._client import Beginning
 from marble.transport.link.pool import GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
@@ -116,13 +117,33 @@ class StreamWatchdog:
         if probe is not None:
             probe.join()
 
-    @contextlib.contextmanager
-    def watched(self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None) -> Iterator[None]:
+    def watched(
+        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None
+    ) -> contextlib.AbstractContextManager[None]:
         """Cancel `reader` if what happens in here takes longer than `timeout_s`; also if `endpoint` meanwhile does not say that it
         is there.
         """
+        return self._watched_until(reader, until(timeout_s), endpoint)
+
+    def do_get(
+        self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, deadline: float
+    ) -> fl.FlightStreamReader:
+        """A stream that has given its schema, by `deadline` (``time.monotonic()``) and from a node that says meanwhile that it is there."""
+        beginning = Beginning()
+        try:
+            with self._watched_until(beginning, deadline, endpoint):
+                reader = beginning.do_get(self._clients.get(endpoint), ticket, options)
+                reader.schema  # noqa: B018
+        except fl.FlightCancelledError:
+            raise UnavailableError(f"{endpoint}: no answer in time") from None
+        return reader
+
+    @contextlib.contextmanager
+    def _watched_until(
+        self, reader: fl.FlightStreamReader | Beginning, deadline: float, endpoint: str | None
+    ) -> Iterator[None]:
         with self._lock:
-            self._waits[reader] = _Wait(until(timeout_s), endpoint, time.monotonic())
+            self._waits[reader] = _Wait(deadline, endpoint, time.monotonic())
         try:
             yield
         finally:
@@ -158,6 +179,8 @@ class StreamWatchdog:
         for reader, wait in waits.items():
             if wait.deadline <= now:
                 reader.cancel()
+            else:
+                self._due = min(self._due, wait.deadline)
         for _, calls in self._silent():
             if calls.silent_s >= SILENCE_MAX_S:
                 calls.cancel()

@@ -12,7 +12,7 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Final, Protocol, Self, TypeVar, runtime_checkable
+from typing import Protocol, Self, TypeVar, runtime_checkable
 
 import pyarrow as pa
 
@@ -20,13 +20,11 @@ from marble.database.backend import Backend, check_count
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStream, change_schema
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Outcome, set_aside
 
 T = TypeVar("T")
-
-TIMEOUT_MAX_S: Final = 366 * 86_400.0
-"""Longer than a year is without end."""
 
 
 @runtime_checkable

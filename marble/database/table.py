@@ -7,6 +7,8 @@ Thread safety: every object here may be used from many threads at once.
 
 from __future__ import annotations
 
+import math
+import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -69,6 +71,7 @@ from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
+from marble.runtime import deadlines
 from marble.runtime.settling import is_calling_back
 from marble.types import EntryKind
 
@@ -115,6 +118,7 @@ class Table:
         self._waiting = backend if isinstance(backend, WaitingBackend) else None
         self._queueing = backend if isinstance(backend, QueueingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
+        self._timeout_s: float = getattr(backend, "timeout_s", None) or math.inf
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
@@ -603,6 +607,7 @@ class Table:
             Return a pair: the row, and the index of the state that was read, for ``unchanged_since`` of `Transaction.require`.
         """
         # Written for speed: the look-up itself takes less time than what stands around it.
+        begun = time.monotonic()
         if at_index is None and self._near is not None and not with_index:
             values: tuple[object, ...] | None = None
             if isinstance(key, tuple):
@@ -624,10 +629,11 @@ class Table:
                     return row
         at_index = self._own_index(at_index, "at_index")
         keys, index = self._keys([key]), 0
-        if with_index:
-            rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
-        else:
-            rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
+        with deadlines.within(begun + self._timeout_s - time.monotonic()):
+            if with_index:
+                rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
+            else:
+                rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
         return (self._row_in(rows), self._marked(index)) if with_index else self._row_in(rows)
 
     def _row_in(self, rows: pa.RecordBatch) -> dict[str, Any] | None:

@@ -43,7 +43,7 @@ def connect(
     Raises
     ------
     UsageError
-        If `url` is not of that form, or a file is not what it should be.
+        If `url` is not of that form, or `timeout_s` or a file is not what it should be.
     """
     if isinstance(url, os.PathLike) or (isinstance(url, str) and url.startswith(("/", ".", IN_MEMORY))):
         from marble.node import local  # a client needs no node

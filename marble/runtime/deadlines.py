@@ -12,15 +12,24 @@ from __future__ import annotations
 
 import functools
 import math
+import numbers
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
+from marble.errors import UnavailableError, UsageError
 from marble.runtime.uninterrupted import assigned
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+TIMEOUT_MAX_S: Final = 366 * 86_400.0
+"""Longer than a year is without end."""
+
+
+class CalledOff(UnavailableError):
+    """A call ends because nobody waits for it any more."""
 
 
 class _Here(threading.local):
@@ -28,6 +37,13 @@ class _Here(threading.local):
 
 
 _here = _Here()
+
+
+def check_timeout(timeout_s: object) -> float:
+    """What a user gives as the time of each call, up to `TIMEOUT_MAX_S`. Raises UsageError if that is no time."""
+    if not isinstance(timeout_s, numbers.Real) or not float(timeout_s) >= 0:
+        raise UsageError(f"timeout_s must be 0 or more seconds, such as 30 or math.inf, not {timeout_s!r:.80}")
+    return min(float(timeout_s), TIMEOUT_MAX_S)
 
 
 def until(timeout_s: float) -> float:

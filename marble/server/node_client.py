@@ -210,6 +210,7 @@ class NodeClient(RemoteBackend):
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
         return outcome(self.write(table, batch), timeout_s)
 
+    @in_time
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.DELETE, table, keys)])

@@ -26,7 +26,7 @@ import pyarrow as pa
 from marble.database.window import undecided
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
-from marble.runtime.deadlines import within
+from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import ADVICE, LACKING, Thread, has_begun
@@ -123,10 +123,10 @@ class OrderedWrites:
     def write(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         """Send `batch`; the future ends with its index, or an error. Raises UnavailableError if there is no room in time."""
         future: Future[int] = LazyFuture()
-        deadline = time.monotonic() + self._timeout_s
+        deadline = until(self._timeout_s)
         if self._waiting and not is_calling_back():
             with self._state:
-                if not self._state.wait_for(self._has_room, self._timeout_s):
+                if not self._state.wait_for(self._has_room, left_s(self._timeout_s)):
                     raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")
         with self._order:
             self._count = number = self._count + 1

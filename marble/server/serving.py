@@ -18,6 +18,7 @@ from marble.database import Consistency, Database
 from marble.errors import UnavailableError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import check_timeout
 from marble.runtime.memory_shares import ENTRIES_MIN, MEMORY_BYTES_MIN, default_bytes
 from marble.runtime.metrics import Metrics
 from marble.server.node_client import NodeClient, Replicas
@@ -191,6 +192,7 @@ def serve(
     """
     if not isinstance(config, RaftClusterConfig):
         raise UsageError(f"serve takes a RaftClusterConfig, which all workers share, not a {type(config).__name__}")
+    options = ClientOptions(check_timeout(timeout_s))
     security = security or SecurityConfig()
     config.check_security(security)
     here = nodes_here(config)
@@ -216,7 +218,7 @@ def serve(
             memory_bytes_max=memory_bytes_max,
         )
 
-    tables = WorkerTables(config, ClientOptions(timeout_s), lambda: replace(watched.relay_credentials(), token=token))
+    tables = WorkerTables(config, options, lambda: replace(watched.relay_credentials(), token=token))
     try:
         own = here if node is None else [node]
         worker = WorkerNode(config, own, Path(data_dir), make, tables, tables.attach, first=first)

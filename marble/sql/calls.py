@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from marble.errors import MarbleError, UnavailableError
+from marble.runtime.deadlines import CalledOff
 from marble.runtime.main_thread import interruptible, is_main
 from marble.runtime.threads import Event, Thread
 
@@ -76,7 +77,7 @@ class Stop:
     def check(self) -> None:
         """Raise UnavailableError if it was stopped."""
         if self._stopped:
-            raise UnavailableError("the statement was stopped: nobody waited for it any more")
+            raise CalledOff("the statement was stopped: nobody waited for it any more")
 
     def begin_change(self) -> None:
         """From here on it goes to its end. Raises as `check`."""

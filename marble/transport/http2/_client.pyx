@@ -1,6 +1,8 @@
 # distutils: language = c++
 """Flight's client with streams that need none of gRPC's threads: see ``flight_client.hpp`` and ``call.hpp``."""
+cimport cython
 from libc.stdint cimport int64_t
+from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
 from pyarrow.includes.common cimport CStatus
 
@@ -10,6 +12,11 @@ from marble._core.arrow_face cimport raise_status
 cdef extern from "flight_client.hpp" namespace "marble" nogil:
     CStatus RegisterPromptClient(const string& scheme)
     void SpinUcx(int64_t microseconds)
+
+    cdef cppclass CBeginning "marble::Beginning":
+        @staticmethod
+        void Expect(const shared_ptr[CBeginning]& beginning)
+        void Cancel()
 
     cdef cppclass CWay "marble::SocketPlaces::Way":
         string carrier, why
@@ -23,6 +30,25 @@ cdef extern from "flight_client.hpp" namespace "marble" nogil:
 SCHEME = "marble"
 
 raise_status(RegisterPromptClient(SCHEME.encode()))
+
+
+@cython.final
+cdef class Beginning:
+    cdef shared_ptr[CBeginning] core
+
+    def __cinit__(self):
+        self.core = make_shared[CBeginning]()
+
+    def do_get(self, client, ticket, options):
+        CBeginning.Expect(self.core)
+        try:
+            return client.do_get(ticket, options)
+        finally:
+            CBeginning.Expect(shared_ptr[CBeginning]())
+
+    def cancel(self):
+        with nogil:
+            self.core.get().Cancel()
 
 
 def way_to(str host, int port):

@@ -20,6 +20,7 @@
 #include "arrow/flight/client_middleware.h"
 #include "arrow/flight/transport.h"
 #include "arrow/util/uri.h"
+#include "beginning.hpp"
 #include "call.hpp"
 #include "grpc_exchange.hpp"
 #include "socket_places.hpp"
@@ -138,8 +139,12 @@ class PromptClient final : public fl::internal::ClientTransport {
   arrow::Status DoGet(const fl::FlightCallOptions& options, const fl::Ticket& ticket, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
     const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoGet);
     ARROW_ASSIGN_OR_RAISE(auto call, OverSocket(options, {SocketCall::kGet, ticket.ticket, headers}));
-    if (call == nullptr) return others_->DoGet(options, ticket, stream);
-    *stream = std::make_unique<ExchangeStream>(std::move(call));
+    if (call == nullptr) {
+      ARROW_RETURN_NOT_OK(others_->DoGet(options, ticket, stream));
+    } else {
+      *stream = std::make_unique<ExchangeStream>(std::move(call));
+    }
+    *stream = Beginning::Adopt(std::move(*stream));
     return arrow::Status::OK();
   }
 

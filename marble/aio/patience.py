@@ -1,0 +1,55 @@
+"""How long tasks wait for their turn: for a thread, or for room among what is under way.
+
+Rule 1: while calls are answered, a task waits for as long as it takes. A program may begin a million at once.
+Rule 2: once a call has got no answer, the time of all who wait counts from when they came. Else each would wait out those before it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.runtime.deadlines import CalledOff, within
+
+T = TypeVar("T")
+
+
+class Patience:
+    """That of all tasks with one database. Thread-safe. Times are of ``time.monotonic()``."""
+
+    def __init__(self) -> None:
+        self.timeout_s = math.inf
+        self._unanswered_at = -math.inf
+
+    def note(self, error: BaseException | None) -> None:
+        """A call has ended so. Comes before the next one has its turn."""
+        if isinstance(error, UnavailableError | OutcomeUnknownError) and not isinstance(error, CalledOff):
+            self._unanswered_at = time.monotonic()
+
+    def observe(self, call: Callable[[], T]) -> T:
+        """What `call` gives, and a `note` of how it has ended. Some tell that by a future."""
+        try:
+            found = call()
+        except MarbleError as error:
+            self.note(error)
+            raise
+        if isinstance(found, Future) and found.done():
+            self.note(found.exception())
+        return found
+
+    def take_turn(self, came: float, call: Callable[[], T]) -> T:
+        """What `call` gives, for a task that came then. Raises UnavailableError if its time is over."""
+        return call() if self._unanswered_at <= came else call_before(came + self.timeout_s, call)
+
+
+def call_before(deadline: float, call: Callable[[], T]) -> T:
+    """What `call` gives, which is to end by then. Raises UnavailableError if it is too late to begin."""
+    left_s = deadline - time.monotonic()
+    if left_s <= 0:
+        raise UnavailableError("calls before this one have had no answer in time, so nothing was done: is a node away?")
+    with within(left_s):
+        return call()

@@ -1,0 +1,140 @@
+"""A client's ``timeout_s`` is that of a whole call, whichever of its steps gets no answer."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from server.cluster import SCHEMA, WAIT_S, Cluster, free_endpoints, rows
+
+import marble
+from marble.client.client import RemoteBackend
+from marble.client.small_reads import SmallReads
+from marble.client.watchdog import StreamWatchdog
+from marble.config import TransportConfig
+from marble.errors import UnavailableError, UsageError
+from marble.runtime.deadlines import until
+from marble.server.group_services import GroupServices
+from marble.transport.stream.writes import WriteStream
+
+STREAMS: dict[str, Callable[[marble.Table], int]] = {
+    "scan": lambda table: table.scan().to_table().num_rows,
+    "changes": lambda table: sum(len(batch["id"].drop_null()) for batch in table.changes(snapshot=True, timeout_s=0)),
+}
+
+
+@pytest.fixture(scope="module", params=["auto", "off"])
+def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    cluster = Cluster(tmp_path_factory.mktemp("timed"), transport=TransportConfig(sockets=request.param))
+    try:
+        found = "grpc://" + ",".join(cluster.config.endpoints.values())
+        with marble.connect(found) as db:
+            db.create_table("t", SCHEMA, ["id"]).write(rows(0, 3))
+        yield found
+    finally:
+        cluster.stop()
+
+
+class Stall:
+    """So many streams get no first answer until this is closed."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, streams: int) -> None:
+        self.begun, over, left, answer = (
+            threading.Event(),
+            threading.Event(),
+            threading.Semaphore(streams),
+            GroupServices.do_get,
+        )
+        self.close = over.set
+
+        def do_get(*args: Any) -> Any:
+            if left.acquire(blocking=False):
+                self.begun.set()
+                over.wait(2 * WAIT_S)
+            return answer(*args)
+
+        monkeypatch.setattr(GroupServices, "do_get", do_get)
+        monkeypatch.setattr(SmallReads, "scan", lambda *_: None)
+
+
+def test_streams_that_never_begin_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with marble.connect(url, timeout_s=2) as db, ThreadPoolExecutor() as threads, closing(Stall(monkeypatch, 1000)):
+        for call in [threads.submit(read, db.table("t")) for read in STREAMS.values()]:
+            with pytest.raises(UnavailableError, match="no answer in time"):
+                call.result(WAIT_S / 3)
+
+
+@pytest.mark.parametrize("stream", STREAMS)
+def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
+    url: str, monkeypatch: pytest.MonkeyPatch, stream: str
+) -> None:
+    stall, asked = Stall(monkeypatch, 1), []
+
+    def ping(watchdog: StreamWatchdog, endpoint: str, timeout_s: float) -> None:
+        if not stall.begun.is_set():
+            asked.append(endpoint)
+        elif endpoint == asked[-1]:
+            raise UnavailableError(f"{endpoint} is silent")
+
+    monkeypatch.setattr(StreamWatchdog, "ping", ping)
+    with marble.connect(url, timeout_s=math.inf) as db, ThreadPoolExecutor() as threads, closing(stall):
+        assert threads.submit(STREAMS[stream], db.table("t")).result(WAIT_S / 3) == 3
+        assert stall.begun.is_set()
+
+
+@pytest.mark.parametrize("call", ["get", "delete"])
+def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    first, second = {
+        "get": ((SmallReads, "get_row"), (SmallReads, "get_many")),
+        "delete": ((RemoteBackend, "_settle"), (WriteStream, "_start")),
+    }[call]
+    ends: list[float] = []
+    go_on = getattr(*second)
+
+    def in_vain(*_: object, **__: object) -> bool:
+        threading.Event().wait(0.2)
+        ends.append(time.monotonic() + WAIT_S)
+        return False
+
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.create_table(call, SCHEMA, ["id"])
+        monkeypatch.setattr(table._writer, "_is_settled", lambda: False)
+        monkeypatch.setattr(*first, in_vain)
+        monkeypatch.setattr(*second, lambda *args: ends.append(until(WAIT_S)) or go_on(*args))
+        getattr(table, call)(7)
+    afresh, given = ends
+    assert given < afresh
+
+
+@pytest.mark.parametrize("timeout_s", [None, "30", -1, math.nan])
+def test_what_is_no_time_is_refused_at_once(tmp_path: Path, timeout_s: Any) -> None:
+    [endpoint] = free_endpoints(1)
+    with pytest.raises(UsageError, match="timeout_s must be"):
+        marble.connect(f"grpc://{endpoint}", timeout_s=timeout_s)
+    with pytest.raises(UsageError, match="timeout_s must be"):
+        marble.serve(marble.RaftClusterConfig("timed", [endpoint]), tmp_path, timeout_s=timeout_s)
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("timeout_s", [math.inf, np.int64(60)])
+def test_any_number_is_a_time(tmp_path: Path, timeout_s: float) -> None:
+    [endpoint] = free_endpoints(1)
+    with (
+        marble.serve(marble.RaftClusterConfig("timed", [endpoint]), tmp_path, timeout_s=timeout_s) as worker,
+        marble.connect(f"grpc://{endpoint}", timeout_s=timeout_s) as client,
+    ):
+        for name, db in (("a", worker), ("b", client)):
+            table = db.create_table(name, SCHEMA, ["id"], partitions=2)
+            with db.lease(name) as lease, db.transaction() as t:
+                t.require(lease)
+                t.write(table, rows(0, 2))
+            table.write(rows(2, 3))
+            assert [read(table) for read in STREAMS.values()] == [3, 3]
