@@ -97,6 +97,7 @@ from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import call_options
+from marble.transport.wire.channel import CONNECT_MS
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import (
@@ -848,11 +849,12 @@ class RemoteBackend:
                 return reader, iter(()) if first is None else itertools.chain([first], self._batches(reader))
 
     def _do_get(
-        self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, ping_s: float, deadline: float
+        self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
     ) -> fl.FlightStreamReader:
-        """See `StreamWatchdog.do_get`. A node that is there gets all the time: it may search an index first."""
+        """See `StreamWatchdog.do_get`. A node that is there gets more than its share of the time: it may search an index first."""
         self._start_watch()
-        self._watchdog.ping(endpoint, ping_s)  # An attempt to connect cannot be cut short.
+        if share_s < CONNECT_MS / 1000:
+            self._watchdog.ping(endpoint, share_s)  # An attempt to connect cannot be cut short.
         return self._watchdog.do_get(endpoint, ticket, options, deadline)
 
     @in_time
@@ -948,6 +950,7 @@ class RemoteBackend:
             except StopIteration:
                 return
             except STREAM_ERRORS as error:
+                self._check_open()
                 raise from_flight_error(error) from None
             yield batch
 

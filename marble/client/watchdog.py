@@ -110,10 +110,12 @@ class StreamWatchdog:
             self._due = self._refreshed + min(REFRESH_S, WAIT_MAX_S)
 
     def join(self) -> None:
-        """Wait for the end, once `closed` is set."""
+        """Wait for the end, once `closed` is set. Who still waits for a stream is not left to that."""
         _rounds.remove(self)
         with self._lock:
-            probe = self._probe
+            probe, readers = self._probe, [*self._waits]
+        for reader in readers:
+            reader.cancel()
         if probe is not None:
             probe.join()
 
@@ -145,6 +147,8 @@ class StreamWatchdog:
         with self._lock:
             self._waits[reader] = _Wait(deadline, endpoint, time.monotonic())
         try:
+            if self._closed.is_set():
+                reader.cancel()
             yield
         finally:
             with self._lock:

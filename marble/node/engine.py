@@ -245,7 +245,7 @@ class Engine:
                 if thread.is_alive():
                     what = "engine" if thread is self._threads[0] else f"thread {thread.name}"
                     raise UnavailableError(
-                        f"the {what} of node {self._options.node_id} did not end within {timeout_s} s"
+                        f"the {what} of node {self._options.node_id} did not end within {timeout_s:.3g} s"
                     )
             if first:
                 logger.info("node %d has stopped", self._options.node_id, extra=fields(node=self._options.node_id))

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, free_endpoints, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
 from marble.client.client import RemoteBackend
@@ -23,6 +23,7 @@ from marble.config import TransportConfig
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.deadlines import until
 from marble.server.group_services import GroupServices
+from marble.server.service import TablesService
 from marble.transport.stream.writes import WriteStream
 
 STREAMS: dict[str, Callable[[marble.Table], int]] = {
@@ -76,18 +77,39 @@ def test_streams_that_never_begin_end(url: str, monkeypatch: pytest.MonkeyPatch)
 def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
     url: str, monkeypatch: pytest.MonkeyPatch, stream: str
 ) -> None:
-    stall, asked = Stall(monkeypatch, 1), []
+    stall, asked, do_get = Stall(monkeypatch, 1), [], StreamWatchdog.do_get
 
     def ping(watchdog: StreamWatchdog, endpoint: str, timeout_s: float) -> None:
-        if not stall.begun.is_set():
-            asked.append(endpoint)
-        elif endpoint == asked[-1]:
+        if stall.begun.is_set() and endpoint == asked[0]:
             raise UnavailableError(f"{endpoint} is silent")
 
     monkeypatch.setattr(StreamWatchdog, "ping", ping)
+    monkeypatch.setattr(StreamWatchdog, "do_get", lambda *args: asked.append(args[1]) or do_get(*args))
     with marble.connect(url, timeout_s=math.inf) as db, ThreadPoolExecutor() as threads, closing(stall):
         assert threads.submit(STREAMS[stream], db.table("t")).result(WAIT_S / 3) == 3
         assert stall.begun.is_set()
+
+
+def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    over = threading.Event()
+
+    def one_batch(_: object, batches: Iterator[object]) -> Iterator[object]:
+        yield next(batches)
+        over.wait(2 * WAIT_S)
+
+    monkeypatch.setattr(TablesService, "_rows", one_batch)
+    monkeypatch.setattr(SmallReads, "scan", lambda *_: None)
+    with marble.connect(url, timeout_s=math.inf) as db, ThreadPoolExecutor() as threads:
+        try:
+            batches = iter(db.table("t").scan())
+            next(batches)
+            waiting = threads.submit(next, batches)
+            eventually(lambda: db._backend._watchdog._waits, "the wait for more rows")
+            db.close()
+            with pytest.raises(UsageError, match="closed"):
+                waiting.result(WAIT_S / 3)
+        finally:
+            over.set()
 
 
 @pytest.mark.parametrize("call", ["get", "delete"])
