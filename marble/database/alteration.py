@@ -203,7 +203,7 @@ def _new_columns(
         value = default.get(field.name)
         try:
             columns.append(_default(value, field.type))
-        except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
+        except (pa.ArrowException, TypeError, ValueError, ArithmeticError) as error:
             raise UsageError(f"{where}: the default of column {field.name!r} must be {field.type}: {error}") from None
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 

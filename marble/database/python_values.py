@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import date, datetime, time
+from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -21,14 +22,17 @@ import pyarrow.types as pt
 
 from marble._core.small_batches import column_of
 from marble.database.values import with_leaves
+from marble.model.decimals import check_decimals, check_rescaling, decimals_of
 from marble.model.schema import nearest
 
 
-def array_of(values: Sequence[object], type_: pa.DataType) -> pa.Array:
+def array_of(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
     """`values` as an array of `type_`. Raises as `pyarrow.array` does, also for a value that `type_` cannot hold as it is."""
     column = column_of(values, type_)
     if column is not None:
         return column
+    if pt.is_decimal(type_) and {*map(type, values)} <= {Decimal, int, NoneType}:
+        return decimals_of(values, type_)
     check_held(values, type_)
     column = pa.array(values, type_)
     if infinite := _count_infinite(column):
@@ -64,6 +68,8 @@ def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
     elif pt.is_nested(type_):
         lists = filter(partial(_is_doubtful, items=type_.value_type), given)
         check_held(itertools.chain.from_iterable([*lists]), type_.value_type)
+    elif pt.is_decimal(type_):
+        check_decimals([value for value in given if isinstance(value, Decimal | int)], type_)
     else:
         # By their types, or the first would say what the others are.
         for kind in {*map(type, given)} - {int, date}:
@@ -75,15 +81,19 @@ def _check_alike(values: list[Any], type_: pa.DataType) -> None:
     for value in values if pt.is_temporal(type_) else ():
         _check_time(value, type_)
     if isinstance(values[0], float | np.floating | Decimal):
-        pa.array(values).cast(pa.int64() if pt.is_temporal(type_) else type_)
+        column, type_ = pa.array(values), pa.int64() if pt.is_temporal(type_) else type_
     elif not pt.is_date(type_) and not isinstance(values[0], int | np.integer):
-        pa.array([value for value in values if value == value]).cast(type_)
+        column = pa.array([value for value in values if value == value])
+    else:
+        return
+    check_rescaling(column.type, type_)
+    column.cast(type_)
 
 
 def _may_change(type_: pa.DataType) -> bool:
     if pt.is_map(type_):
         return _may_change(type_.key_type) or _may_change(type_.item_type)
-    kinds = pt.is_nested, pt.is_floating, pt.is_integer, pt.is_temporal
+    kinds = pt.is_nested, pt.is_floating, pt.is_integer, pt.is_decimal, pt.is_temporal
     return any(kind(type_) for kind in kinds) and not pt.is_interval(type_)
 
 
@@ -129,11 +139,28 @@ def _is_doubtful(value: Any, items: pa.DataType) -> bool:
     return isinstance(value, Iterable) and not isinstance(value, pa.Scalar | pa.Array)
 
 
+def _is_misread(value: object, type_: pa.DataType) -> bool:
+    """Of pandas' values PyArrow sees what Python's own hold. Of NumPy's units it misses multiples, and all for dates and times."""
+    if isinstance(value, datetime):
+        return not MINYEAR <= value.year <= MAXYEAR
+    if isinstance(value, timedelta):
+        return abs(value.days) > timedelta.max.days
+    if not isinstance(value, np.datetime64 | np.timedelta64) or not (plain := value.item()):
+        return False
+    unit, multiple = np.datetime_data(value.dtype)
+    is_counted = type(plain) is int and (pt.is_date(type_) or pt.is_time(type_))
+    return multiple != 1 or (is_counted and unit != ("D" if pt.is_date32(type_) else getattr(type_, "unit", "ms")))
+
+
 def _check_time(value: object, type_: pa.DataType) -> None:
     if isinstance(value, datetime) and value != value:
         if pt.is_date(type_):
             raise pa.ArrowInvalid("NaT is no day: give None")
         return
+    if _is_misread(value, type_):
+        raise pa.ArrowInvalid(
+            f"{value!r} would be read as another time: give it in the column's unit, in an Arrow array"
+        )
     if getattr(type_, "unit", None) != "ns" and (getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)):
         raise pa.ArrowInvalid(f"{value!r} has nanoseconds: round it")
     if isinstance(value, time) and value.tzinfo is not None:

@@ -17,6 +17,7 @@ import pyarrow.types as pt
 
 from marble._core.expression import columns_in
 from marble._core.filters import filter_batches
+from marble.database.python_values import array_of
 from marble.database.rows import OtherTypeError, check_valid, conform_column
 from marble.database.values import as_column, cast_rows, durations, is_text, loosened, with_leaves
 from marble.errors import UsageError
@@ -101,7 +102,7 @@ def key_value(value: object, type_: pa.DataType) -> object:
     if isinstance(value, uuid.UUID) and pt.is_fixed_size_binary(type_):
         value = value.bytes
     try:
-        kept = pa.scalar(value, type_).as_py()
+        kept = array_of([value], type_)[0].as_py()
     except (pa.ArrowException, OverflowError, TypeError, ValueError):
         return None
     return value if isinstance(kept, type(value)) and kept == value else None

@@ -8,20 +8,20 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from decimal import MAX_PREC, Context, Decimal
+from decimal import Decimal
 from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
 
 from marble.errors import UsageError
+from marble.model.decimals import EXACT
 from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
 from marble.sql.statements import Insert, Select, Update, read_statement, readable, remembered, syntax_tree
 
 DIGITS_MAX: Final = 38
 """Of DuckDB's decimals."""
 
-_ANY_DIGITS: Final = Context(prec=MAX_PREC)
 _AS_THEY_ARE: Final = frozenset({int, float, str, bytes})
 
 _COMPARING: Final = ("COMPARISON", "BETWEEN", "OPERATOR")
@@ -65,7 +65,7 @@ def _exact(value: Any) -> object:
         return duckdb.Value(text, duckdb.sqltype("timestamptz_ns" if value.type.tz else "timestamp_ns"))
     try:
         return _held(_as_python(value))
-    except (ValueError, OverflowError):
+    except (ValueError, ArithmeticError):
         raise UsageError(
             f"a parameter of type {value.type} has a value that SQL cannot take: pass it as text"
         ) from None
@@ -101,7 +101,7 @@ def _held(value: Any) -> object:
 
 def _shortened(value: Decimal) -> Decimal:
     """Without zeros at its end. Raises UsageError if it has too many digits still, and is no float either."""
-    short, is_float = value.normalize(_ANY_DIGITS), value in (Decimal(float(value)), Decimal(repr(float(value))))
+    short, is_float = value.normalize(EXACT), value in (Decimal(float(value)), Decimal(repr(float(value))))
     if len(short.as_tuple().digits) > DIGITS_MAX and not is_float:
         raise UsageError(
             f"a parameter has more than the {DIGITS_MAX} digits of SQL's decimals: round it, or pass it as text"
