@@ -124,6 +124,8 @@ def _check_maps(values: list[Any], type_: pa.MapType) -> None:
 def _is_doubtful(value: Any, items: pa.DataType) -> bool:
     """Whether what is in `value`, which is for a list of `items`, has to be looked at. Raises if it is wrong as a whole."""
     if isinstance(value, np.ndarray):
+        if type(value) is not np.ndarray and np.ma.is_masked(value):
+            raise pa.ArrowInvalid("an array would lose its mask: give its tolist()")
         kind = value.dtype.kind
         if kind in "Mm" and hasattr(items, "unit"):
             if np.datetime_data(value.dtype) != (items.unit, 1):  # Its numbers would be taken as they are.
@@ -136,6 +138,8 @@ def _is_doubtful(value: Any, items: pa.DataType) -> bool:
         return True
     if isinstance(value, str | Mapping):
         raise pa.ArrowInvalid(f"{value!r:.200} is no list: put it into one")
+    if hasattr(value, "iloc") and not np.array_equal(value.index, np.arange(len(value))):
+        raise pa.ArrowInvalid("a Series would be read in the order of its labels: give its tolist()")
     return isinstance(value, Iterable) and not isinstance(value, pa.Scalar | pa.Array)
 
 
