@@ -143,7 +143,7 @@ class Calls:
     async def run_for_all(self, read: Callable[[], T]) -> T:
         """As `run`. Who comes before a call of `read` has begun shares its result, if he has about the same deadline."""
         self.check_open()
-        place = read, time.monotonic() // (self.patience.timeout_s / 10)
+        place = read, time.monotonic() // self.patience.brief_s
         source: Future[T] | None = self._not_begun.get(place)
         if source is None:
             with self._lock:

@@ -25,6 +25,11 @@ class Patience:
         self.timeout_s = math.inf
         self._unanswered_at = -math.inf
 
+    @property
+    def brief_s(self) -> float:
+        """So much sooner or later a call may end."""
+        return self.timeout_s / 10
+
     def note(self, error: BaseException | None) -> None:
         """A call has ended so. Comes before the next one has its turn."""
         if isinstance(error, UnavailableError | OutcomeUnknownError) and not isinstance(error, CalledOff):
@@ -43,7 +48,10 @@ class Patience:
 
     def take_turn(self, came: float, call: Callable[[], T]) -> T:
         """What `call` gives, for a task that came then. Raises UnavailableError if its time is over."""
-        return call() if self._unanswered_at <= came else call_before(came + self.timeout_s, call)
+        # Who has hardly waited gets no deadline for the whole: rows that are coming may go on.
+        if self._unanswered_at <= came or time.monotonic() < came + self.brief_s:
+            return call()
+        return call_before(came + self.timeout_s, call)
 
 
 def call_before(deadline: float, call: Callable[[], T]) -> T:

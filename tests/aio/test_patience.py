@@ -41,7 +41,7 @@ def test_time_counts_only_for_those_who_waited_behind_a_call_without_an_answer()
     failed.set_exception(OutcomeUnknownError("no answer"))
     assert patience.observe(lambda: failed) is failed
     assert 0 < time_of(lately) <= 600
-    assert time_of(time.monotonic()) == math.inf
+    assert time_of(time.monotonic() - 1) == math.inf, "it has hardly waited"
     with pytest.raises(UnavailableError, match="nothing was done"):
         time_of(long_ago)
 
