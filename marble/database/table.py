@@ -118,7 +118,7 @@ class Table:
         self._waiting = backend if isinstance(backend, WaitingBackend) else None
         self._queueing = backend if isinstance(backend, QueueingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
-        self._timeout_s: float = getattr(backend, "timeout_s", None) or math.inf
+        self._timeout_s: float | None = getattr(backend, "timeout_s", None)
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
@@ -607,7 +607,7 @@ class Table:
             Return a pair: the row, and the index of the state that was read, for ``unchanged_since`` of `Transaction.require`.
         """
         # Written for speed: the look-up itself takes less time than what stands around it.
-        begun = time.monotonic()
+        deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
         if at_index is None and self._near is not None and not with_index:
             values: tuple[object, ...] | None = None
             if isinstance(key, tuple):
@@ -629,7 +629,7 @@ class Table:
                     return row
         at_index = self._own_index(at_index, "at_index")
         keys, index = self._keys([key]), 0
-        with deadlines.within(begun + self._timeout_s - time.monotonic()):
+        with deadlines.within(deadline - time.monotonic()):
             if with_index:
                 rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
             else:
