@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from types import NoneType
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -24,6 +25,23 @@ from marble._core.small_batches import column_of
 from marble.database.values import with_leaves
 from marble.model.decimals import check_decimals, check_rescaling, decimals_of
 from marble.model.schema import nearest
+
+_LENGTHS: Final = (
+    "years",
+    "months",
+    "weeks",
+    "days",
+    "hours",
+    "minutes",
+    "seconds",
+    "milliseconds",
+    "microseconds",
+    "nanoseconds",
+)
+"""All that PyArrow reads of an interval."""
+
+_POSITIONS: Final = ("year", "month", "day", "weekday", "hour", "minute", "second", "microsecond", "nanosecond")
+"""What a DateOffset or a relativedelta sets, and does not add."""
 
 
 def array_of(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
@@ -57,8 +75,12 @@ def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
         return
     if pt.is_floating(type_):
         given = [*values]
-        if np.uint64 in {*map(type, given)}:  # It would be read with a sign.
+        kinds = {*map(type, given)}
+        if np.uint64 in kinds:  # It would be read with a sign.
             pa.array([int(value) for value in given if type(value) is np.uint64], type_)
+        for value in given if np.longdouble in kinds else ():
+            if type(value) is np.longdouble and math.isinf(value) and np.isfinite(value):
+                raise pa.ArrowInvalid(f"{value!r} is too large for it: scale it down, or keep it as text")
         return
     given = [value for value in values if value is not None]
     if pt.is_struct(type_):
@@ -70,6 +92,9 @@ def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
         check_held(itertools.chain.from_iterable([*lists]), type_.value_type)
     elif pt.is_decimal(type_):
         check_decimals([value for value in given if isinstance(value, Decimal | int)], type_)
+    elif pt.is_interval(type_):
+        for value in given:
+            _check_interval(value)
     else:
         # By their types, or the first would say what the others are.
         for kind in {*map(type, given)} - {int, date}:
@@ -94,7 +119,7 @@ def _may_change(type_: pa.DataType) -> bool:
     if pt.is_map(type_):
         return _may_change(type_.key_type) or _may_change(type_.item_type)
     kinds = pt.is_nested, pt.is_floating, pt.is_integer, pt.is_decimal, pt.is_temporal
-    return any(kind(type_) for kind in kinds) and not pt.is_interval(type_)
+    return any(kind(type_) for kind in kinds)
 
 
 def _check_structs(values: list[Any], type_: pa.StructType) -> None:
@@ -133,7 +158,9 @@ def _is_doubtful(value: Any, items: pa.DataType) -> bool:
                     f"an array of {value.dtype} has another unit: use astype('{kind}8[{items.unit}]')"
                 )
             return False
-        return not (pt.is_floating(items) if kind == "f" else kind in "iu" and pt.is_integer(items))
+        if kind == "f":
+            return value.itemsize > 8 or not pt.is_floating(items)
+        return not (kind in "iu" and pt.is_integer(items))
     if isinstance(value, list | tuple):
         return True
     if isinstance(value, str | Mapping):
@@ -154,6 +181,24 @@ def _is_misread(value: object, type_: pa.DataType) -> bool:
     unit, multiple = np.datetime_data(value.dtype)
     is_counted = type(plain) is int and (pt.is_date(type_) or pt.is_time(type_))
     return multiple != 1 or (is_counted and unit != ("D" if pt.is_date32(type_) else getattr(type_, "unit", "ms")))
+
+
+def _check_interval(value: Any) -> None:
+    parts = value if isinstance(value, tuple) else [getattr(value, name, 0) for name in _LENGTHS]
+    if any(part != int(part) for part in parts):
+        problem = "has a fraction"
+    elif isinstance(value, tuple):
+        return
+    elif any(getattr(value, name, None) is not None for name in _POSITIONS) or (
+        getattr(value, "normalize", False) is True or getattr(value, "leapdays", 0) != 0
+    ):
+        problem = "depends on the calendar or the clock"
+    # A DateOffset is n times its parts, or n days if it names none.
+    elif hasattr(value, "kwds") and (value.n != 1 and any(parts) if value.kwds else value.n):
+        problem = f"would lose its n={value.n}"
+    else:
+        return
+    raise pa.ArrowInvalid(f"{value!r:.200} {problem}: give whole (months, days, nanoseconds)")
 
 
 def _check_time(value: object, type_: pa.DataType) -> None:
