@@ -456,3 +456,34 @@ def test_json_that_nests_too_deeply(tmp_path: Path, levels: int, opening: str, c
     assert read(tmp_path, f'{{"v": {opening * 15}1{closing * 15}}}').num_rows == 1
     with pytest.raises(UsageError, match="column 'v': values nest too deeply"):
         read(tmp_path, f'{{"v": {opening * levels}1{closing * levels}}}')
+
+
+def read_as(tmp_path: Path, column: pa.Array, type_: pa.DataType) -> list[object]:
+    rows, out = pa.table({"v": column}), io.BytesIO()
+    with pa.ipc.new_stream(out, rows.schema) as writer:
+        writer.write(rows)
+    return read(tmp_path, out.getvalue(), Hints(types=(("v", type_),)))["v"].to_pylist()
+
+
+@pytest.mark.parametrize(
+    ("column", "type_"),
+    [
+        (pa.array([Decimal(4 * 10**36)]), pa.decimal128(38, 2)),
+        (pa.array([Decimal(5)]).view(pa.decimal128(1, 50)), pa.decimal128(10, 2)),
+        (pa.array([f"{64.12:.46f}"]), pa.decimal128(12, 4)),
+        (pa.array([f"{64.12:.46f}"]).dictionary_encode(), pa.decimal128(12, 4)),
+        (pa.array([1.234]), pa.decimal128(10, 2)),
+        (pa.array([1e300]), pa.float32()),
+    ],
+)
+def test_a_said_type_makes_no_other_number(tmp_path: Path, column: pa.Array, type_: pa.DataType) -> None:
+    with pytest.raises(UsageError, match=r"column 'v'.*say a --type"):
+        read_as(tmp_path, column, type_)
+
+
+def test_a_said_type_keeps_numbers_or_takes_the_nearest_float(tmp_path: Path) -> None:
+    assert read_as(tmp_path, pa.array([Decimal("19.99"), None]), pa.float64()) == [19.99, None]
+    assert read_as(tmp_path, pa.array([19.99, None]), pa.decimal128(10, 2)) == [Decimal("19.99"), None]
+    assert read_as(tmp_path, pa.array([0.1, math.inf]), pa.float32()) == [pytest.approx(0.1), math.inf]
+    for type_ in (pa.int8(), pa.float32(), pa.decimal128(38, 10)):
+        assert read_as(tmp_path, pa.array([100, None], pa.decimal32(9, -2)), type_) == [100, None]

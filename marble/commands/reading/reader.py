@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence, Set
 from pathlib import Path
 from typing import IO, Final
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
@@ -39,7 +40,7 @@ from marble.commands.reading.lending import RETURN_S, Lent
 from marble.commands.reading.quotes import has_line_break, open_quote
 from marble.commands.reading.types import what_to_do
 from marble.database.rows import stored
-from marble.database.values import is_text
+from marble.database.values import cast, comes_back, is_number, is_text
 from marble.errors import UsageError
 from marble.model.schema import nearest
 
@@ -371,21 +372,43 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
     if schema == rows.schema:
         return dataclasses.replace(rows, untyped=untyped)
 
-    def cast(column: pa.Array, field: pa.Field) -> pa.Array:
+    def convert(column: pa.Array, field: pa.Field) -> pa.Array:
         if isinstance(column.type, pa.BaseExtensionType) and column.type != field.type:
             column = stored(column, as_text=is_text(field.type))
         try:
-            return column if column.type == field.type else column.cast(field.type)
+            return column if column.type == field.type else _checked_cast(column, field.type)
         except pa.ArrowException as error:
             raise UsageError(
-                f"{name}: column {field.name!r} is {column.type}, and cannot be {field.type}: {error}"
+                f"{name}: column {field.name!r} is {column.type}, and cannot be {field.type}: {error}: "
+                "say a --type that holds its values, or none"
             ) from None
 
     def batches() -> Iterator[pa.RecordBatch]:
         for batch in rows.batches():
-            yield pa.RecordBatch.from_arrays(list(map(cast, batch.columns, schema)), schema=schema)
+            yield pa.RecordBatch.from_arrays(list(map(convert, batch.columns, schema)), schema=schema)
 
     return Rows(schema, batches, rows.where, untyped)
+
+
+def _checked_cast(column: pa.Array, wanted: pa.DataType) -> pa.Array:
+    """As Arrow's cast, but a number stays what it is, or becomes the nearest float, as in a file of text."""
+    if not is_number(wanted):
+        return column.cast(wanted)
+    column = column.dictionary_decode() if pt.is_dictionary(column.type) else column
+    found = cast(column, wanted)
+    if not is_number(column.type):
+        return found
+    before, after = (each.drop_null().cast(pa.float64(), safe=False).to_numpy() for each in (column, found))
+    if pt.is_floating(wanted):
+        is_kept = np.array_equal(np.isinf(after), np.isinf(before))
+    elif pt.is_floating(column.type):
+        is_kept = comes_back(found, column)
+    else:
+        # Arrow notices lost places, but lets decimals wrap around, and cannot cast back to all of them.
+        is_kept = np.allclose(after, before, atol=0)
+    if not is_kept:
+        raise pa.ArrowInvalid("a value has more digits or places than that holds")
+    return found
 
 
 @contextlib.contextmanager
