@@ -71,7 +71,7 @@ from marble.lsm.indexes import IndexShape, entries_for, shapes_of
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import push_down
 from marble.model.alteration import Alteration, names_agree
-from marble.model.batches import Batches, first_rows
+from marble.model.batches import Batches, BrokenScanError, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.definitions import WrittenDefinitions
 from marble.model.features import ADVICE
@@ -836,17 +836,21 @@ class RemoteBackend:
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             return endpoint, self._do_get(endpoint, ticket, options, left, deadline)
 
+        nodes = self._replicas(request.consistency)
+        if request.holder is not None:
+            nodes = tuple(dict.fromkeys([request.holder, *self._tracker.candidates()]))
         backoff = Backoff(deadline, self._closed)
         while True:
-            endpoint, reader = self._call(begin, self._replicas(request.consistency))
+            endpoint, reader = self._call(begin, nodes)
             try:
                 # Finding them may take longer than one attempt of a call.
                 first = next(self._batches(reader, endpoint), None)
             except UnavailableError as error:
                 self._tracker.refused(endpoint)
-                backoff.wait(error)
+                backoff.wait(UnavailableError(str(error)))  # By then others have been tried.
             else:
-                return reader, iter(()) if first is None else itertools.chain([first], self._batches(reader))
+                rest = self._batches(reader, endpoint if request.repeatable else None)
+                return reader, iter(()) if first is None else itertools.chain([first], rest)
 
     def _do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
@@ -858,14 +862,34 @@ class RemoteBackend:
         return self._watchdog.do_get(endpoint, ticket, options, deadline)
 
     @in_time
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
-        def ask(endpoint: str, left: float) -> int:
-            # Having answered the first, which is linearizable, the node has applied all that was acknowledged before.
-            self._action(endpoint, "tables", b"", left)
-            return int(as_object(self._action(endpoint, "status", BRIEF, left))["applied_index"])
+    def hold(
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+    ) -> Callable[[TableInfo, ScanRequest], Batches]:
+        body = encode_json({"ids": [table.id for table in tables]})
 
-        index = self._call(ask)
-        return lambda table, request: self.scan(table, dataclasses.replace(request, at_index=index))
+        def ask(endpoint: str, left: float) -> tuple[str, int]:
+            try:
+                held = self.ask_one(endpoint, "hold_tables", body, left)
+            except UsageError as error:
+                if not _is_unknown_action(error):
+                    raise
+                # An older node keeps what its retention does. Having answered the first, it has applied all that was acknowledged.
+                self._action(endpoint, "tables", b"", left)
+                return endpoint, int(self.ask_one(endpoint, "status", BRIEF, left)["applied_index"])
+            query.callback(self._release, endpoint, held["token"])
+            return endpoint, int(held["index"])
+
+        holder, index = self._call(ask)
+        return lambda table, request: self.scan(table, dataclasses.replace(request, at_index=index, holder=holder))
+
+    def _release(self, endpoint: str, token: str) -> None:
+        """End a `hold`. It also ends by itself, so a silent node is not waited for, least of all for each partition."""
+        try:
+            if not self._tracker.is_silent(endpoint):
+                self._action(endpoint, "release_tables", encode_json({"token": token}), PROBE_TIMEOUT_S)
+        except MarbleError as error:
+            if isinstance(error, UnavailableError) and not is_refusal(error):
+                self._tracker.fell_silent(endpoint)
 
     def changes(self, request: ChangesRequest) -> ChangeStream:
         self._check_open()
@@ -944,14 +968,18 @@ class RemoteBackend:
     def _batches(self, reader: fl.FlightStreamReader, endpoint: str | None = None) -> Iterator[pa.RecordBatch]:
         """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint`: given up if it does not say that it is there."""
         while True:
+            asked = time.monotonic()
             try:
                 with self._watched(reader, self._options.timeout_s, endpoint):
                     batch = reader.read_chunk().data
             except StopIteration:
                 return
-            except STREAM_ERRORS as error:
+            except STREAM_ERRORS as failure:
                 self._check_open()
-                raise from_flight_error(error) from None
+                error = from_flight_error(failure)
+                if isinstance(error, UnavailableError) and time.monotonic() - asked < self._options.timeout_s / 2:
+                    raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
+                raise error from None
             yield batch
 
     # -- plumbing ----------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Final, Literal, NamedTuple, Protocol, Self, get_args, runtime_checkable
 
 import pyarrow as pa
@@ -322,10 +322,10 @@ class WritingBackend(Protocol):
 class HoldingBackend(Protocol):
     """A `Backend` that can read several tables as they were after one entry of the log."""
 
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
-        """What does as `Backend.scan`, of the present state of `tables` (linearizable), whenever it is called.
+    def hold(self, tables: Sequence[TableInfo], query: ExitStack) -> Callable[[TableInfo, ScanRequest], Batches]:
+        """What does as `Backend.scan`, of the present state of `tables` (linearizable), until `query` ends.
 
-        A cluster's nodes know that state as far back as they keep old ones: after that a scan raises UsageError.
+        In a cluster one node has that state: if it goes, a scan may raise UsageError.
         """
         ...
 

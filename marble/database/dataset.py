@@ -24,7 +24,7 @@ from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import alike
 from marble.database.values import cast_rows
 from marble.errors import UsageError
-from marble.model.batches import Batches, Unbroken, first_rows
+from marble.model.batches import Batches, Unbroken, first_rows, read_whole
 from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
@@ -210,11 +210,11 @@ class TableScanner:
 
     def to_table(self) -> pa.Table:
         """All rows."""
-        return pa.Table.from_batches(self._batches(), self.projected_schema)
+        return read_whole(lambda _: pa.Table.from_batches(self._batches(), self.projected_schema))
 
     def head(self, num_rows: int) -> pa.Table:
         """The first rows."""
-        return pa.Table.from_batches(first_rows(self._batches(), num_rows), self.projected_schema)
+        return read_whole(lambda _: pa.Table.from_batches(first_rows(self._batches(), num_rows), self.projected_schema))
 
     def take(self, indices: object) -> pa.Table:
         """The rows with these numbers, counted by key."""
@@ -222,7 +222,7 @@ class TableScanner:
 
     def count_rows(self) -> int:
         """How many there are."""
-        return sum(batch.num_rows for batch in self._count())
+        return read_whole(lambda _: sum(batch.num_rows for batch in self._count()))
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return self.to_reader().__arrow_c_stream__(requested_schema)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import ExitStack
 
 from marble.database.backend import Backend, HoldingBackend
 from marble.model.batches import Batches
@@ -21,7 +22,8 @@ _Scan = Callable[[TableInfo, ScanRequest], Batches]
 class HeldStates:
     """Thread-safe: a query reads in several threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, query: ExitStack) -> None:
+        self._query = query
         self._lock = threading.Lock()
         self._held: dict[Backend, Future[_Scan]] = {}
 
@@ -38,7 +40,7 @@ class HeldStates:
                 held = self._held[backend] = Future()
         if is_first:
             try:
-                held.set_result(backend.hold(tables()))
+                held.set_result(backend.hold(tables(), self._query))
             except BaseException as error:
                 # Who tries again asks again.
                 del self._held[backend]

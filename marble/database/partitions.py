@@ -723,11 +723,14 @@ class Partitions:
             table.partitioning is None and isinstance(catalog, PromptBackend) and catalog.is_prompt(table, consistency)
         )
 
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
+    def hold(
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+    ) -> Callable[[TableInfo, ScanRequest], Batches]:
         """See `marble.database.backend.HoldingBackend`: of tables with partitions each has its own moment, when it is first read."""
         whole = [table for table in tables if table.partitioning is None]
-        read = self._catalog.hold(whole) if whole and isinstance(self._catalog, HoldingBackend) else self._catalog.scan
-        held = HeldStates()
+        catalog = self._catalog
+        read = catalog.hold(whole, query) if whole and isinstance(catalog, HoldingBackend) else catalog.scan
+        held = HeldStates(query)
 
         def scan(table: TableInfo, request: ScanRequest) -> Batches:
             if table.partitioning is None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final, cast
 
@@ -25,8 +25,8 @@ from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
-from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.batches import Batches
+from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownError, UsageError
+from marble.model.batches import Batches, BrokenScanError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
 from marble.sql.engine import Ask, Parameters, Session, query
@@ -35,7 +35,7 @@ from marble.sql.parameters import exact, places_in_row
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
 ATTEMPTS: Final = 5
-"""To read at one index of a cluster whose nodes keep no past states, while others write; and to change a table that others alter."""
+"""To read at one index while nodes go, or are too old to hold a state; and to change a table that others alter."""
 
 SESSIONS_MAX: Final = 8
 """Kept for the next queries over the same tables of a database: as many as threads mostly ask at a time."""
@@ -150,22 +150,23 @@ class _Reads:
         self._read: Callable[[TableInfo, ScanRequest], Batches] | None = None
         self.failure: MarbleError | None = None
         """The first error of a read: DuckDB raises its own."""
-        self.broke_off = False
-        """Whether that came from a node which went in the middle of a scan: nobody has asked the others yet."""
-        self._timeout_s = 0.0
+        self._repeatable = False
 
-    def begin(self, backend: Backend, tables: Sequence[TableInfo], *, once: bool) -> None:
-        self.failure, self.broke_off = None, False
-        self._timeout_s = getattr(backend, "timeout_s", None) or 0.0
-        self._read = backend.scan if once or not isinstance(backend, HoldingBackend) else backend.hold(tables)
-
-    def end(self) -> None:
-        """Let go of the backend."""
-        self._read = None
+    @contextlib.contextmanager
+    def of(self, backend: Backend, tables: Sequence[TableInfo], *, once: bool, repeatable: bool) -> Iterator[None]:
+        """One attempt at a query."""
+        self.failure, self._repeatable = None, repeatable
+        with contextlib.ExitStack() as held:
+            self._read = backend.scan if once or not isinstance(backend, HoldingBackend) else backend.hold(tables, held)
+            try:
+                yield
+            finally:
+                self._read = None
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if self._read is None:
             raise UsageError("the query whose tables these are is over")
+        request = replace(request, repeatable=self._repeatable)
         try:
             batches = scan_for_sql(self._read, self._tables[table.name], request)
         except MarbleError as error:
@@ -173,14 +174,9 @@ class _Reads:
         return Batches(batches.schema, self._noting(batches))
 
     def _noting(self, batches: Batches) -> Iterator[pa.RecordBatch]:
-        asked = time.monotonic()
         try:
-            for batch in batches:
-                yield batch
-                asked = time.monotonic()
+            yield from batches
         except MarbleError as error:
-            if self.failure is None and isinstance(error, UnavailableError):
-                self.broke_off = time.monotonic() - asked < self._timeout_s / 2
             raise self._note(error) from None
 
     def _note(self, error: MarbleError) -> MarbleError:
@@ -274,25 +270,23 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
         named.tables is not None and not named.repeats and sum(named.tables[info.name.lower()] for info in meant) <= 1
     )
     asker = _take(backend, known, meant, ask)
-    for left in reversed(range(ATTEMPTS)):
-        asker.reads.begin(backend, meant, once=once)
-        try:
-            found = asker.ask(text, parameters)
-        except UsageError as error:
-            failure = asker.reads.failure
-            if failure is None:
-                if named.lists:
-                    # DuckDB knows all tables, and its own ones may be meant.
-                    raise
-                raise _with_nearest(error, tables) from None
-            # The nodes may have gone on since, and keep no past states.
-            is_past = not once and isinstance(failure, UsageError)
-            if left == 0 or not (is_past or asker.reads.broke_off):
-                raise failure from None
-        else:
-            if ask is query:
-                _give_back(backend, asker)
-            return found
-        finally:
-            asker.reads.end()
+    for attempt in range(1, ATTEMPTS + 1):
+        with asker.reads.of(backend, meant, once=once, repeatable=attempt == 1):
+            try:
+                found = asker.ask(text, parameters)
+            except UsageError as error:
+                failure = asker.reads.failure
+                if failure is None:
+                    if named.lists:
+                        # DuckDB knows all tables, and its own ones may be meant.
+                        raise
+                    raise _with_nearest(error, tables) from None
+                # Another node may have answered than the one that holds the state.
+                is_past = not once and isinstance(failure, UsageError)
+                if attempt == ATTEMPTS or not (is_past or isinstance(failure, BrokenScanError)):
+                    raise failure from None
+                continue
+        if ask is query:
+            _give_back(backend, asker)  # Only now: the next query may take it at once.
+        return found
     raise InvariantError("the last attempt returns or raises")

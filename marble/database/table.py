@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
 from uuid import UUID
 
 import pyarrow as pa
@@ -65,7 +65,7 @@ from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, noted, nothing_done, outcome, outcome_if
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
-from marble.model.batches import Batches, Unbroken
+from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.refusals import table_dropped
@@ -82,6 +82,8 @@ if TYPE_CHECKING:
 
 in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default=None)
 """The database of the transaction whose block this is."""
+
+T = TypeVar("T")
 
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
@@ -950,9 +952,15 @@ class Scan:
     def _batches(self, request: ScanRequest) -> Batches:
         return self._backend.scan(self._table, request)
 
+    def _read(self, request: ScanRequest, use: Callable[[Batches], T]) -> T:
+        """What `use` makes of all rows."""
+        if getattr(self._backend, "timeout_s", None) is None:  # No other node takes part, and a small scan is quick.
+            return use(self._begin(request))
+        return read_whole(lambda repeatable: use(self._begin(replace(request, repeatable=repeatable))))
+
     def to_table(self) -> pa.Table:
         """Read everything."""
-        return self._begin().read_all()
+        return self._read(self._request, Batches.read_all)
 
     def to_pandas(self, /, **options: Any) -> pandas.DataFrame:
         """Read everything into a pandas DataFrame; `options` are those of `pyarrow.Table.to_pandas`."""
@@ -960,7 +968,7 @@ class Scan:
 
     def count_rows(self) -> int:
         """How many rows it gives."""
-        return sum(batch.num_rows for batch in self._begin(replace(self._request, ordered=False)))
+        return self._read(replace(self._request, ordered=False), lambda rows: sum(batch.num_rows for batch in rows))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         def begin_with_the_first() -> Iterator[pa.RecordBatch]:

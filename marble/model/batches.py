@@ -4,10 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
+from typing import Final, TypeVar
 
 import pyarrow as pa
 
-from marble.errors import UsageError
+from marble.errors import UnavailableError, UsageError
+
+T = TypeVar("T")
+
+READS_MAX: Final = 5
+"""So often a read begins whose nodes go while it is under way."""
+
+
+class BrokenScanError(UnavailableError):
+    """A node, or the link to it, went in the middle of a scan. Nobody has asked the others yet, and there is time for that."""
+
+
+def read_whole(read: Callable[[bool], T]) -> T:
+    """What `read` gives, which shows nobody any rows before it has all, and so begins anew after a `BrokenScanError`.
+
+    It is told whether to leave a silent node: only the first time, since all may only be busy.
+    """
+    for attempt in range(READS_MAX - 1):
+        try:
+            return read(attempt == 0)
+        except BrokenScanError:
+            continue
+    return read(False)
 
 
 class Unbroken:

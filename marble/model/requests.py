@@ -5,7 +5,7 @@ Rule 1: these are values; they do nothing, and nobody has vouched for what is in
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import pyarrow as pa
@@ -58,6 +58,10 @@ class ScanRequest:
         Columns of texts that may come as ``dictionary<int32, T>``, each or not, as is quicker. No message says so: other nodes send texts.
     entries
         Only rows that have an entry there are wanted; others may come too, as where there is no such index any more.
+    holder
+        Endpoint of a node that holds the state of `at_index`, and so is asked first.
+    repeatable
+        Who reads can begin anew, and would rather than wait for a node that has fallen silent.
     """
 
     columns: tuple[str, ...] | None = None
@@ -72,6 +76,8 @@ class ScanRequest:
     moment: int | None = None
     dictionaries: tuple[str, ...] = ()
     entries: EntryRanges | None = None
+    holder: str | None = None
+    repeatable: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

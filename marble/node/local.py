@@ -443,17 +443,23 @@ class LocalBackend:
             return _scan(self.view_moment(table.id, request.moment), table, request)
         return _scan(self.view(table, request.consistency, request.at_index), table, request)
 
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
+    def hold(
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+    ) -> Callable[[TableInfo, ScanRequest], Batches]:
         self._check_open()
         views: dict[tuple[bool, int], TableView] = {}
         for local in {table.local for table in tables}:
             self.confirm(LOCAL_GROUP if local else self.group)
-            machine, ids = self._machine_of(local), [table.id for table in tables if table.local == local]
-            for id_ in ids:
-                read_settled(self.node, self.group, machine, id_)
-            held = machine.read_all(ids)
+            held = self.views([table.id for table in tables if table.local == local], local=local)
             views.update(((local, id_), view) for id_, view in held.items())
         return lambda table, request: _scan(views[table.local, table.id], table, request)
+
+    def views(self, ids: Sequence[int], *, local: bool = False) -> dict[int, TableView]:
+        """These tables after one entry, when the transactions have ended that hold rows of them now. Comes after `confirm`."""
+        machine = self._machine_of(local)
+        for id_ in ids:
+            read_settled(self.node, self.group, machine, id_)
+        return machine.read_all(ids)
 
     def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> LocalChanges:
         self._check_open()

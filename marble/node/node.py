@@ -30,6 +30,7 @@ from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.engine import Engine
 from marble.node.handover import Handover
+from marble.node.held_views import HeldViews
 from marble.node.hosted_groups import HostedGroups
 from marble.node.inbox import Inbox
 from marble.node.opening import check_log, warn_of_configuration
@@ -192,6 +193,7 @@ class Node:
                 any(len(driver.raft.members.all) != 1 or driver.raft.log.changes for driver in self._groups),
             )
             self.checkpoints = Checkpoints(files, self._log, self._hosted.stores)
+            self.held_views = HeldViews()
             self._engine.partitions = self._divide(partitions, given.get(GROUP))
             self._resources = stack.pop_all()
 

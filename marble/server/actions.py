@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -26,6 +27,7 @@ from marble.model.leases import TTL_US_MAX
 from marble.model.partitioning import PARTITIONS_MAX
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo, check_table_name
+from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
 from marble.node.leases import wait_until_free
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
@@ -83,6 +85,8 @@ ACTIONS: Final = {
     "groups": 'How this node stands in each group that it shares with others: {"groups": {group: {"members", "outgoing", "leader_id", '
     '"last_term", "last_index", "entry_time_us"}}}. No body.',
     "health": 'How each component of this node is: {"live", "ready", "healthy", "components": {name: {"healthy", "detail"}}}. No body.',
+    "hold_tables": 'Let this node keep tables as they are now, for reads with at_index. Body {"ids": [..]}; answers {"index", "token"}. '
+    f"They are kept for {UNREAD_MAX_S:g} s after the last such read began, and {HOLDS_MAX:,} holds at most.",
     "index_table": 'Add an index to a table, or drop one. Body {"name", "id", "columns": [..], "dropped"}; answers {"changed"}.',
     "lease": 'Take, renew or release a lease. Body: the payload of a LEASE; answers {"index", "term", "value"}.',
     "members": 'Who takes part. Body empty or {"consistency": "linearizable" or "local"}.',
@@ -96,6 +100,7 @@ ACTIONS: Final = {
     '"partitions": [..]}; answers {"index"}.',
     "propose": 'Body: any bytes, replicated as one operation; answers {"index", "term"}.',
     "read_backup": 'Body {"token", "path", "offset", "bytes"}; answers these bytes of the copy, at most 4 MiB, and no JSON.',
+    "release_tables": 'Body {"token"}: what "hold_tables" keeps is not needed any more.',
     "restore_rows": "Rows for a table between these two, stored as they are, any number of times. Body: its id in 8 bytes, "
     "little-endian, and the payload of a WRITE (docs/reference/file-formats.md); answers {}.",
     "snapshot": 'Write snapshots of all that this node has now, partitions too, and forget the log behind them; answers {"index"}.',
@@ -117,7 +122,7 @@ RIGHTS: Final[dict[str, tuple[Access, str | None]]] = {
         ("lease", "await_lease", "open_session", "close_session", "take_step", "transact_if", "transaction", "adjust"),
         (Access.WRITE, ANYWHERE),
     ),
-    "announce_moment": (Access.READ, ANYWHERE),
+    **dict.fromkeys(("announce_moment", "hold_tables", "release_tables"), (Access.READ, ANYWHERE)),
     "prefer_partitions": (Access.WRITE, ANYWHERE),
     "propose": (Access.WRITE, None),
     **dict.fromkeys(
@@ -193,6 +198,7 @@ class Actions:
                 as_json(watch.health(), may(context, Access.READ, None))
             ),
             "alter_jointly": self._alter_jointly,
+            "hold_tables": self._hold_tables,
             "index_table": self._index_table,
             "lease": self._lease,
             "members": self._members,
@@ -202,6 +208,7 @@ class Actions:
             "ping": lambda context, body: b"{}",
             "prefer_partitions": self._prefer_partitions,
             "propose": self._propose,
+            "release_tables": self._release_tables,
             "snapshot": self._snapshot,
             "status": self._status,
             "tables": self._tables,
@@ -329,6 +336,27 @@ class Actions:
         name = check_table_name(asked["name"])
         demand(context, Access.READ, name)
         self._backend.announce_moment(name, json_values.check_whole(asked["moment"], "moment"))
+        return b"{}"
+
+    def _hold_tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        asked = json_values.decode_object(body, "hold_tables", wire.TICKET_BYTES_MAX, ("ids",))["ids"]
+        if not isinstance(asked, list):
+            raise UsageError("ids is a list of the ids of tables")
+        ids = {json_values.check_whole(each, "the id of a table") for each in asked}
+        self._confirm()
+        catalog = self._machine.catalog
+        # What is gone or forbidden is told by a read of it, which a query may never come to.
+        readable = [id_ for id_ in ids if catalog.has(id_) and may(context, Access.READ, catalog.get(id_).name)]
+        views = [*self._backend.views(readable).values()]
+        token = self._node.held_views.hold(self._group, views, time.monotonic())
+        index = views[0].index if views else self._machine.applied_index
+        return json_values.encode_json({"index": index, "token": token})
+
+    def _release_tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        token = json_values.decode_object(body, "release_tables", wire.TICKET_BYTES_MAX, ("token",))["token"]
+        if not isinstance(token, str):
+            raise UsageError("token is the text that hold_tables has answered")
+        self._node.held_views.release(token)
         return b"{}"
 
     def _prefer_partitions(self, context: Any, body: bytes | pa.Buffer) -> bytes:

@@ -394,9 +394,11 @@ class NodeClient(RemoteBackend):
             table,
         )
 
-    def hold(self, tables: Sequence[TableInfo]) -> Callable[[TableInfo, ScanRequest], Batches]:
+    def hold(
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+    ) -> Callable[[TableInfo, ScanRequest], Batches]:
         client = super().hold
-        return self._read("linearizable", lambda here: here.hold(tables), lambda: client(tables))
+        return self._read("linearizable", lambda here: here.hold(tables, query), lambda: client(tables, query))
 
     def changes(self, request: ChangesRequest) -> ChangeStream:
         client = super().changes

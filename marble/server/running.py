@@ -6,6 +6,7 @@ Rule 1: what fails to start leaves nothing running, and nothing locked.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -90,6 +91,7 @@ def _monitor(
     """What watches the node, and tells those who may know."""
     # Sources are asked each second, beside the engine.
     node.metrics.add_source(lambda: node.checkpoints.expire(time.monotonic()))
+    node.metrics.add_source(lambda: node.held_views.expire(time.monotonic()))
     return Monitoring(
         node,
         node.options.node_id,
@@ -239,6 +241,7 @@ class RunningServer:
         self.monitoring.stop()
         # On a busy machine also what was cancelled takes its time; the log is closed in what is left.
         ended = self.flight.stop(timeout_s * STOP_SHARE, min(STOP_GRACE_S, timeout_s / 4))
+        self.node.held_views.expire(math.inf)
         self.node.stop(max(0.1, deadline - time.monotonic()))
         if not ended:
             raise UnavailableError(

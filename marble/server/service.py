@@ -424,6 +424,8 @@ class TablesService:
         self, name: str, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None
     ) -> TableView:
         check_table_name(name)
+        if at_index and (held := self._node.held_views.find(self._backend.group, name, at_index, time.monotonic())):
+            return held
         self._node.catch_up(self._backend.group)
         if consistency == "linearizable" and (at_index is None or at_index > self._machine.applied_index):
             self._confirm()

@@ -95,8 +95,8 @@ class Caller:
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         return self._scan(self._of([table]).scan, table, request)
 
-    def hold(self, tables: Sequence[TableInfo]) -> Read:
-        return partial(self._scan, self._of(tables).hold(tables))
+    def hold(self, tables: Sequence[TableInfo], query: contextlib.ExitStack) -> Read:
+        return partial(self._scan, self._of(tables).hold(tables, query))
 
     def _scan(self, read: Read, table: TableInfo, request: ScanRequest) -> Batches:
         own = self._own(table)

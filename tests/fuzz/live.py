@@ -63,6 +63,8 @@ def _seeds() -> list[bytes]:
         _input("do_action", b"change_membership", b'{"changes":[{"kind":"remove","node":9}],"transition":"auto"}'),
         _input("do_action", b"close_session", b'{"session":77}'),
         _input("do_action", b"drop_table", b'{"name":"none"}', stamp),
+        _input("do_action", b"hold_tables", b'{"ids":[1,77]}'),
+        _input("do_action", b"release_tables", b'{"token":"x"}'),
         _input("do_action", b"picture", b'{"after":1.5}'),
         _input("do_action", b"read_backup", b'{"token":"x","path":"a/b","offset":0,"bytes":100}'),
         _input("do_action", b"transaction", bytes(64)),

@@ -27,6 +27,7 @@ from marble.config import RaftClusterConfig, SecurityConfig
 from marble.errors import ForbiddenError
 from marble.fast_path._client_streams import REFUSED
 from marble.lsm import payload
+from marble.model.requests import ScanRequest
 from marble.transport.security.files import Credentials
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.tables import CALLS
@@ -253,3 +254,13 @@ def test_a_follower_judges_who_restores_by_his_certificate(tmp_path: Path) -> No
             with pytest.raises(ForbiddenError, match="admin access to table 'theirs'"):
                 restore(name, theirs)
         assert [follower.database.table(name).count_rows() for name in ("mine", "theirs")] == [1, 0]
+
+
+def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftServer, db: marble.Database) -> None:
+    both = db.tables()
+    with marble.connect(f"grpc://{server.endpoint}", token=TENANT) as tenant, contextlib.ExitStack() as query:
+        read = tenant._backend.hold(both, query)
+        assert [[*hold.views] for hold in server.backend.node.held_views._holds.values()] == [["mine"]]
+        db._backend.hold(both, query)
+        with pytest.raises(ForbiddenError):
+            read(db.table("theirs").info, ScanRequest())
