@@ -11,7 +11,7 @@ import pyarrow as pa
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
-from marble.database.frames import is_frame, of_frame, with_exact_times
+from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of
 from marble.database.rows import conform_column, conform_keys, conform_rows
@@ -132,7 +132,7 @@ def keys_for(table: TableInfo, plain: PlainTable, keys: object) -> pa.RecordBatc
 
 def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
     """`keys`, as `Table.get_many` takes them, as a batch of the table's key schema, which has no rows if there are none."""
-    keys = with_exact_times(keys, table)
+    keys = with_exact_objects(keys, table)
     if len(table.key) == 1 and (isinstance(keys, pa.Array | pa.ChunkedArray) or type(keys).__name__ == "Series"):
         column = pa.chunked_array([keys] if isinstance(keys, pa.Array) else keys)
         keys = pa.table([column], names=list(table.key))

@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from datetime import datetime, timedelta
-from typing import Any, TypeGuard
+from datetime import date
+from decimal import Decimal
+from types import NoneType
+from typing import Any, Final, TypeGuard
 
 import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.database.python_values import array_of, check_held
-from marble.database.values import as_column, is_text, with_leaves
+from marble.database.values import as_column, is_number, is_text, with_leaves
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
+
+_GUESSED_RIGHTLY: Final[tuple[set[type], ...]] = ({int, float, Decimal, NoneType}, {date, NoneType})
+"""Types that may share a column: PyArrow keeps their values, or refuses them."""
 
 
 def of_frame(frame: Any, table: TableInfo) -> pa.Table:
@@ -32,10 +37,16 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"{where}: the DataFrame is no Arrow data: {'; '.join(map(str, error.args))}") from error
     fields = {field.name: field for field in table.schema}
+    may_have_objects = b'"numpy_type": "object"' in rows.schema.metadata[b"pandas"]  # Quicker than asking pandas.
     columns = []
     for place, (name, column) in enumerate(zip(rows.column_names, rows.columns, strict=True)):
-        if name in fields and _has_times(column.type) and _has_objects(series := frame.iloc[:, place]):
-            column = _of_times(series, column, fields[name], where)
+        if (
+            may_have_objects
+            and name in fields
+            and _may_be_misread(column.type)
+            and _has_objects(series := frame.iloc[:, place])
+        ):
+            column = _of_objects(series, column, fields[name], where)
         columns.append(column if name not in fields or is_text(column.type) else as_column(column, fields[name], where))
     return pa.table(columns, names=rows.column_names)
 
@@ -45,9 +56,9 @@ def as_of_now(data: object) -> object:
     return data.copy() if _is_of_pandas(data) else data
 
 
-def with_exact_times(keys: object, table: TableInfo) -> object:
-    """`keys` as they are, unless they are pandas' and have times among Python's objects: then as `of_frame` gives them."""
-    if not _has_objects(keys) or not any(map(pt.is_temporal, table.key_schema.types)):
+def with_exact_objects(keys: object, table: TableInfo) -> object:
+    """`keys` as they are, unless they are pandas' and have times or numbers among Python's objects: then as `of_frame` gives them."""
+    if not _has_objects(keys) or not any(map(_may_be_misread, table.key_schema.types)):
         return keys
     if keys.ndim == 2:
         return of_frame(keys, table)
@@ -75,18 +86,18 @@ def _pandas_class(name: str) -> type | tuple[()]:
     return getattr(sys.modules.get("pandas"), name, ())
 
 
-def _has_times(type_: pa.DataType) -> bool:
-    return bool(with_leaves(type_, lambda leaf: pa.null() if pt.is_temporal(leaf) else leaf) != type_)
+def _may_be_misread(type_: pa.DataType) -> bool:
+    return bool(
+        with_leaves(type_, lambda leaf: pa.null() if pt.is_temporal(leaf) or is_number(leaf) else leaf) != type_
+    )
 
 
-def _of_times(series: Any, guessed: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:
+def _of_objects(series: Any, guessed: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedArray:
     """`guessed`, unless it has cut values of `series`: its type is that of the first, and never has nanoseconds."""
-    if not pt.is_nested(guessed.type) and not any(
-        issubclass(kind, datetime | timedelta) for kind in {*map(type, series.to_numpy())}
-    ):
+    if any(map({*map(type, series.to_numpy())}.issubset, _GUESSED_RIGHTLY)):
         return guessed
-    values = [None if missing else value for value, missing in zip(series, series.isna(), strict=True)]
-    with contextlib.suppress(pa.ArrowException):
+    values = series.to_numpy(na_value=None).tolist()
+    with contextlib.suppress(pa.ArrowException, TypeError, ValueError, OverflowError):
         check_held(values, guessed.type)
         return guessed
     try:

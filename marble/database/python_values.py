@@ -91,7 +91,10 @@ def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
         lists = filter(partial(_is_doubtful, items=type_.value_type), given)
         check_held(itertools.chain.from_iterable([*lists]), type_.value_type)
     elif pt.is_decimal(type_):
-        check_decimals([value for value in given if isinstance(value, Decimal | int)], type_)
+        check_decimals(
+            [value for value in given if isinstance(value, int) or (isinstance(value, Decimal) and not value.is_nan())],
+            type_,
+        )
     elif pt.is_interval(type_):
         for value in given:
             _check_interval(value)
@@ -105,10 +108,13 @@ def _check_alike(values: list[Any], type_: pa.DataType) -> None:
     """Values of one of Python's types, for whole numbers or times."""
     for value in values if pt.is_temporal(type_) else ():
         _check_time(value, type_)
+    if type(values[0]) is np.longdouble and all(value.is_integer() for value in values):
+        return  # Arrow has no such type to cast from.
+    # What pandas calls missing is null in a DataFrame, and `pyarrow.array` refuses it elsewhere.
     if isinstance(values[0], float | np.floating | Decimal):
-        column, type_ = pa.array(values), pa.int64() if pt.is_temporal(type_) else type_
+        column, type_ = pa.array(values, from_pandas=True), pa.int64() if pt.is_temporal(type_) else type_
     elif not pt.is_date(type_) and not isinstance(values[0], int | np.integer):
-        column = pa.array([value for value in values if value == value])
+        column = pa.array(values, from_pandas=True)
     else:
         return
     check_rescaling(column.type, type_)

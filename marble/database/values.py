@@ -97,6 +97,9 @@ def cast(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | 
     elif pt.is_decimal(type_) and pt.is_floating(wanted):
         # Arrow's own way misses the nearest float: 19.99 would become 19.990000000000002.
         column = column.cast(pa.string()).cast(pa.float64() if pt.is_float16(wanted) else wanted)
+    elif pt.is_decimal(type_) and pt.is_decimal32(wanted):
+        # Arrow would cut to 32 bits before it moves the point.
+        column = column.cast(pa.decimal256(wanted.precision, wanted.scale))
     elif pt.is_float16(type_) and pt.is_decimal(wanted):
         column = column.cast(pa.float64())
     elif is_text(type_) and is_number(wanted):
@@ -193,6 +196,8 @@ def storable(type_: pa.DataType) -> pa.DataType:
 
 def loosened(type_: pa.DataType) -> pa.DataType:
     """`type_` with nulls allowed at any depth. Arrow casts to no other, if a required field lies below a null."""
+    if pt.is_null(type_):
+        return pa.bool_()  # A cast to itself would lose items of lists.
     if pt.is_struct(type_):
         return pa.struct([(field.name, loosened(field.type)) for field in type_])
     if pt.is_map(type_):

@@ -472,7 +472,7 @@ def read_as(tmp_path: Path, column: pa.Array, type_: pa.DataType) -> list[object
         (pa.array([Decimal(5)]).view(pa.decimal128(1, 50)), pa.decimal128(10, 2)),
         (pa.array([f"{64.12:.46f}"]), pa.decimal128(12, 4)),
         (pa.array([f"{64.12:.46f}"]).dictionary_encode(), pa.decimal128(12, 4)),
-        (pa.array([1.234]), pa.decimal128(10, 2)),
+        (pa.array([1e30]), pa.decimal128(10, 2)),
         (pa.array([1e300]), pa.float32()),
     ],
 )
@@ -483,7 +483,7 @@ def test_a_said_type_makes_no_other_number(tmp_path: Path, column: pa.Array, typ
 
 def test_a_said_type_keeps_numbers_or_takes_the_nearest_float(tmp_path: Path) -> None:
     assert read_as(tmp_path, pa.array([Decimal("19.99"), None]), pa.float64()) == [19.99, None]
-    assert read_as(tmp_path, pa.array([19.99, None]), pa.decimal128(10, 2)) == [Decimal("19.99"), None]
+    assert read_as(tmp_path, pa.array([0.1 + 0.2, None]), pa.decimal128(10, 2)) == [Decimal("0.3"), None]
     assert read_as(tmp_path, pa.array([0.1, math.inf]), pa.float32()) == [pytest.approx(0.1), math.inf]
     for type_ in (pa.int8(), pa.float32(), pa.decimal128(38, 10)):
         assert read_as(tmp_path, pa.array([100, None], pa.decimal32(9, -2)), type_) == [100, None]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from datetime import date, datetime
+from decimal import Decimal
 from pathlib import Path
 from types import ModuleType
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
@@ -129,3 +131,35 @@ def test_rows_are_written_while_another_thread_imports_pandas(monkeypatch: pytes
         with db.transaction() as t:
             t.write(table, rows)
         assert table.get_many(rows).num_rows == table.count_rows() == 2
+
+
+@pytest.mark.parametrize(
+    ("values", "type_", "kept"),
+    [
+        ([1, np.longdouble(2)], pa.int64(), [1, 2]),
+        ([1, np.float16(1.5)], pa.float64(), [1, 1.5]),
+        ([[1, np.float16(1.5)], None], pa.list_(pa.float64()), [[1, 1.5], None]),
+        ([1.0, np.uint64(2**64 - 1)], pa.uint64(), [1, 2**64 - 1]),
+        ([[np.int8(1), np.nan], [pd.NA]], pa.list_(pa.int64()), [[1, None], [None]]),
+        ([[Decimal(1)], [Decimal("NaN")]], pa.list_(pa.decimal128(3)), [[1], [None]]),
+        ([1.0, np.uint64(2**64 - 1)], pa.int64(), None),
+        ([np.timedelta64(1, "s"), np.timedelta64(1, "10s")], pa.duration("s"), None),
+        ([date(2024, 1, 1), np.timedelta64(2, "ps")], pa.date32(), None),
+        ([pd.DateOffset(n=3, months=1), None], pa.month_day_nano_interval(), None),
+    ],
+)
+def test_mixed_objects_are_kept_or_refused(values: list[object], type_: pa.DataType, kept: list[object] | None) -> None:
+    frame = pd.DataFrame({"k": [1, 2], "v": pd.Series(values, dtype=object)})
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", pa.schema({"k": pa.int64(), "v": type_}), ["k"])
+        if kept is None:
+            with pytest.raises(UsageError, match="column 'v'"):
+                table.write(frame)
+        else:
+            table.write(frame)
+            assert table.scan().to_table()["v"].to_pylist() == kept
+
+
+def test_mixed_objects_name_no_other_key() -> None:
+    with marble.open(":memory:") as db, pytest.raises(UsageError, match="column 'id'"):
+        db.create_table("t", SCHEMA, ["id"]).get_many(pd.Series([2, np.float16(1.5)], dtype=object))

@@ -40,7 +40,7 @@ from marble.commands.reading.lending import RETURN_S, Lent
 from marble.commands.reading.quotes import has_line_break, open_quote
 from marble.commands.reading.types import what_to_do
 from marble.database.rows import stored
-from marble.database.values import cast, comes_back, is_number, is_text
+from marble.database.values import cast, is_number, is_text
 from marble.errors import UsageError
 from marble.model.schema import nearest
 
@@ -391,22 +391,17 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
 
 
 def _checked_cast(column: pa.Array, wanted: pa.DataType) -> pa.Array:
-    """As Arrow's cast, but a number stays what it is, or becomes the nearest float, as in a file of text."""
+    """As Arrow's cast, but a number stays what it is, or becomes the nearest float. A float becomes the nearest decimal."""
     if not is_number(wanted):
         return column.cast(wanted)
     column = column.dictionary_decode() if pt.is_dictionary(column.type) else column
     found = cast(column, wanted)
-    if not is_number(column.type):
+    if not is_number(column.type) or (pt.is_floating(column.type) and not pt.is_floating(wanted)):
         return found
     before, after = (each.drop_null().cast(pa.float64(), safe=False).to_numpy() for each in (column, found))
-    if pt.is_floating(wanted):
-        is_kept = np.array_equal(np.isinf(after), np.isinf(before))
-    elif pt.is_floating(column.type):
-        is_kept = comes_back(found, column)
-    else:
-        # Arrow notices lost places, but lets decimals wrap around, and cannot cast back to all of them.
-        is_kept = np.allclose(after, before, atol=0)
-    if not is_kept:
+    # Arrow notices lost places, but makes floats infinite, and lets decimals wrap around.
+    wrong = np.isinf(after) != np.isinf(before) if pt.is_floating(wanted) else ~np.isclose(after, before, atol=0)
+    if wrong.any():
         raise pa.ArrowInvalid("a value has more digits or places than that holds")
     return found
 
