@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from marble.aio.patience import Patience
 from marble.aio.window import Window
-from marble.database.window import ANSWER_TIMEOUT_S, undecided
+from marble.database.window import undecided
 from marble.errors import UsageError
 from marble.model.sessions import CONDITIONS_TOLD_MAX
 
@@ -65,7 +65,7 @@ class Answers:
         self.alone = 0
         self._done: deque[tuple[asyncio.Future[Any], Future[Any], int | None]] = deque()
         self._woken = False
-        self._writes = _Deadlines(loop, _leave_open)
+        self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
 
     async def wait(self, source: Future[T], size: int | None = None, given_up: GivenUp | None = None) -> T:
@@ -76,7 +76,7 @@ class Answers:
 
     async def index(self, sent: Future[Any], size: int, given_up: GivenUp, *, nested: bool) -> int:
         """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
-        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up), ANSWER_TIMEOUT_S)
+        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up), self._patience.write_s)
         sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, size))
         try:
             return await waiter
@@ -168,10 +168,6 @@ class _Deadlines:
                 return
             if not waiter.done():
                 self._late(waiter)
-
-
-def _leave_open(waiter: asyncio.Future[int]) -> None:
-    waiter.set_exception(undecided(ANSWER_TIMEOUT_S))
 
 
 def closed() -> UsageError:

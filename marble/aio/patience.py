@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from marble.database.window import answer_s
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import CalledOff, within
 
@@ -29,6 +30,11 @@ class Patience:
     def brief_s(self) -> float:
         """So much sooner or later a call may end."""
         return self.timeout_s / 10
+
+    @property
+    def write_s(self) -> float:
+        """How long a write that was sent is waited for."""
+        return answer_s(None if self.timeout_s == math.inf else self.timeout_s)
 
     def note(self, error: BaseException | None) -> None:
         """A call has ended so. Comes before the next one has its turn."""

@@ -63,7 +63,7 @@ from marble.database.partition_changes import PartitionChanges, begin_each, is_o
 from marble.database.partitions import CHOOSE, Partitions
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
-from marble.database.window import ANSWER_TIMEOUT_S, WriteWindow, at_batch, noted, nothing_done, outcome, outcome_if
+from marble.database.window import WriteWindow, answer_s, at_batch, noted, nothing_done, outcome, outcome_if
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
@@ -121,6 +121,7 @@ class Table:
         self._queueing = backend if isinstance(backend, QueueingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
         self._timeout_s: float | None = getattr(backend, "timeout_s", None)
+        self._answer_s = answer_s(self._timeout_s)
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
@@ -355,7 +356,7 @@ class Table:
         writer = self._writer_of(data)
         if writer is not None and isinstance(data, pa.RecordBatch):
             try:
-                index = writer.write(data, ANSWER_TIMEOUT_S)
+                index = writer.write(data, self._answer_s)
             except MarbleError as error:
                 raise noted(error, at_batch(1, self.name)) from error.__cause__
             if index:
@@ -365,7 +366,7 @@ class Table:
             data = self._rows(info, data)
             if fits(data, bytes_max):
                 try:
-                    return self._waiting.write_now(info, data, ANSWER_TIMEOUT_S)
+                    return self._waiting.write_now(info, data, self._answer_s)
                 except MarbleError as error:
                     raise noted(error, at_batch(1, self.name)) from error.__cause__
         return self._write_stream(data)
@@ -402,7 +403,7 @@ class Table:
             return self._write_if_absent(data, before_each)
         self._keep_order()
         info, bytes_max = self.info, self._entry_bytes_max
-        with WriteWindow(self.name, before_each) as window:
+        with WriteWindow(self.name, before_each, self._answer_s) as window:
             for batch in to_batches(rows_for(info, data)):
                 # Cut first, so that not all of a large one is there twice; then its rows may take more than they did.
                 for part in parts(batch, bytes_max) if batch.num_rows else ():
@@ -507,7 +508,7 @@ class Table:
         warn_beside(self._backend, "delete")
         batch = self._keys(keys)
         index = self._change_alone(EntryKind.DELETE, batch) if batch.num_rows else 0
-        return index or outcome(self._send_delete(batch))
+        return index or outcome(self._send_delete(batch), self._answer_s)
 
     def _keys(self, keys: object) -> pa.RecordBatch:
         """What `delete` takes, as a batch."""
@@ -522,7 +523,7 @@ class Table:
         if self._writer is None or not fits(batch, self._entry_bytes_max):
             return 0
         self._keep_order()
-        return (self._writer.delete if kind is EntryKind.DELETE else self._writer.write)(batch, ANSWER_TIMEOUT_S)
+        return (self._writer.delete if kind is EntryKind.DELETE else self._writer.write)(batch, self._answer_s)
 
     def _begin_delete(self, keys: object, before_each: Callable[[], object] = lambda: None) -> Future[int]:
         """As `delete`, without waiting for it where one entry is enough. `before_each`: as for `_write_stream`."""
@@ -533,7 +534,7 @@ class Table:
         send = partial(self._backend.delete, self.info)
         if batch.num_rows and fits(batch, bytes_max):
             return send(batch)
-        with WriteWindow(self.name, before_each) as window:
+        with WriteWindow(self.name, before_each, self._answer_s) as window:
             window.is_cut = True
             for part in parts(batch, bytes_max) if batch.num_rows else ():
                 self._submit(window, send, part)
@@ -553,7 +554,7 @@ class Table:
             The index at which the deletion is committed, durable on a majority, and visible.
         """
         warn_beside(self._backend, "delete_range")
-        return outcome(self._backend.change([self._deletion(prefix, between)]))
+        return outcome(self._backend.change([self._deletion(prefix, between)]), self._answer_s)
 
     def _deletion(self, prefix: object, between: object) -> TableChange:
         change = delete_range(self.info, prefix, between)

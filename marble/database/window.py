@@ -24,9 +24,14 @@ WRITES_IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 """Bytes of them (one batch may always fly), so that a stream of large batches does not pile up in memory."""
 
 ANSWER_TIMEOUT_S: Final = 120.0
-"""Backends answer long before; this holds when an engine hangs, as on a disk that no longer answers."""
+"""On top of a backend's own time, by which it answers: this holds when an engine hangs, as on a disk that no longer answers."""
 
 LATE_CAUSES: Final = "(no majority of the nodes, or a disk that hangs?)"
+
+
+def answer_s(timeout_s: float | None) -> float:
+    """How long a write is waited for at a backend with this `timeout_s`."""
+    return ANSWER_TIMEOUT_S + (timeout_s or 0.0)
 
 
 def undecided(timeout_s: float) -> OutcomeUnknownError:
@@ -94,10 +99,13 @@ class WriteWindow:
         Whether some are parts of what the caller gave, which cannot count them.
     """
 
-    def __init__(self, table: str, before_each: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self, table: str, before_each: Callable[[], object] = lambda: None, timeout_s: float | None = None
+    ) -> None:
         self.is_cut = False
         self._before_each = before_each
         self._table = table
+        self._timeout_s = timeout_s
         self._flying: deque[tuple[Future[int], int, int]] = deque()
         self._bytes = 0
         self._taken = 0
@@ -117,7 +125,7 @@ class WriteWindow:
             first = self._taken - len(self._flying) + 1
             for place, (future, _, start) in enumerate(self._flying, first):
                 try:
-                    outcome(future)
+                    outcome(future, self._timeout_s)
                 except Exception:
                     if place < number:
                         number, row = place, start
@@ -146,7 +154,7 @@ class WriteWindow:
         future, size, row = self._flying.popleft()
         self._bytes -= size
         try:
-            self._index = following(self._index, outcome(future))
+            self._index = following(self._index, outcome(future, self._timeout_s))
         except Exception:
             self._failed = self._taken - len(self._flying), row
             raise

@@ -20,6 +20,9 @@ SEGMENT_BYTES_MIN: Final = 4096
 CHANGES_BYTES: Final = 64 * 1024 * 1024
 """See `NodeOptions.changes_bytes_max`."""
 
+DECIDE_TIMEOUT_S: Final = 30.0
+"""How long a proposal may stay undecided: as long as a client tries to have it carried out."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
@@ -152,9 +155,11 @@ def options_of(
     priority: int,
     join: bool,
     memory_bytes_max: int | None = None,
+    timeout_s: float = 0.0,
 ) -> NodeOptions:
     """What node `node_id` of the cluster that `config` describes is made of; the rest is the node's own.
 
+    `timeout_s`: that of callers in its process. Their writes have no session, so only the node can tell what became of them.
     Raises UsageError if `memory_bytes_max` is too little for the cluster's writes.
     """
     memory = MemoryShares.of(memory_bytes_max, config.max_entry_size, config.cache_bytes_max)
@@ -181,6 +186,7 @@ def options_of(
         snapshot_window_bytes_max=config.transport.snapshot_window_bytes_max or 0,
         scrub_interval_s=config.scrub_interval_s,
         priority=priority,
+        decide_timeout_s=max(DECIDE_TIMEOUT_S, timeout_s),
         lease_reads=config.lease_reads,
         native_replication=config.transport.native_replication,
         replicas=config.replicas,

@@ -41,7 +41,7 @@ from marble.model.placement import moves
 from marble.model.schema import TableInfo
 from marble.node.float_promises import FloatPromises
 from marble.node.joint_changes import JointTransactions
-from marble.node.options import NodeOptions
+from marble.node.options import DECIDE_TIMEOUT_S, NodeOptions
 from marble.node.partition_loads import SAMPLE_S, PartitionLoads
 from marble.node.partition_watch import PartitionWatch, health_as_json
 from marble.node.range_splits import RangeSplits, SplitHost
@@ -82,9 +82,6 @@ LAG_MAX: Final = 1000
 
 LAG_BYTES_MAX: Final = 4 << 20
 """Who lacks more bytes of entries gets no lead: writes wait until he has them."""
-
-DECIDE_TIMEOUT_S: Final = 30.0
-"""How long a proposal may stay undecided: as long as a client tries to have it carried out."""
 
 QUIESCE_TICKS: Final = 3 * CARE_TICKS
 """After so long without work a group sleeps. Who was woken to hand over the lead is looked at before."""
@@ -493,7 +490,7 @@ class PartitionGroups:
                 # Those who come first are to lead.
                 priority=len(place.voters) - place.voters.index(own) if own in place.voters else 0,
                 quiesce_ticks=QUIESCE_TICKS,
-                decide_timeout_s=DECIDE_TIMEOUT_S,
+                decide_timeout_s=options.decide_timeout_s or DECIDE_TIMEOUT_S,
                 memory_bytes_max=options.memory_bytes_max // SHARE,
                 snapshot_log_bytes=options.snapshot_log_bytes // SHARE,
                 changes_bytes_max=None if options.changes_bytes_max is None else options.changes_bytes_max // SHARE,

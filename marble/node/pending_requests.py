@@ -335,6 +335,8 @@ class PendingRequests:
         if self._watch.any:
             self._watch.reached(raft.commit_index, raft.applied_index, self._now_us() / 1_000_000)
         if outcome.members_changed:
+            # That may be by a snapshot, which no entry need follow.
+            self.pending.end_passed(raft.applied_index + 1, raft.log.term_or_zero(raft.applied_index))
             self.members, self.endpoints = self.driver.raft.members, self.driver.endpoints
             self._sole = self.members.all == (self._options.node_id,)
         for event in outcome.events:

@@ -200,19 +200,19 @@ class PendingFutures:
                     write.future.set_result(Committed(result.index or index, term, result.value))
         if terms[-1] > self._applied_term:
             self._applied_term = terms[-1]
-            self._end_older(first, terms[-1])
+            self.end_passed(first, terms[-1])
 
-    def _end_older(self, first: int, term: int) -> None:
-        """Entries from `first` on, up to one of `term`, were applied: writes of older terms that still wait behind it cannot
-        be. Before `first` none would wait had not a snapshot taken the place of their entries: it may have them.
+    def end_passed(self, first: int, term: int) -> None:
+        """An entry of `term` has taken effect here: writes of older terms that still wait from `first` on cannot. Before
+        `first` none would wait had not a snapshot taken the place of their entries: it may have them.
         """
         for index, writes in list(self._writes.items()):
-            if kept := [write for write in writes if write.term >= term]:
+            if kept := [write for write in writes if write.term >= term and index >= first]:
                 self._writes[index] = kept
             else:
                 del self._writes[index]
             for write in writes:
-                if write.term < term:
+                if write.term < term or index < first:
                     write.future.set_exception(_overtaken() if index >= first else _skipped(index, write.term))
 
     def answered(self, reads: Iterable[ReadState], applied_index: int) -> list[float]:
@@ -294,7 +294,7 @@ class PendingFutures:
 
 def _skipped(index: int, term: int) -> OutcomeUnknownError:
     return OutcomeUnknownError(
-        f"another leader took over, and a snapshot of it covers entry {index} of term {term}: it may have been committed"
+        f"a snapshot has taken the place of entry {index} of term {term}: it may have been committed"
     )
 
 

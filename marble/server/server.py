@@ -150,6 +150,8 @@ class RaftServer:
         self._http = http
         self._sql = sql
         self._memory_bytes_max = memory_bytes_max
+        self._timeout_s = 0.0
+        """That of a worker which runs this node."""
         self._endpoint = ""
         self._phase = _Phase.MADE
         self._config: RaftClusterConfig | None = None
@@ -181,6 +183,7 @@ class RaftServer:
             priority=self._priority,
             join=self._join is not None,
             memory_bytes_max=self._memory_bytes_max,
+            timeout_s=self._timeout_s,
         )
         self._config, self._phase = config, _Phase.INITIALIZED
 

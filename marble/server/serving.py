@@ -208,7 +208,7 @@ def serve(
     token = None if security.token_file is None else TokenFile(security.token_file).token
 
     def make(node: int, place: Path, join: str | None) -> RaftServer:
-        return create_raft_server(
+        server = create_raft_server(
             data_dir=place,
             node_id=node,
             join=join,
@@ -217,6 +217,8 @@ def serve(
             sql=sql,
             memory_bytes_max=memory_bytes_max,
         )
+        server._timeout_s = options.timeout_s
+        return server
 
     tables = WorkerTables(config, options, lambda: replace(watched.relay_credentials(), token=token))
     try:

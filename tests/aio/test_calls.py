@@ -357,7 +357,7 @@ def test_what_a_cancelled_change_failed_with_is_nobody_else_s() -> None:
 
 
 def test_an_engine_that_hangs_leaves_the_outcome_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answers, "ANSWER_TIMEOUT_S", 0.02)
+    monkeypatch.setattr("marble.database.window.ANSWER_TIMEOUT_S", 0.02)
 
     async def main() -> None:
         own = Calls()

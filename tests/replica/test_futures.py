@@ -45,6 +45,15 @@ def test_a_write_that_a_snapshot_covers_is_of_unknown_outcome() -> None:
     assert isinstance(behind.exception(0), UnavailableError)
 
 
+@pytest.mark.parametrize("term", [3, 5])
+def test_a_snapshot_needs_no_entry_behind_it_for_that(term: int) -> None:
+    pending = _promises()
+    covered, behind = _write(pending, 200, term=3, count=2)
+    pending.end_passed(201, term)
+    assert isinstance(covered.exception(0), OutcomeUnknownError)
+    assert isinstance(behind.exception(0), UnavailableError) if term > 3 else not behind.done()
+
+
 def test_an_entry_of_the_same_term_decides_nothing_behind_it() -> None:
     pending = _promises()
     (older,) = _write(pending, 8, term=2)
