@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from functools import partial
@@ -28,7 +27,7 @@ def test_writes_outlast_the_loss_of_a_majority(tmp_path: Path, monkeypatch: pyte
         monkeypatch.setattr(module, "DECIDE_TIMEOUT_S", SHORT_S)
     config = marble.RaftClusterConfig("outage", free_endpoints(2))
     url, names = "grpc://" + ",".join(config.endpoints.values()), {"t": None, "parts": 2}
-    serve = partial(marble.serve, config, tmp_path, timeout_s=math.inf)
+    serve = partial(marble.serve, config, tmp_path, timeout_s=WAIT_S)
 
     async def opened(name: str) -> tuple[marble.aio.Database, marble.aio.Table]:
         db = await marble.aio.connect(url, timeout_s=WAIT_S)
@@ -57,7 +56,7 @@ def test_writes_outlast_the_loss_of_a_majority(tmp_path: Path, monkeypatch: pyte
         calls = [*map(threads.submit, writes)]
         ended = wait(calls, 3 * SHORT_S).done
         stack.enter_context(serve())
-        assert all(call.result(WAIT_S) for call in calls)
+        assert [call.exception(WAIT_S) for call in calls] == [None] * len(calls)
         assert not ended
         for table in map(client.table, names):
             assert table.scan().to_table()["id"].to_pylist() == [*range(20)]
