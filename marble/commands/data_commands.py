@@ -63,6 +63,9 @@ def add_data_commands(commands: Any) -> None:
     export.add_argument("url", metavar="URL|DIR", help=PLACE)
     export.add_argument("table", metavar="TABLE")
     _add_file_options(export, "output")
+    export.add_argument(
+        "--at", choices=["now"], help="all partitions at one moment, so that no transaction is there in part"
+    )
     export.set_defaults(command=telling_of_silence(_export))
 
     changes = commands.add_parser(
@@ -257,10 +260,11 @@ def _query(options: argparse.Namespace) -> int:
 @signals_raise()
 def _export(options: argparse.Namespace) -> int:
     from marble.commands.files import write_file
+    from marble.model.batches import read_whole
 
     with open_place(options.url) as db:
-        scan = db.table(options.table).scan()
-        rows = write_file(options.output, scan.schema, iter(scan), plain=options.plain)
+        scan = db.table(options.table).scan(at=options.at)
+        rows = read_whole(lambda _: write_file(options.output, scan.schema, iter(scan), plain=options.plain))
     print(f"{options.output}: {rows:,} rows")
     return 0
 

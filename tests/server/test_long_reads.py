@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
+import pyarrow.parquet as pq
 import pytest
 import server.cluster
 from server.cluster import PATIENT, WAIT_S, Cluster, eventually, refused
@@ -19,6 +21,7 @@ import marble
 from marble.client.client import RemoteBackend
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
+from marble.commands.cli import main
 from marble.errors import UnavailableError, UsageError
 from marble.model.batches import READS_MAX
 from marble.model.requests import ScanRequest
@@ -168,6 +171,20 @@ def test_so_do_counts_and_tasks(cluster: Cluster, db: marble.Database, monkeypat
     for count in table.scan().count_rows, table.dataset().scanner().count_rows, lambda: asyncio.run(on_a_loop()):
         broken = break_scans(monkeypatch, 1)
         assert (count(), broken) == (ROWS, [1])
+
+
+@pytest.mark.parametrize("at", [[], ["--at", "now"]])
+def test_so_does_an_export(
+    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, at: list[str]
+) -> None:
+    scan, moments, file = RemoteBackend.scan, [], tmp_path / "rows.parquet"
+    monkeypatch.setattr(RemoteBackend, "scan", lambda *given: moments.append(given[2].moment) or scan(*given))
+    break_scans(monkeypatch, 1, lambda: db.table("parts").write(all_at(1)))
+    assert main(["export", url_of(cluster), "parts", str(file), *at]) == 0
+    assert pq.read_table(file).to_pydict() == all_at(1).to_pydict()
+    assert [*tmp_path.iterdir()] == [file]
+    assert moments[-1] == moments[-2]
+    assert bool(moments[-1]) == bool(at)
 
 
 def test_who_has_seen_rows_is_told(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
