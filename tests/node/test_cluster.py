@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 from marble._core.entry_batch import Proposal
-from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.node.node import Node
@@ -236,6 +236,28 @@ def test_a_slow_call_of_apply_does_not_cost_the_leadership(tmp_path: Path, monke
         gate.set()
         for number in list(cluster.nodes):
             cluster.stop(number)
+
+
+def test_a_write_that_a_snapshot_passes_ends_although_no_entry_follows(cluster: Cluster) -> None:
+    cluster.stop(1)
+    cluster.start(1, decide_timeout_s=10 * DEADLINE_S, check_quorum=False)
+    former = cluster.lead(1)
+    former.propose(create()).result(DEADLINE_S)
+    cluster.stop(2)
+    cluster.stop(3)
+    passed, wire = former.propose(write(0)), cluster.wires[1]
+    wire.send = lambda *_: False
+    with contextlib.ExitStack() as cut:
+        cut.callback(cluster.nodes.update, {1: cluster.nodes.pop(1)})
+        cluster.start(2)
+        cluster.start(3)
+        leader = cluster.lead(2)
+        cluster.write(2, 1, 300)
+        leader.shorten_log(DEADLINE_S)
+        eventually(lambda: leader.status()["purged_index"] > 100, "the leader purges its log")
+    del wire.send
+    with pytest.raises(OutcomeUnknownError, match="a snapshot"):
+        passed.result(DEADLINE_S)
 
 
 def test_groups_have_leaders_of_their_own(cluster: Cluster) -> None:
