@@ -10,9 +10,11 @@ import contextlib
 import dataclasses
 import itertools
 import math
+import time
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
@@ -24,7 +26,7 @@ from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
 from marble.database.window import outcome, outcome_if
-from marble.errors import ConditionError, InvariantError, UsageError
+from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
@@ -184,34 +186,33 @@ class _Change:
         fewer: list[Sequence[pa.RecordBatch]] = []
 
         def change() -> int | None:
-            plans = planned(self._backend, self._info, parts, self._plan)
+            plans = self._plans(parts)
             if bytes_max is not None:
                 read = sum(plan.nbytes for plan in plans)
                 if read > bytes_max or not all(plan.fits(self._entry_bytes_max) for plan in plans):
                     fewer.extend(_cut(parts, read // bytes_max + 2))
             return None if fewer else make(self._backend, plans, self._asking)
 
-        index = attempted(change)
+        index = attempted(self._backend, change)
         if not fewer:
             return index
         # Not within an attempt: the next one would change again what is done.
         self._apart()
         return last_of([self._change(each, bytes_max) for each in fewer])
 
-    def _plan(self, keys: pa.RecordBatch) -> Plan | None:
-        """What is to be done with the rows that have these keys, which are in one partition; None: nothing."""
-        rows, index = read_rows(self._backend, self._info, keys)
-        rows = filter_rows(rows, rows.column(self._info.key[0]).is_valid())
-        rows, values = judged(self._info, self._rows, rows, self._asking)
-        if rows.num_rows == 0:
-            return None
+    def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
+        """What is to be done with the rows that have these keys."""
+        reads = read_parts(self._backend, self._info, parts)
+        there = [filter_rows(read.rows, read.rows.column(self._info.key[0]).is_valid()) for read in reads]
+        found = zip(judged(self._info, self._rows, there, self._asking), reads, strict=True)
+        return [self._plan(rows, values, read.at) for (rows, values), read in found if rows.num_rows]
+
+    def _plan(self, rows: pa.RecordBatch, values: Sequence[pa.ChunkedArray], index: int) -> Plan:
+        """The change of `rows`, which were read of one partition at `index`."""
         nbytes, there = rows.nbytes, key_batch(self._info, rows.select(list(self._info.key)))
         change = TableChange(EntryKind.DELETE, self._info, there)
         if self._columns:
-            new = dict(zip(rows.schema.names, rows.columns, strict=True)) | new_values(
-                self._info, self._columns, values
-            )
-            rows = row_batch(self._info, one_batch(pa.table(new)))
+            rows = with_values(self._info, rows, self._columns, values)
             change = TableChange(EntryKind.WRITE, self._info, rows)
         condition = TableCondition(ConditionKind.UNCHANGED, self._info, there, index)
         return Plan([change], [condition], [rows], nbytes)
@@ -251,6 +252,14 @@ class Plan(NamedTuple):
         return fits(first, entry_bytes_max, sum(map(pa.ipc.get_record_batch_size, others)))
 
 
+class Read(NamedTuple):
+    """What one partition had after entry ``at`` under the keys of ``asked``: a row for each, or nulls."""
+
+    asked: pa.RecordBatch
+    rows: pa.RecordBatch
+    at: int
+
+
 def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
     """The rows with these keys, and the index of their state. Raises AlteredError: written in former columns, they would lose values."""
     rows, index = backend.get_many_indexed(info, keys, "linearizable", None)
@@ -259,29 +268,33 @@ def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[
     return rows, index
 
 
-def planned(
-    backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch], plan: Callable[[pa.RecordBatch], Plan | None]
-) -> list[Plan]:
-    """What is to be done with `parts`, each of which had the rows of one partition. Its range of keys may have split since."""
+def read_parts(backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> list[Read]:
+    """The rows with the keys of `parts`, each of which was of one partition. Its range of keys may have split since."""
     found = []
     for part in parts:
         try:
-            found.append(plan(part))
+            found.append(Read(part, *read_rows(backend, info, key_batch(info, part.select(list(info.key))))))
         except KeysApartError:
             assert isinstance(backend, DividingBackend)
-            found += planned(backend, info, backend.divide(info, part), plan)
-    return [each for each in found if each is not None]
+            found += read_parts(backend, info, backend.divide(info, part))
+    return found
 
 
-def attempted(change: Callable[[], int | None]) -> int | None:
-    """What `change` returns, which reads, and then writes if nobody has written meanwhile; else it is called again."""
-    for left in reversed(range(UPDATE_ATTEMPTS)):
+def attempted(backend: Backend, change: Callable[[], int | None]) -> int | None:
+    """What `change` returns, which reads, and then writes if nobody has written meanwhile; else it is called again while there is time."""
+    attempts, deadline = 0, time.monotonic() + (getattr(backend, "timeout_s", None) or math.inf)
+    while True:
         try:
             return change()
-        except ConditionError:
-            if left == 0:
-                raise
-    raise InvariantError("the last attempt returns or raises")
+        except ConditionError as error:
+            attempts += 1
+            if attempts == UPDATE_ATTEMPTS or time.monotonic() >= deadline:
+                raise ConditionError(
+                    f"others were quicker to write the statement's rows in each attempt, {attempts} in all: change fewer rows at a "
+                    f"time, or run it again when they pause. In the last one: {error}",
+                    error.condition,
+                    error.row,
+                ) from None
 
 
 def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
@@ -291,7 +304,7 @@ def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
     changes = [change for plan in plans for change in plan.changes]
     conditions = [condition for plan in plans for condition in plan.conditions]
     rows = [batch for plan in plans for batch in plan.rows]
-    answers = [] if asking.returned is None else [asking.returned.of(each) for each in rows]
+    answers = [] if asking.returned is None else [asking.returned.of(pa.concat_batches(rows))]
     _check_not_altered(backend, changes, conditions)
     begin_change()
     index = outcome_if(backend.change(changes, conditions), conditions)
@@ -311,19 +324,27 @@ def _check_not_altered(backend: Backend, changes: Sequence[TableChange], conditi
 
 
 def judged(
-    info: TableInfo, wanted: Rows, rows: pa.RecordBatch, asking: Asking, excluded: pa.RecordBatch | None = None
-) -> tuple[pa.RecordBatch, Sequence[pa.ChunkedArray]]:
-    """Those of `rows` that the condition of `wanted` holds for, and the new values of each.
+    info: TableInfo,
+    wanted: Rows,
+    parts: Sequence[pa.RecordBatch],
+    asking: Asking,
+    excluded: Sequence[pa.RecordBatch] = (),
+) -> list[tuple[pa.RecordBatch, Sequence[pa.ChunkedArray]]]:
+    """Of each of `parts` the rows that the condition of `wanted` holds for, and their new values. One query does for all: others may
+    write them meanwhile.
 
     `excluded`: what was to be inserted in place of each, as SQL calls it.
     """
-    if rows.num_rows == 0:
-        return rows, ()
-    shown = pa.table(rows_in_sql(rows, in_sql(info).lookup_schema))
-    beside = {ROW: pa.array(range(rows.num_rows), pa.int64())}
-    if excluded is not None:
-        fields = [in_sql(info).lookup_schema.field(name) for name in excluded.schema.names]
-        beside["excluded"] = rows_in_sql(excluded, pa.schema(fields)).to_struct_array()
+    starts = np.cumsum([0, *map(len, parts)])
+    if starts[-1] == 0:
+        return [(rows, ()) for rows in parts]
+    schema = in_sql(info).lookup_schema
+    shown = pa.Table.from_batches([rows_in_sql(rows, schema) for rows in parts if rows.num_rows])
+    beside = {ROW: pa.array(np.arange(starts[-1]))}
+    if excluded:
+        given = pa.schema(map(schema.field, excluded[0].schema.names))
+        structs = [rows_in_sql(rows, given).to_struct_array() for rows in excluded if rows.num_rows]
+        beside["excluded"] = pa.chunked_array(structs)
     if wanted.is_whole_named:
         # A second table takes longer, and leaves the row as it is.
         wanted = dataclasses.replace(wanted, condition=f"positional join _marble_beside {wanted.condition}")
@@ -331,10 +352,16 @@ def judged(
     else:
         tables = {wanted.table: pa.table([*shown.columns, *beside.values()], [*shown.schema.names, *beside])}
     found = asking.ask(wanted.query(ROW), asking.parameters, tables)
-    places = found.column(0).combine_chunks()
-    if len(places.unique()) < len(places):
+    places = found.column(0).to_numpy()
+    if (np.diff(places) < 0).any():
+        found, places = take_rows(found, pa.array(np.argsort(places))), np.sort(places)
+    if not np.diff(places).all():
         raise UsageError(f"update {info.name}: there are several new values for one row: give one for each")
-    return take_rows(rows, places), found.columns[1:]
+    cuts = itertools.starmap(slice, itertools.pairwise(np.searchsorted(places, starts).tolist()))
+    return [
+        (take_rows(rows, pa.array(places[cut] - start)), found[cut].columns[1:])
+        for rows, start, cut in zip(parts, starts[:-1], cuts, strict=True)
+    ]
 
 
 def new_values(
@@ -345,6 +372,14 @@ def new_values(
         name: stored(given, info.schema.field(name), f"table {info.name!r}")
         for name, given in zip(columns, values, strict=True)
     }
+
+
+def with_values(
+    info: TableInfo, rows: pa.RecordBatch, columns: Sequence[str], values: Sequence[pa.ChunkedArray]
+) -> pa.RecordBatch:
+    """`rows` with `new_values`, as they are to be written."""
+    new = dict(zip(rows.schema.names, rows.columns, strict=True)) | new_values(info, columns, values)
+    return row_batch(info, one_batch(pa.table(new)))
 
 
 def last_of(indexes: Sequence[int | None]) -> int | None:

@@ -20,15 +20,15 @@ from marble.database.entries import fits, piece_bytes_max
 from marble.database.sql_changes import (
     Asking,
     Plan,
+    Read,
     attempted,
     changeable,
     judged,
     last_of,
     make,
     name_among,
-    new_values,
-    planned,
-    read_rows,
+    read_parts,
+    with_values,
 )
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
@@ -166,11 +166,11 @@ class _Conflicting:
             steps = [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
         if len(steps) > 1 and isinstance(self._backend, GatheringBackend):
             self._backend.apart()
-        return last_of([attempted(partial(self._write, step)) for step in steps])
+        return last_of([attempted(self._backend, partial(self._write, step)) for step in steps])
 
     def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
         try:
-            return make(self._backend, planned(self._backend, self._info, parts, self._plan), self._asking)
+            return make(self._backend, self._plans(parts), self._asking)
         except ConditionError:
             self._log_was_quiet = False
             raise
@@ -194,29 +194,33 @@ class _Conflicting:
             )
         return take_rows(batch, [*first.values()])
 
-    def _plan(self, rows: pa.RecordBatch) -> Plan | None:
-        """What is to be done with `rows`, which are in one partition; None: nothing."""
-        info, keys = self._info, key_batch(self._info, rows.select(list(self._info.key)))
-        there, index = read_rows(self._backend, info, keys)
-        known = self._living(there)
+    def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
+        """What is to be done with these rows."""
+        reads = read_parts(self._backend, self._info, parts)
+        known = [self._living(read.rows) for read in reads]
+        return [plan for plan in map(self._plan, reads, known, self._changed(reads, known)) if plan.changes]
+
+    def _plan(self, read: Read, known: pa.BooleanArray, changed: pa.RecordBatch | None) -> Plan:
+        """That of one partition."""
+        info, rows = self._info, read.asked
         written, conditions = [], []
         if (new := filter_rows(rows, pc.invert(known))).num_rows:
             written.append(new)
-            conditions.append(TableCondition(ConditionKind.ABSENT, info, keys.filter(pc.invert(known))))
-        changed = self._changed(filter_rows(there, known), filter_rows(rows, known))
+            conditions.append(TableCondition(ConditionKind.ABSENT, info, key_batch(info, new.select(list(info.key)))))
         if changed is not None:
             written.append(changed)
             old = key_batch(info, changed.select(list(info.key)))
-            conditions.append(TableCondition(ConditionKind.UNCHANGED, info, old, index))
+            conditions.append(TableCondition(ConditionKind.UNCHANGED, info, old, read.at))
         changes = [TableChange(EntryKind.WRITE, info, batch) for batch in written]
-        return Plan(changes, conditions, written) if changes else None
+        return Plan(changes, conditions, written)
 
-    def _changed(self, there: pa.RecordBatch, given: pa.RecordBatch) -> pa.RecordBatch | None:
-        """What becomes of the rows that are `there`, for which others were `given`."""
-        if self._conflict.rows is None or there.num_rows == 0:
-            return None
-        found, values = judged(self._info, self._conflict.rows, there, self._asking, given)
-        if found.num_rows == 0:
-            return None
-        new = dict(zip(found.schema.names, found.columns, strict=True)) | new_values(self._info, self._columns, values)
-        return row_batch(self._info, one_batch(pa.table(new)))
+    def _changed(self, reads: Sequence[Read], known: Sequence[pa.BooleanArray]) -> list[pa.RecordBatch | None]:
+        """What becomes of the `known` rows in each partition, for which others were given."""
+        if self._conflict.rows is None:
+            return [None] * len(reads)
+        there = [*map(filter_rows, (read.rows for read in reads), known)]
+        given = [*map(filter_rows, (read.asked for read in reads), known)]
+        return [
+            with_values(self._info, rows, self._columns, values) if rows.num_rows else None
+            for rows, values in judged(self._info, self._conflict.rows, there, self._asking, given)
+        ]

@@ -1,0 +1,65 @@
+"""A change by SQL does to partitions what it does to a plain table, by as many queries, and gives up in time."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pyarrow as pa
+import pytest
+
+import marble
+from marble.database import sql, sql_changes
+from marble.sql.engine import Parameters, query
+from marble.sql.statements import ROW
+
+ROWS = pa.Table.from_pylist(
+    [
+        {"id": n, "n": n, "tags": [n] * (n % 3) or None, "who": {"name": str(n), "for": timedelta(seconds=n)}}
+        for n in range(40)
+    ]
+)
+UPSERT = "insert into t select id + 7, n, tags, who from t on conflict do"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update t set n = n * 10, tags = [id, n]::int[], who = who where id % 3 > 0",
+        "update t set n = -id where id in (3, 4, 100, 101, 102, 103)",
+        "update t set n = length(t::varchar) where id < 30",
+        "delete from t where n % 13 = 0",
+        f"{UPSERT} update set n = t.n * excluded.n, tags = excluded.tags, who = excluded.who where t.id % 9 = 0",
+        f"{UPSERT} nothing",
+    ],
+)
+def test_each_row_gets_its_own_values(text: str) -> None:
+    def outcome(partitions: int | None) -> tuple[object, object, int]:
+        asked = []
+
+        def ask(text: str, parameters: Parameters, tables: Mapping[str, object]) -> pa.Table:
+            asked.append(text)
+            found = query(text, parameters, tables)
+            return found[::-1] if partitions and ROW in text else found  # DuckDB promises no order.
+
+        with marble.open(":memory:") as db:
+            table = db.create_table("t", ROWS.schema, ["id"], partitions=partitions)
+            table.write(ROWS)
+            returned = sql.run(db._partitions, f"{text} returning *", None, ask)
+            assert returned.num_rows
+            return table.scan().to_table().to_pylist(), returned.sort_by("id").to_pylist(), len(asked)
+
+    assert outcome(8) == outcome(None)
+
+
+@pytest.mark.parametrize(("timeout_s", "attempts"), [(5, 3), (None, sql_changes.UPDATE_ATTEMPTS)])
+def test_attempts_end_with_the_time(monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, attempts: int) -> None:
+    def overtaken() -> None:
+        raise marble.ConditionError("it was written", row={"id": 1})
+
+    monkeypatch.setattr(sql_changes, "time", SimpleNamespace(monotonic=itertools.count(0, 2).__next__))
+    with pytest.raises(marble.ConditionError, match=f" {attempts} in all.*it was written") as caught:
+        sql_changes.attempted(SimpleNamespace(timeout_s=timeout_s), overtaken)
+    assert caught.value.row == {"id": 1}
