@@ -976,7 +976,8 @@ class RemoteBackend:
                 return
             except STREAM_ERRORS as failure:
                 self._check_open()
-                error = from_flight_error(failure)
+                silent = isinstance(failure, fl.FlightCancelledError)
+                error = UnavailableError("no more rows have come in time") if silent else from_flight_error(failure)
                 if isinstance(error, UnavailableError) and time.monotonic() - asked < self._options.timeout_s / 2:
                     raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
                 raise error from None

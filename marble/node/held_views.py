@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -16,13 +17,12 @@ from marble.lsm.view import TableView
 UNREAD_MAX_S: Final = 300.0
 """After so long without a new scan the client is taken to be gone: views keep memory and files."""
 
-HOLDS_MAX: Final = 4096
-"""Of a node; a query has one for each group that it reads. Beyond it the one goes that was not read for longest."""
+HOLDS_MAX: Final = 256
+"""Of a group: as many as it serves scans, which keep as much. Beyond it the one goes that was not read for longest."""
 
 
 @dataclass(slots=True)
 class _Hold:
-    group: int
     views: Mapping[str, TableView]
     read_at: float
 
@@ -32,35 +32,42 @@ class HeldViews:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._holds: dict[str, _Hold] = {}
+        self._groups: defaultdict[int, dict[str, _Hold]] = defaultdict(dict)
 
     def __len__(self) -> int:
-        return len(self._holds)
+        with self._lock:
+            return sum(map(len, self._groups.values()))
 
     def hold(self, group: int, views: Iterable[TableView], now: float) -> str:
         """Keep `views`; returns the token that releases them."""
-        token, hold = secrets.token_hex(16), _Hold(group, {view.info.name: view for view in views}, now)
+        token = secrets.token_hex(16)
         with self._lock:
-            if len(self._holds) >= HOLDS_MAX:
-                del self._holds[min(self._holds, key=lambda each: self._holds[each].read_at)]
-            self._holds[token] = hold
+            holds = self._groups[group]
+            if len(holds) >= HOLDS_MAX:
+                del holds[min(holds, key=lambda each: holds[each].read_at)]
+            holds[token] = _Hold({view.info.name: view for view in views}, now)
         return token
 
     def find(self, group: int, table: str, index: int, now: float) -> TableView | None:
         """`table` after entry `index`, if anybody holds that."""
         found = None
         with self._lock:
-            for hold in self._holds.values():
-                if hold.group == group and (view := hold.views.get(table)) is not None and view.index == index:
+            for hold in self._groups[group].values():
+                if (view := hold.views.get(table)) is not None and view.index == index:
                     found, hold.read_at = view, now
         return found
 
-    def release(self, token: str) -> None:
+    def release(self, group: int, token: str) -> None:
         """Idempotent."""
         with self._lock:
-            self._holds.pop(token, None)
+            self._groups[group].pop(token, None)
 
     def expire(self, now: float) -> None:
         """Release what nobody has read for `UNREAD_MAX_S`."""
         with self._lock:
-            self._holds = {token: hold for token, hold in self._holds.items() if now - hold.read_at < UNREAD_MAX_S}
+            for group, holds in [*self._groups.items()]:
+                self._groups[group] = {
+                    token: hold for token, hold in holds.items() if now - hold.read_at < UNREAD_MAX_S
+                }
+                if not self._groups[group]:
+                    del self._groups[group]

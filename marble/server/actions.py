@@ -86,7 +86,7 @@ ACTIONS: Final = {
     '"last_term", "last_index", "entry_time_us"}}}. No body.',
     "health": 'How each component of this node is: {"live", "ready", "healthy", "components": {name: {"healthy", "detail"}}}. No body.',
     "hold_tables": 'Let this node keep tables as they are now, for reads with at_index. Body {"ids": [..]}; answers {"index", "token"}. '
-    f"They are kept for {UNREAD_MAX_S:g} s after the last such read began, and {HOLDS_MAX:,} holds at most.",
+    f"A hold ends {UNREAD_MAX_S:g} s after the last such read began, or when {HOLDS_MAX} others of its group were used since.",
     "index_table": 'Add an index to a table, or drop one. Body {"name", "id", "columns": [..], "dropped"}; answers {"changed"}.',
     "lease": 'Take, renew or release a lease. Body: the payload of a LEASE; answers {"index", "term", "value"}.',
     "members": 'Who takes part. Body empty or {"consistency": "linearizable" or "local"}.',
@@ -356,7 +356,7 @@ class Actions:
         token = json_values.decode_object(body, "release_tables", wire.TICKET_BYTES_MAX, ("token",))["token"]
         if not isinstance(token, str):
             raise UsageError("token is the text that hold_tables has answered")
-        self._node.held_views.release(token)
+        self._node.held_views.release(self._group, token)
         return b"{}"
 
     def _prefer_partitions(self, context: Any, body: bytes | pa.Buffer) -> bytes:

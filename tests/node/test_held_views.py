@@ -21,8 +21,8 @@ def test_a_view_is_found_by_group_name_and_index_until_its_last_release() -> Non
     assert [held.find(*other, 0) for other in [(3, "t", 7), (2, "u", 7), (2, "t", 6), (2, "t", 8)]] == [None] * 4
     for token in tokens:
         assert held.find(2, "t", 7, 0) == view(7)
-        held.release(token)
-        held.release(token)
+        held.release(2, token)
+        held.release(2, token)
     assert held.find(2, "t", 7, 0) is None
 
 

@@ -260,7 +260,7 @@ def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftSer
     both = db.tables()
     with marble.connect(f"grpc://{server.endpoint}", token=TENANT) as tenant, contextlib.ExitStack() as query:
         read = tenant._backend.hold(both, query)
-        assert [[*hold.views] for hold in server.backend.node.held_views._holds.values()] == [["mine"]]
+        assert [[*hold.views] for hold in server.backend.node.held_views._groups[0].values()] == [["mine"]]
         db._backend.hold(both, query)
         with pytest.raises(ForbiddenError):
             read(db.table("theirs").info, ScanRequest())

@@ -214,7 +214,10 @@ def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(
         if node == "silent":
             assert WHOLE[read](db, db.table("t")).num_rows == ROWS
         else:
-            with marble.connect(url_of(cluster), timeout_s=2) as hasty, pytest.raises(UnavailableError):
+            with (
+                marble.connect(url_of(cluster), timeout_s=2) as hasty,
+                pytest.raises(UnavailableError, match="in time"),
+            ):
                 WHOLE[read](hasty, hasty.table("t"))
     finally:
         over.set()
