@@ -18,7 +18,7 @@ UNREAD_MAX_S: Final = 300.0
 """After so long without a new scan the client is taken to be gone: views keep memory and files."""
 
 HOLDS_MAX: Final = 256
-"""Of a group: as many as it serves scans, which keep as much. Beyond it the one goes that was not read for longest."""
+"""Of a group; each keeps as much as a scan of its tables. Beyond it the one goes that was not read for longest."""
 
 
 @dataclass(slots=True)

@@ -221,3 +221,17 @@ def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(
                 WHOLE[read](hasty, hasty.table("t"))
     finally:
         over.set()
+
+
+def test_a_scan_that_is_given_up_blames_no_connection(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its reader may run before the thread that cancels it does again."""
+    over, info = threading.Event(), db.table("t").info
+    break_scans(monkeypatch, 40, lambda: over.wait(2 * WAIT_S))
+    with contextlib.ExitStack() as stack:
+        stack.callback(over.set)
+        for _ in range(40):
+            reader, batches = db._backend._begin_scan(info, ScanRequest())
+            (timer := threading.Timer(0.003, reader.cancel)).start()
+            stack.callback(timer.join)
+            with pytest.raises(UnavailableError, match="no more rows"):
+                list(batches)

@@ -4,7 +4,6 @@
 // Ownership and thread safety: as Arrow's registry of transports has them (arrow/flight/transport.h).
 #pragma once
 
-#include <atomic>
 #include <deque>
 #include <memory>
 #include <mutex>
@@ -52,6 +51,7 @@ class ExchangeStream final : public fl::internal::ClientDataStream {
     return arrow::Status::OK();
   }
   void TryCancel() override {
+    const std::lock_guard lock(cancelling_);
     if (call_->Cancel()) cancelled_ = true;
   }
 
@@ -65,6 +65,7 @@ class ExchangeStream final : public fl::internal::ClientDataStream {
       if (kept_bytes_ <= kKeptMax) kept_.push_back(std::move(message));
     }
     if (garbled_) return arrow::Status::IOError("the other end sent a message that cannot be read");
+    const std::lock_guard cancelling(cancelling_);
     if (cancelled_) return fl::internal::TransportStatus{fl::TransportStatusCode::kCancelled, "the call was cancelled"}.ToStatus();
     return call_->Outcome();
   }
@@ -84,7 +85,8 @@ class ExchangeStream final : public fl::internal::ClientDataStream {
   }
 
   const std::unique_ptr<Exchange> call_;
-  std::atomic<bool> cancelled_ = false;  // by its caller
+  std::mutex cancelling_;   // Who reads is woken before `Cancel` says whether it has ended the call.
+  bool cancelled_ = false;  // by its caller
   std::mutex reading_;
   bool garbled_ = false;
   std::deque<std::shared_ptr<arrow::Buffer>> kept_;  // They came before the end, and nobody has read them.
