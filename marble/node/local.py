@@ -444,7 +444,7 @@ class LocalBackend:
         return _scan(self.view(table, request.consistency, request.at_index), table, request)
 
     def hold(
-        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None
     ) -> Callable[[TableInfo, ScanRequest], Batches]:
         self._check_open()
         views: dict[tuple[bool, int], TableView] = {}

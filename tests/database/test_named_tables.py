@@ -36,9 +36,9 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         asked.append([table.name])
         return scan(self, table, request)
 
-    def held(self: Partitions, tables: Sequence[Any]) -> Any:
+    def held(self: Partitions, tables: Sequence[Any], query: Any) -> Any:
         asked.append([table.name for table in tables])
-        return hold(self, tables)
+        return hold(self, tables, query)
 
     monkeypatch.setattr(Partitions, "scan", scanned)
     monkeypatch.setattr(Partitions, "hold", held)

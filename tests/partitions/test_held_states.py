@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any, cast
 
 import pytest
@@ -33,9 +34,9 @@ def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteBackend]:
     asked: list[RemoteBackend] = []
     hold = RemoteBackend.hold
 
-    def noted(backend: RemoteBackend, tables: Sequence[Any]) -> Any:
+    def noted(backend: RemoteBackend, tables: Sequence[Any], query: ExitStack) -> Any:
         asked.append(backend)
-        return hold(backend, tables)
+        return hold(backend, tables, query)
 
     monkeypatch.setattr(RemoteBackend, "hold", noted)
     return asked
@@ -62,9 +63,9 @@ def test_partitions_are_held_side_by_side(db: marble.Database, monkeypatch: pyte
     together = threading.Barrier(PARTITIONS)
     hold = RemoteBackend.hold
 
-    def met(backend: RemoteBackend, tables: Sequence[Any]) -> Any:
+    def met(backend: RemoteBackend, tables: Sequence[Any], query: ExitStack) -> Any:
         together.wait(30)
-        return hold(backend, tables)
+        return hold(backend, tables, query)
 
     monkeypatch.setattr(RemoteBackend, "hold", met)
     assert db.sql("select count(*) as n from events a join events b using (id)").to_pylist() == [{"n": 100}]
@@ -74,13 +75,13 @@ def test_a_partition_is_asked_again_if_it_could_not_be_held() -> None:
     class Hasty:
         asked = 0
 
-        def hold(self, tables: Sequence[TableInfo]) -> Callable[..., str]:
+        def hold(self, tables: Sequence[TableInfo], query: ExitStack) -> Callable[..., str]:
             self.asked += 1
             if self.asked == 1:
                 raise UnavailableError("nobody leads")
             return lambda table, request: f"state {self.asked}"
 
-    backend, states, table = cast(Any, Hasty()), HeldStates(), TableInfo(1, "events", SCHEMA, ("id",))
+    backend, states, table = cast(Any, Hasty()), HeldStates(ExitStack()), TableInfo(1, "events", SCHEMA, ("id",))
     with pytest.raises(UnavailableError):
         states.scan(backend, table, ScanRequest(), lambda: [table])
     assert [states.scan(backend, table, ScanRequest(), lambda: [table]) for _ in range(3)] == ["state 2"] * 3
