@@ -76,7 +76,6 @@ def test_whole_intervals_are_kept() -> None:
     assert array_of([pd.DateOffset(0), -pd.DateOffset(days=0)], type_).to_pylist() == [(0, 0, 0)] * 2
 
 
-@pytest.mark.skipif(np.finfo(np.longdouble).maxexp <= 1024, reason="longdouble is float64 here")
 @pytest.mark.parametrize("type_", [pa.float32(), pa.float64()], ids=str)
 def test_a_long_float_does_not_become_infinite(type_: pa.DataType) -> None:
     far = np.longdouble("-1e400")
