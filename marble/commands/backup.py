@@ -183,10 +183,11 @@ def taken_out(
     name: str | None = None,
     moment_us: int | None = None,
     progress: Progress | None = None,
+    only: str | None = None,
 ) -> Iterator[str | os.PathLike[str]]:
     """A backup as a directory: `source`, or what is taken out of that repository, below `beside` and for as long as this is entered.
 
-    Of a running cluster it is what its nodes still have of `moment_us`.
+    Of a running cluster it is what its nodes still have of `moment_us`. With `only` no other table than that need be whole.
     """
     told, runs = progress or tell_nobody, _runs(source)
     if not runs and not is_repository(source):
@@ -199,7 +200,7 @@ def taken_out(
         if runs:
             with _opened(source, dropped=moment_us is not None) as cluster:
                 repository.add(cluster, told)
-        repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us)
+        repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us, only=only)
         yield Path(place) / "backup"
 
 

@@ -176,9 +176,18 @@ class Repository:
         return made, taken.new_bytes
 
     def take_out(
-        self, parent: Files, name: str, told: Progress, *, backup: str | None = None, moment_us: int | None = None
+        self,
+        parent: Files,
+        name: str,
+        told: Progress,
+        *,
+        backup: str | None = None,
+        moment_us: int | None = None,
+        only: str | None = None,
     ) -> Verified:
         """Make a directory `name` of a backup: the newest, or that which is called `backup`, or the first after `moment_us`.
+
+        `only`: see `marble.replica.cluster_backup.back_up_cluster`.
 
         Raises
         ------
@@ -207,7 +216,9 @@ class Repository:
             number = later[0]
         before = known[number - 1].given if number and moment_us is not None else ()
         try:
-            return back_up_cluster(_Recorded(self, known[number], before), parent, name, told, moment_us=moment_us)
+            return back_up_cluster(
+                _Recorded(self, known[number], before), parent, name, told, moment_us=moment_us, only=only
+            )
         except (CorruptionError, UnavailableError) as error:  # No other node is there to be asked.
             raise CorruptionError(
                 f"backup {known[number].name} is damaged, and later ones may share that file: back up into a new place ({error})",

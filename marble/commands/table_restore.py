@@ -66,12 +66,12 @@ def restore_table(
     called = new_name or table
     with contextlib.ExitStack() as stack:
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="marble-restore-")))
-        found = stack.enter_context(taken_out(backup, place, name, moment_us))
+        found = stack.enter_context(taken_out(backup, place, name, moment_us, only=table))
         if found == backup:
             if moment_us is None:  # Else it may be the target.
                 stack.enter_context(locked(SystemFiles(found)))
             (place / "then").mkdir()
-            look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us)
+            look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us, only=table)
             found = place / "then"
         source, db = stack.enter_context(marble.open(found)), stack.enter_context(open_place(target))
         old = source.table(table)

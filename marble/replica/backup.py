@@ -35,7 +35,7 @@ from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, copy, finish
 from marble.replica.identity import CLUSTER_FORMAT, EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity, unseal
-from marble.replica.past import check_partitions, go_back
+from marble.replica.past import check_partitions, check_reach, go_back
 from marble.replica.refounding import Refounding, partition_lacking, read_refounding, start_of, with_others
 from marble.replica.renewal import has_commands, renew
 from marble.replica.verify import Verified, verify
@@ -194,10 +194,12 @@ def found_again(
     told: Progress,
     take: Take | None = None,
     moment_us: int | None = None,
+    only: str | None = None,
 ) -> list[tuple[int, int, int]]:
     """Give `new` the groups of `old` that the node `chosen` of `members` is to have, with the files that `take` brings (copies of them).
 
-    `snapshots` are the sound ones of `old`, by group. With `moment_us` nothing later is taken over.
+    `snapshots` are the sound ones of `old`, by group. With `moment_us` nothing later is taken over. With `only`, the name of a
+    table, others may lack partitions.
     Returns each group of the new cluster with the index and the term of its last entry.
     Raises UsageError if something is missing that other nodes have.
     """
@@ -205,21 +207,25 @@ def found_again(
         stack.enter_context(disk_errors())
         log = stack.enter_context(contextlib.closing(Log.open(old, LogOptions(cache_bytes_max=0), writable=False)))
         fresh = stack.enter_context(contextlib.closing(Log.open(new)))
-        if moment_us is not None:
-            go_back(old, log, snapshots, moment_us)
+        beyond = {} if moment_us is None else go_back(old, log, snapshots, moment_us)
         refounding = read_refounding(old, log, snapshots.get(0, []), members.voters)
-        if refounding is not None and identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED:
-            lacking = partition_lacking(refounding, identity["node_id"], log, snapshots)
+        tables = (
+            [] if refounding is None else [each for each in refounding.catalog.tables() if only in (None, each.name)]
+        )
+        check_reach(tables, beyond)
+        if identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED:
+            lacking = partition_lacking(tables, identity["node_id"], log, snapshots)
             if lacking is not None:
                 raise UsageError(
                     f"this is the data of one node, and {lacking} is on others: restore a backup of the running cluster "
                     "(`marble backup grpc://...`)"
                 )
-        if moment_us is not None and refounding is not None:
-            check_partitions(refounding.catalog.tables(), {*log.groups, *snapshots})
+        groups = {*log.groups, *snapshots} - beyond.keys()
+        if moment_us is not None:
+            check_partitions(tables, groups)
         holders = {} if refounding is None else refounding.voters()
         ends = _ends(log, snapshots, (0, *holders))
-        for group in sorted({*log.groups, *snapshots}):
+        for group in sorted(groups):
             infos = snapshots.get(group, [])
             if group < FIRST_GROUP:
                 own = _members_of(group, infos, identity, members, chosen)

@@ -57,7 +57,7 @@ from marble.replica.backup import (
 )
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
-from marble.replica.past import OutOfReachError, check_partitions, end_at, go_back
+from marble.replica.past import OutOfReachError, check_partitions, check_reach, end_at, go_back
 from marble.replica.refounding import read_refounding, start_of
 from marble.replica.survivors import begun_anew
 from marble.replica.verify import Verified
@@ -312,12 +312,14 @@ def back_up_cluster(
     told: Progress,
     lost: Collection[int] = (),
     moment_us: int | None = None,
+    only: str | None = None,
 ) -> Verified:
     """Make a backup of all groups; errors as those of `marble.commands.backup.backup`.
 
-    `lost` are groups of partitions that no node has any more: in the backup they are empty. With `moment_us` nothing later is in it.
+    `lost` are groups of partitions that no node has any more: in the backup they are empty. With `moment_us` nothing later is in it,
+    and with `only` no other table than that need go back so far.
     """
-    return _attempted(cluster, partial(_back_up, parent, name, told, lost, moment_us), cuts=moment_us is None)
+    return _attempted(cluster, partial(_back_up, parent, name, told, lost, moment_us, only), cuts=moment_us is None)
 
 
 def _settled(cluster: Cluster) -> Mapping[str, tuple[int, bool]]:
@@ -346,8 +348,15 @@ def _still(cluster: Cluster, before: Mapping[str, tuple[int, bool]]) -> Mapping[
 
 
 def _back_up(
-    parent: Files, name: str, told: Progress, lost: Collection[int], moment_us: int | None, attempt: _Attempt
+    parent: Files,
+    name: str,
+    told: Progress,
+    lost: Collection[int],
+    moment_us: int | None,
+    only: str | None,
+    attempt: _Attempt,
 ) -> Verified:
+    beyond: dict[int, int] = {}
     with new_directory(parent, name) as target:
         for folder in DIRECTORIES:
             target.make_directory(folder)
@@ -356,7 +365,7 @@ def _back_up(
             def take(share: Share, groups: Sequence[int]) -> bytes:
                 identity = _put_aside(share, groups, target, told)
                 with _opened(target.below(ASIDE)) as theirs:
-                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, attempt)
+                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, attempt, beyond)
                     _put_together(groups_there, target, theirs, log)
                 target.remove_tree(ASIDE)
                 return identity
@@ -365,7 +374,9 @@ def _back_up(
         if lost or moment_us is not None:
             tables, groups = _tables_of(target)
             if moment_us is not None:
-                check_partitions(tables, groups)
+                wanted = [table for table in tables if only in (None, table.name)]
+                check_reach(wanted, beyond)
+                check_partitions(wanted, groups)
             _begin_anew(begun_anew(tables, lost), target)
         make_durable(target)
         found = unseal(identity, "identity file", IDENTITY_FILE)
@@ -499,17 +510,20 @@ def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progr
 
 
 def _beginnings(
-    share: Share, files: Files, log: Log, moment_us: int | None, attempt: _Attempt
+    share: Share, files: Files, log: Log, moment_us: int | None, attempt: _Attempt, beyond: dict[int, int]
 ) -> dict[int, SnapshotInfo | None]:
-    """The groups that `share` has given, each with the snapshot that its log goes on from. Raises UnavailableError if one is not whole."""
+    """The groups that `share` has given, each with the snapshot that its log goes on from. Raises UnavailableError if one is not whole.
+
+    Those that do not go back to `moment_us` are added to `beyond` instead.
+    """
     infos: dict[int, list[SnapshotInfo]] = {}
     for path, group in sorted(snapshot_paths(files)):
         infos.setdefault(group, []).append(FileReader(files, path).verify(group))
     if moment_us is not None:
-        go_back(files, log, infos, moment_us)
+        beyond.update(go_back(files, log, infos, moment_us))
     found = {
         group: start_of(log.groups.get(group), infos.get(group, []))
-        for group in sorted({*log.groups, *infos})
+        for group in sorted({*log.groups, *infos} - beyond.keys())
         if among(group, share.applied)
     }
     for group, after in found.items():

@@ -42,10 +42,10 @@ def looked_into(path: str | os.PathLike[str]) -> Iterator[str]:
             shutil.rmtree(place, ignore_errors=True)
 
 
-def look_into(backup: SystemFiles, place: SystemFiles, moment_us: int | None = None) -> None:
+def look_into(backup: SystemFiles, place: SystemFiles, moment_us: int | None = None, only: str | None = None) -> None:
     """Make `place`, an empty directory, a database with the tables of `backup`. Its bytes are not all checked.
 
-    With `moment_us` nothing later is in it.
+    With `moment_us` nothing later is in it. With `only` no other table than that need be whole.
 
     Raises
     ------
@@ -59,7 +59,9 @@ def look_into(backup: SystemFiles, place: SystemFiles, moment_us: int | None = N
     snapshots: dict[int, list[SnapshotInfo]] = {}
     for path, group in sorted(snapshot_paths(backup)):
         snapshots.setdefault(group, []).append(FileReader(backup, path).verify(group))
-    found_again(backup, place, snapshots, identity, Members((OWN,)), OWN, {}, lambda path: None, _referred, moment_us)
+    found_again(
+        backup, place, snapshots, identity, Members((OWN,)), OWN, {}, lambda path: None, _referred, moment_us, only
+    )
     make_durable(place)
     make_identity(place, EMBEDDED, OWN, (OWN,), None)
 

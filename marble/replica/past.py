@@ -19,6 +19,7 @@ from marble.logstore.replay import GroupState
 from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.snapshot import MACHINE_SCHEMA
+from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
 from marble.replica.recovery import newest
 from marble.runtime.env import Files
@@ -28,33 +29,39 @@ class OutOfReachError(UsageError):
     """The data do not go back to that moment, whoever has them."""
 
 
-def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]], moment_us: int) -> None:
+def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]], moment_us: int) -> dict[int, int]:
     """Let all groups of `log`, which was opened to be read, end with their last entry up to `moment_us`.
 
-    Raises OutOfReachError if neither log nor snapshots go back so far.
+    Returns the partitions of which neither log nor snapshots go back so far, each with how far they do: these are to be left out.
+    Raises OutOfReachError if that is so for another group.
     """
     moment_us = max(moment_us, 0)  # The times of entries have no sign.
     begins_us = 0
+    starts = {group: infos[-1] for group, infos in snapshots.items() if infos and group not in log.groups}
     for group, state in [*log.groups.items()]:
         last, later_us = _last_until(state, log.replay(group, state.first_index, state.last_index + 1), moment_us)
-        infos = snapshots.get(group, ())
         # Others that are older may lie before a gap.
-        oldest = next((info for info in infos if newest([info], state.term_index)), None)
+        oldest = next((info for info in snapshots.get(group, ()) if newest([info], state.term_index)), None)
         if state.purged_index and oldest is not None:
-            _check_reach(files, oldest, moment_us)
+            starts[group] = oldest
         log.groups[group] = _ended(state, last)
         if group == 0 and not last:
             begins_us = later_us
-    for group, infos in snapshots.items():
-        if infos and group not in log.groups:
-            _check_reach(files, infos[-1], moment_us)
+    reaches = {group: _time_of(files, snapshot_path(start)) for group, start in starts.items()}
+    beyond = {group: reach_us for group, reach_us in reaches.items() if reach_us > moment_us}
+    if reach_us := max((beyond[group] for group in beyond if group < FIRST_GROUP), default=0):
+        raise OutOfReachError(f"this backup goes back to {shown(reach_us)} only: take an earlier one")
     if begins_us:
         raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
+    return beyond
 
 
-def _check_reach(files: Files, start: SnapshotInfo, moment_us: int) -> None:
-    if (kept_us := _time_of(files, snapshot_path(start))) > moment_us:
-        raise OutOfReachError(f"this backup goes back to {shown(kept_us)} only: take an earlier one")
+def check_reach(tables: Iterable[TableInfo], beyond: Mapping[int, int]) -> None:
+    """Raise OutOfReachError if a partition of `tables` is among those that `go_back` has returned."""
+    found = [(beyond[group], table.name) for table in tables for group in _partitions_of(table) if group in beyond]
+    if found:
+        reach_us, name = max(found)
+        raise OutOfReachError(f"of table {name!r} this backup goes back to {shown(reach_us)} only: take an earlier one")
 
 
 def end_at(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:
@@ -76,12 +83,15 @@ def latest_snapshot_us(files: Files, groups: Collection[int]) -> int:
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:
     """Raise OutOfReachError if a partition of `tables`, which are those of the moment, is in none of `groups`: it was dropped since."""
     for table in tables:
-        for number in range(0 if table.partitioning is None else table.partitioning.count):
-            if table.group(number) not in groups:
-                raise OutOfReachError(
-                    f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
-                    "some nodes are away: take the backup before it as it is, without --at"
-                )
+        if any(group not in groups for group in _partitions_of(table)):
+            raise OutOfReachError(
+                f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
+                "some nodes are away: take the backup before it as it is, without --at"
+            )
+
+
+def _partitions_of(table: TableInfo) -> Iterable[int]:
+    return map(table.group, range(0 if table.partitioning is None else table.partitioning.count))
 
 
 def _last_until(state: GroupState, batches: Iterable[pa.RecordBatch], moment_us: int) -> tuple[int, int]:

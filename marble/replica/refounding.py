@@ -30,6 +30,7 @@ from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
 from marble.model.machine import FILES, SNAPSHOT_SCHEMA
 from marble.model.partitioning import FIRST_GROUP, Partitioning, partition_of
+from marble.model.schema import TableInfo
 from marble.replica.recovery import newest
 from marble.runtime.env import Files
 from marble.types import EntryKind
@@ -180,13 +181,13 @@ def start_of(state: GroupState | None, infos: Sequence[SnapshotInfo]) -> Snapsho
 
 
 def partition_lacking(
-    tables: Refounding, node: int, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
+    tables: Iterable[TableInfo], node: int, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
 ) -> str | None:
     """What the directory of `node` does not have for itself, if there is anything: a partition of which it is no voter.
 
     Who is one has of a partition what it has of group 0: all that was acknowledged, or all up to some entry.
     """
-    for info in tables.catalog.tables():
+    for info in tables:
         if info.partitioning is None:
             continue
         for number, voters in enumerate(info.partitioning.voters):
