@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
@@ -18,13 +18,15 @@ from marble.aio.patience import Patience
 from marble.aio.window import Window
 from marble.database.window import undecided
 from marble.errors import UsageError
-from marble.model.sessions import CONDITIONS_TOLD_MAX
 
 T = TypeVar("T")
 
 READ_PATIENCE_S: Final = 2.0
 """After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
+
+Room = tuple[Window, int]
+"""Where a write has taken how many bytes."""
 
 GivenUp = Callable[[Future[Any]], object]
 """Hears of a source for which nobody waits any more, perhaps twice."""
@@ -50,34 +52,38 @@ class Answers:
     loop
         Whose they are.
     window
-        Room for writes that this loop has under way.
-    transactions
-        The same for transactions that have no thread.
-    alone
-        So many writes in a row had no other beside them.
+        Room for writes that this loop has under way into tables without partitions.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, patience: Patience) -> None:
         self.loop: Final = loop
         self._patience = patience
         self.window: Final = Window()
-        self.transactions: Final = asyncio.Semaphore(CONDITIONS_TOLD_MAX)
-        self.alone = 0
-        self._done: deque[tuple[asyncio.Future[Any], Future[Any], int | None]] = deque()
+        self._windows: dict[Hashable, Window] = {None: self.window}
+        self._done: deque[tuple[asyncio.Future[Any], Future[Any], Room | None]] = deque()
         self._woken = False
         self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
 
-    async def wait(self, source: Future[T], size: int | None = None, given_up: GivenUp | None = None) -> T:
+    def window_of(self, subject: Hashable) -> Window:
+        """See `marble.aio.calls.Calls.about`."""
+        return self._windows.get(subject) or self._windows.setdefault(subject, Window(self.window))
+
+    def close_windows(self) -> None:
+        """Nobody is to wait for room any more."""
+        for window in self._windows.values():
+            window.end(closed())
+
+    async def wait(self, source: Future[T], room: Room | None = None, given_up: GivenUp | None = None) -> T:
         """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
         waiter = self.loop.create_future() if given_up is None else self._waiter(source, given_up)
-        source.add_done_callback(functools.partial(self._put, waiter, size))
+        source.add_done_callback(functools.partial(self._put, waiter, room))
         return await waiter
 
-    async def index(self, sent: Future[Any], size: int, given_up: GivenUp, *, nested: bool) -> int:
+    async def index(self, sent: Future[Any], room: Room, given_up: GivenUp, *, nested: bool) -> int:
         """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
         waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up), self._patience.write_s)
-        sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, size))
+        sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, room))
         try:
             return await waiter
         finally:
@@ -110,14 +116,14 @@ class Answers:
         self._writes.end()
         self._reads.end()
 
-    def _sent(self, waiter: asyncio.Future[int], size: int, sent: Future[Any]) -> None:
+    def _sent(self, waiter: asyncio.Future[int], room: Room, sent: Future[Any]) -> None:
         """A shared thread has sent a write, or could not."""
         failed = sent.cancelled() or sent.exception() is not None
-        (sent if failed else sent.result()).add_done_callback(functools.partial(self._put, waiter, size))
+        (sent if failed else sent.result()).add_done_callback(functools.partial(self._put, waiter, room))
 
-    def _put(self, waiter: asyncio.Future[Any], size: int | None, source: Future[Any]) -> None:
+    def _put(self, waiter: asyncio.Future[Any], room: Room | None, source: Future[Any]) -> None:
         """`source` has ended. On any thread."""
-        self._done.append((waiter, source, size))
+        self._done.append((waiter, source, room))
         # Looked at only now, and taken back before the answers are taken: none stays behind.
         if not self._woken:
             self._woken = True
@@ -126,9 +132,10 @@ class Answers:
     def _deliver(self) -> None:
         self._woken = False
         while self._done:
-            waiter, source, size = self._done.popleft()
-            if size is not None:
-                self.window.leave(size)
+            waiter, source, room = self._done.popleft()
+            if room is not None:
+                window, nbytes = room
+                window.leave(nbytes)
             error = closed() if source.cancelled() else source.exception()
             if error is not None:
                 self._patience.note(error)

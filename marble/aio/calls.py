@@ -4,21 +4,24 @@ Rule 1: what was cancelled does not take effect after a later change: that waits
 Rule 2: what may read for long has threads of its own, and ends soon when it is cancelled: it holds up no other call. So have
 look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
+Rule 4: a partition that is away takes neither the threads nor the room of calls about tables that lie elsewhere.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import threading
 import time
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
+from concurrent.futures import Future
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
-from marble.aio.answers import Answers, closed
+from marble.aio.answers import Answers, Room, closed
+from marble.aio.crews import Crews
 from marble.aio.finishing import Finishing
 from marble.aio.patience import Patience, call_before
 from marble.database.backend import Backend, Begun
@@ -26,6 +29,7 @@ from marble.database.window import told
 from marble.database.write_gathering import size_of
 from marble.errors import ConditionError, MarbleError, UnavailableError, UsageError
 from marble.model.requests import TableChange, TableCondition
+from marble.model.schema import TableInfo
 from marble.runtime.deadlines import within
 from marble.runtime.pool import Pool
 from marble.runtime.threads import ADVICE, LACKING, is_lacking
@@ -41,7 +45,7 @@ ALONE_AFTER: Final = 4
 """So many writes in a row must have had no other beside them before the next goes the way of one that is alone."""
 
 THREADS: Final = 8
-"""That the blocking calls of a database share. Each waits for one answer; more would hardly bring more under one interpreter's lock."""
+"""That the blocking calls about one subject share. Each waits for one answer; more would hardly bring more under one interpreter's lock."""
 
 LONG_THREADS: Final = 32
 """The same for what may read for long. They wait for DuckDB and for disks, so more of them than cores are of use."""
@@ -60,9 +64,9 @@ class Calls:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             raise UsageError("marble.aio needs a running asyncio loop: call it within a coroutine") from None
-        self._pool = ThreadPoolExecutor(THREADS, "marble-aio")
-        self._long = ThreadPoolExecutor(LONG_THREADS, "marble-aio-long")
-        self._looking = ThreadPoolExecutor(THREADS, "marble-aio-look-up")
+        self._pool = Crews(THREADS, "marble-aio")
+        self._long = Crews(LONG_THREADS, "marble-aio-long")
+        self._looking = Crews(THREADS, "marble-aio-look-up")
         self._pools = self._pool, self._long, self._looking
         self._lock = threading.Lock()
         self.patience: Final = Patience()
@@ -74,7 +78,17 @@ class Calls:
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
-        self._closing: tuple[Pool, Future[None]] | None = None
+        self._closing: list[tuple[Pool, Future[None]]] = []
+        """One at most. Like all here it is changed in place, so that `about` shares it."""
+        self._subject: Hashable = None
+
+    def about(self, subject: Hashable) -> Calls:
+        """The same, for calls that have threads and room of their own; see `subject_of`."""
+        if subject == self._subject:
+            return self
+        calls = copy.copy(self)
+        calls._subject = subject
+        return calls
 
     @property
     def here(self) -> Answers:
@@ -84,7 +98,7 @@ class Calls:
 
     def _answers_to(self, loop: asyncio.AbstractEventLoop) -> Answers:
         with self._lock:
-            self._loops = [each for each in self._loops if not each.loop.is_closed()]
+            self._loops[:] = [each for each in self._loops if not each.loop.is_closed()]
             found = next((each for each in self._loops if each.loop is loop), None)
             if found is None:
                 found = Answers(loop, self.patience)
@@ -98,9 +112,7 @@ class Calls:
         """Have `function` called on a shared thread."""
         return self._submit(self._pool, function, *args, **kwargs)
 
-    def _submit(
-        self, pool: ThreadPoolExecutor, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
-    ) -> Future[T]:
+    def _submit(self, pool: Crews, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         self.check_open()
         submitting, submitted = threading.Lock(), False
 
@@ -112,7 +124,7 @@ class Calls:
 
         try:
             with submitting:
-                future = pool.submit(call)
+                future = pool.submit(self._subject, call)
                 submitted = True
         except RuntimeError as error:
             self.check_open()  # Another thread was faster.
@@ -188,9 +200,9 @@ class Calls:
         await self.settle()
         return await self._end_of(self.submit(queued))
 
-    async def _end_of(self, source: Future[T], size: int | None = None) -> T:
+    async def _end_of(self, source: Future[T], room: Room | None = None) -> T:
         """As `wait`, for a change that a shared thread is to make. Cancelled before its turn, it is not made."""
-        return await self.here.wait(source, size, self._call_off)
+        return await self.here.wait(source, room, self._call_off)
 
     def _call_off(self, source: Future[Any]) -> None:
         if not source.cancel():
@@ -220,7 +232,7 @@ class Calls:
         """The index of what `begin` sends from the loop's thread, when there is room; None if it sends nothing."""
         await self.settle()
         here = self.here
-        async with here.transactions:
+        async with here.window_of(self._subject).transactions:
             self.check_open()
             begun = begin()
             if begun is None:
@@ -234,6 +246,11 @@ class Calls:
             finally:
                 if late is not None and finishing.outcome.done():
                     late.cancel()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether `settle` has nothing to look at."""
+        return not self._abandoned
 
     async def settle(self) -> None:
         """Wait until no change is at work of which nobody waits for the end."""
@@ -286,17 +303,17 @@ class Calls:
         if self._abandoned:
             await self.settle()
         here = self.here
-        window = here.window
-        here.alone = here.alone + 1 if window.is_empty else 0
+        window = here.window_of(self._subject)
+        window.alone = window.alone + 1 if window.is_empty else 0
         await window.enter(size)
-        if write_alone is not None and here.alone > ALONE_AFTER:
+        if write_alone is not None and window.alone > ALONE_AFTER:
             try:
                 await self.settle()
                 alone = self.submit(take_turn, came, write_alone)
             except BaseException:
                 window.leave(size)
                 raise
-            return await self._end_of(alone, size)
+            return await self._end_of(alone, (window, size))
         try:
             self.check_open()
             nested = size > AT_ONCE_BYTES_MAX
@@ -307,17 +324,17 @@ class Calls:
         if sent is None:
             window.leave(size)
             return 0
-        return await here.index(sent, size, self._abandoned.add, nested=nested)
+        return await here.index(sent, (window, size), self._abandoned.add, nested=nested)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
     @property
     def is_closed(self) -> bool:
         """Whether closing has begun."""
-        return self._closing is not None
+        return bool(self._closing)
 
     def check_open(self) -> None:
-        if self._closing is not None:
+        if self._closing:
             raise closed()
 
     def at_end(self, owner: object, function: Callable[[], object] | None) -> None:
@@ -331,16 +348,16 @@ class Calls:
         """End all that is under way, call `last`, and return when no thread is left. Cancelled, it goes on. Idempotent."""
         here = self.here
         with self._lock:
-            if self._closing is None:
+            if not self._closing:
                 lane = Pool("marble-aio-close")
-                self._closing = lane, lane.submit(functools.partial(self._end, last))
+                self._closing.append((lane, lane.submit(functools.partial(self._end, last))))
                 lane.end()
                 for each in self._loops:
                     if each is here:
-                        each.window.end(closed())
+                        each.close_windows()
                     else:
-                        each.tell(functools.partial(each.window.end, closed()))
-            lane, done = self._closing
+                        each.tell(each.close_windows)
+            [(lane, done)] = self._closing
         try:
             await here.wait(done)
         finally:
@@ -371,6 +388,11 @@ class Calls:
                     lane.end()
                 for thread in list(self._lane_threads):
                     thread.join()
+
+
+def subject_of(tables: Iterable[TableInfo]) -> Hashable:
+    """What calls about `tables` wait for: their partitions, or None."""
+    return frozenset(table.home for table in tables if table.partitioning is not None) or None
 
 
 def elsewhere(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:

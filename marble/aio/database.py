@@ -20,6 +20,7 @@ from marble.aio.table import Table
 from marble.aio.transaction import Transaction
 from marble.model.partitioning import Ranges
 from marble.sql.calls import Stop
+from marble.sql.statements import is_query
 
 
 class Database:
@@ -100,8 +101,9 @@ class Database:
     async def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
         """Run one SQL statement over the tables; see `marble.database.Database.sql`. Cancelled while it only reads, it ends at once."""
         stop, statement = Stop(), self._calls.queued(self._plain.sql, query, parameters)
-        await self._calls.settle()
-        return await self._calls.run_long(stop.stop, stop.run, statement)
+        if not self._calls.is_settled and not (isinstance(query, str) and await self._calls.run(is_query, query)):
+            await self._calls.settle()
+        return await self._calls.about("sql").run_long(stop.stop, stop.run, statement)
 
     def transaction(self) -> Transaction:
         """Several changes that take effect at one index, all or none: ``async with db.transaction() as t: t.write("state", rows)``."""
@@ -120,7 +122,8 @@ class Database:
     ) -> Lease:
         """The right to be the only one; see `marble.database.Database.lease`. `on_lost` is called on the loop."""
         keeper = self._plain._keeper(table._plain if isinstance(table, Table) else table, partition)
-        return Lease(keeper, self._calls, name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
+        calls = self._calls.about(None if table is None else "leases of partitions")
+        return Lease(keeper, calls, name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
 
     def changes(
         self,

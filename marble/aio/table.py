@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble import database
-from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere
+from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, subject_of
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
@@ -49,7 +49,7 @@ class Table:
     def __init__(self, backend: Backend, plain: database.Table, calls: Calls) -> None:
         self._backend = backend
         self._plain = plain
-        self._calls = calls
+        self._calls = calls.about(subject_of([plain.whole]))
         self._prompt = backend if isinstance(backend, PromptBackend) else None
         self._asking = backend if isinstance(backend, AskingBackend) else None
 

@@ -9,7 +9,7 @@ from operator import attrgetter
 from types import TracebackType
 
 from marble import database
-from marble.aio.calls import Calls
+from marble.aio.calls import Calls, subject_of
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
@@ -103,8 +103,9 @@ class Transaction(AsyncOnly):
         self._collected._leave()
         changes, conditions = self._collected.take()
         if error is None and (changes or conditions):
+            calls = self._calls.about(subject_of(part.table for parts in (changes, conditions) for part in parts))
             try:
-                self.index = await self._calls.transact(self._backend, changes, conditions)
+                self.index = await calls.transact(self._backend, changes, conditions)
             except ConditionError as failed:
                 self._collected._renumber(failed)
                 raise
