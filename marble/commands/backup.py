@@ -37,6 +37,7 @@ from marble.replica.checkpoint import DIRECTORIES
 from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
 from marble.replica.cluster_clock import SLACK_US
 from marble.replica.identity import IDENTITY_FILE
+from marble.replica.past import PartitionsMissingError
 from marble.replica.survivors import Copy, copy_of, remains_of
 from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
@@ -98,8 +99,10 @@ def backup(
 
 
 @contextlib.contextmanager
-def _opened(source: str | os.PathLike[str], *, dropped: bool = False) -> Iterator[_Cluster | _Stopped]:
-    """`dropped`: with the partitions of tables that were dropped a while ago."""
+def _opened(
+    source: str | os.PathLike[str], *, dropped: bool = False, only: str | None = None
+) -> Iterator[_Cluster | _Stopped]:
+    """`dropped`: with the partitions of tables that were dropped a while ago. `only`: of those that are there, this one is enough."""
     url = os.fspath(source)
     if "://" not in url:
         files = SystemFiles(source)
@@ -109,7 +112,7 @@ def _opened(source: str | os.PathLike[str], *, dropped: bool = False) -> Iterato
     endpoints = parse_url(url)
     with contextlib.closing(RemoteBackend(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
         _check_there(backend, endpoints)
-        yield _Cluster(backend, endpoints, dropped=dropped)
+        yield _Cluster(backend, endpoints, dropped=dropped, only=only)
 
 
 def restore(
@@ -195,12 +198,22 @@ def taken_out(
             raise UsageError(f"{os.fspath(source)} is one backup, no repository of several")
         yield source
         return
+
+    def take_out(place: str, fetched: str | None) -> None:
+        with tempfile.TemporaryDirectory(dir=place) as kept:
+            repository = Repository(kept if runs else source)
+            if runs:
+                with _opened(source, dropped=moment_us is not None, only=fetched) as cluster:
+                    repository.add(cluster, told)
+            repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us, only=only)
+
     with tempfile.TemporaryDirectory(prefix=".marble-backup-", dir=beside) as place:
-        repository = Repository(Path(place) / "kept" if runs else source)
-        if runs:
-            with _opened(source, dropped=moment_us is not None) as cluster:
-                repository.add(cluster, told)
-        repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us, only=only)
+        try:
+            take_out(place, only)
+        except PartitionsMissingError:
+            if not runs or only is None:
+                raise
+            take_out(place, None)  # It may have lain together with a table that is still there.
         yield Path(place) / "backup"
 
 
@@ -311,11 +324,14 @@ class RemoteShare(_Remote):
 class _Cluster:
     """See `marble.replica.cluster_backup.Cluster`."""
 
-    def __init__(self, backend: RemoteBackend, endpoints: Sequence[str], *, dropped: bool = False) -> None:
+    def __init__(
+        self, backend: RemoteBackend, endpoints: Sequence[str], *, dropped: bool = False, only: str | None = None
+    ) -> None:
         self._backend = backend
         self._endpoints = endpoints
         self._nodes: dict[int, str] = {}
         self._dropped = dropped
+        self._only = only
 
     def partitions(self) -> Mapping[int, Place]:
         divided = [table for table in self._backend.tables() if table.partitioning is not None]
@@ -332,7 +348,9 @@ class _Cluster:
             if table.partitioning is not None
             for number, voters in enumerate(table.partitioning.voters)
         }
-        return found | (self._left_of_dropped(found) if self._dropped else {})
+        homes = {table.home for table in divided if self._only in (None, table.name)}
+        wanted = {group: place for group, place in found.items() if partition_of(group)[0] in homes}
+        return wanted | (self._left_of_dropped(found) if self._dropped else {})
 
     def _left_of_dropped(self, present: Collection[int]) -> dict[int, Place]:
         """The partitions that no table has any more, each where its copy goes furthest, if that has all that was acknowledged."""
@@ -358,7 +376,9 @@ class _Cluster:
         }
 
     def splits(self) -> Mapping[str, tuple[int, bool]]:
-        return splits_of(self._backend.tables())
+        tables = self._backend.tables()
+        homes = {table.home for table in tables if table.name == self._only}
+        return splits_of([table for table in tables if self._only is None or table.home in homes])
 
     def now_us(self) -> int | None:
         entries: list[int] = []

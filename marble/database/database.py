@@ -6,6 +6,7 @@ Thread safety: a `Database` may be used from many threads at once.
 from __future__ import annotations
 
 import copy
+import math
 import os
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,6 +37,9 @@ from marble.model.schema import TableInfo, check_index, check_table, check_table
 from marble.model.table_options import TableOptions, check_options, unit_ns
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
+
+FOUND_PATIENCE_S: Final = 2.0
+"""How long `create_table` waits for each partition of a table that exists: it may be just beginning, or away for long."""
 
 TABLES_KEPT_MAX: Final = 1024
 """Of so many a `Table` is kept ready."""
@@ -191,12 +195,12 @@ class Database:
             and (division is None or division.home in (0, existing.home))
         )
         if existing is None or same:
-            return self._create(name, stored, key, options, division, replicated, existing)
+            return self._create(name, stored, key, options, division, replicated, existing, is_found=same)
         if existing.lineage is None or existing.local == replicated:
             raise UsageError(difference(existing, stored, key))
         # Whether it once was so the replicas know.
         try:
-            return self._create(name, stored, key, options, division, replicated)
+            return self._create(name, stored, key, options, division, replicated, is_found=True)
         except UsageError as error:
             raise (UsageError(difference(existing, stored, key)) if "exists already" in str(error) else error) from None
 
@@ -209,6 +213,8 @@ class Database:
         division: Division | None,
         replicated: bool,
         existing: TableInfo | None = None,
+        *,
+        is_found: bool,
     ) -> Table:
         if division is None:
             info = existing or self._backend.create_table(name, stored, key, options, not replicated)
@@ -217,10 +223,10 @@ class Database:
             raise UsageError(f"table {name!r}: there are no tables with partitions here")
         info = existing or self._backend.create_partitioned(name, stored, key, options, division)
         try:
-            self._partitions.ready(info)
+            self._partitions.ready(info, FOUND_PATIENCE_S if is_found else math.inf)
         except UnavailableError as error:
-            if existing is not None and not division.home:
-                raise
+            if is_found:
+                return Table(self._partitions, info)
             raise OutcomeUnknownError(
                 f"table {name!r} is made, and some partitions do not have it yet ({error}): they follow by themselves when they are there; "
                 "open it with table()"

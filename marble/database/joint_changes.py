@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeVar
 
 from marble.database.backend import JointBackend
 from marble.database.indexes import GroupIndexes
 from marble.errors import ConditionError, MarbleError, UnavailableError
-from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
+from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out, order_of
 from marble.model.requests import TableChange, TableCondition
 
 AGAIN_S: Final = 0.01
+
+FRESH_S: Final = 0.25
+"""A group that has decided so long ago is taken to be there."""
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -30,12 +36,14 @@ class GroupPart:
 
 def change_all(
     parts: Mapping[int, GroupPart],
+    decided_at: dict[int, float],
     each: Callable[[Callable[[tuple[int, JointStep]], Answer], Steps], Sequence[Answer]],
     deadline: float,
     pause: Callable[[float], object],
 ) -> int:
     """Have all groups make their `parts`, or none. Returns the highest index at which one did.
 
+    `decided_at` keeps from call to call when each group last decided (``time.monotonic()``).
     `each` gives what a function gives for each of some steps, taken at the same time. `pause` waits for so many seconds.
 
     Raises
@@ -49,23 +57,29 @@ def change_all(
     """
     made: dict[int, int] = {}
 
+    def patiently(call: Callable[[], T]) -> T:
+        while True:
+            try:
+                return call()
+            except UnavailableError:
+                # Nothing was done: its clock may be behind, say. A pause ends early when the database is closed.
+                if time.monotonic() + AGAIN_S > deadline or pause(AGAIN_S):
+                    raise
+
     def take(order: tuple[int, JointStep]) -> Answer:
         group, step = order
         part = parts[group]
         judges = step.kind in (StepKind.HOLD, StepKind.DECIDE)
         changes = part.changes if judges or step.kind is StepKind.MAKE else ()
-        while True:
-            try:
-                index, answer = part.backend.change_jointly(step, changes, part.conditions if judges else ())
-                break
-            except ConditionError as error:
-                return _renumbered(error, part.numbers)
-            except MarbleError as error:
-                # Nothing was done: its clock may be behind, say.
-                if not isinstance(error, UnavailableError) or time.monotonic() + AGAIN_S > deadline:
-                    return error
-                if pause(AGAIN_S):  # The database is closed.
-                    return error
+        conditions = part.conditions if judges else ()
+        try:
+            index, answer = patiently(lambda: part.backend.change_jointly(step, changes, conditions))
+        except ConditionError as error:
+            return _renumbered(error, part.numbers)
+        except MarbleError as error:
+            return error
+        if step.kind is StepKind.DECIDE:
+            decided_at[group] = time.monotonic()
         if step.kind is not StepKind.HOLD:
             made[group] = index
         return answer
@@ -78,6 +92,10 @@ def change_all(
                 raise
             return []  # The database is closed, or lacks threads. The transaction is decided all the same, and all will hear of it.
 
+    # What is held for a group that is away stays held until that is back. A read shows that it has a majority.
+    decides = max(parts, key=order_of)
+    if time.monotonic() - decided_at.get(decides, -math.inf) > FRESH_S:
+        patiently(parts[decides].backend.tables)
     while True:
         steps = carried_out(secrets.randbits(63) + 1, parts)
         try:

@@ -10,6 +10,7 @@ Thread-safe. Threads ("marble-partition", until `Partitions.close`) ask several 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -23,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
 from marble.database.backend import (
     AnnouncedBackend,
@@ -50,6 +51,7 @@ from marble.database.joint_changes import GroupPart, change_all
 from marble.database.key_routing import FIRST, KeyRouting, divided, index_of, own_index
 from marble.database.merging import merged
 from marble.database.outcomes import PartialOutcomes
+from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
@@ -67,7 +69,7 @@ from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCo
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 from marble.model.table_options import TableOptions
-from marble.runtime.deadlines import carried, in_time, until
+from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
 from marble.runtime.settling import is_telling
 from marble.runtime.threads import Event, wait_for_all
@@ -160,6 +162,7 @@ class Partitions:
         self._has_ended = False
         """Whether `close` has sent what waited, so that no partition is needed any more."""
         self._codecs: dict[int, KeyCodec] = {}
+        self._decided_at: dict[int, float] = {}
         self._routing = KeyRouting(catalog.find, self._closed, self._write_s)
 
     # -- which partition -----------------------------------------------------------------------------------------------
@@ -216,10 +219,15 @@ class Partitions:
         if known is None or known.origin != table.origin:
             raise table_dropped(table.name)
 
-    def ready(self, table: TableInfo) -> None:
-        """Wait until all partitions of a new table are there. Raises as `part`, if one does not come about in the time of a call."""
+    def ready(self, table: TableInfo, patience_s: float = math.inf) -> None:
+        """Wait until all partitions of a new table are there. Raises as `part`, if one takes longer than a call or `patience_s`."""
+
+        def seek(number: int) -> None:
+            with within(patience_s):
+                self.part(table, number)
+
         # Each has that time: hundreds begin a few at a time.
-        self._each(partial(self.part, table), range(_division(table).count))
+        self._each(seek, range(_division(table).count))
 
     @in_time
     def places(self, table: TableInfo) -> list[PartitionPlace]:
@@ -539,7 +547,7 @@ class Partitions:
             parts = {CATALOG_GROUP: _part_of(self._catalog), **parts}
         answer: Future[int] = Future()
         try:
-            answer.set_result(change_all(parts, self._each, until(self._write_s), self._closed.wait))
+            answer.set_result(change_all(parts, self._decided_at, self._each, until(self._write_s), self._closed.wait))
         except MarbleError as error:
             answer.set_exception(error)
         return answer
@@ -618,9 +626,9 @@ class Partitions:
 
     def _reached(self, change: TableChange) -> Sequence[int]:
         """The partitions in which a range of keys is deleted, if hashes divide them."""
-        return (
-            self._within(change.table, change.lower, change.upper) if change.partition is None else [change.partition]
-        )
+        if change.partition is not None:
+            return [change.partition]
+        return pruned_by_hash(change.table, self._codec(change.table), change.lower, change.upper)
 
     def _delete_range(self, change: TableChange) -> Future[int]:
         if _division(change.table).ranges is not None:
@@ -752,7 +760,7 @@ class Partitions:
         request = replace(request, dictionaries=())
         if _division(table).ranges is not None:
             return self._routing.retried(table, lambda: self._scan_ranges(table, request, ask))
-        numbers = self._within(table, request.lower, request.upper)
+        numbers = pruned_by_hash(table, self._codec(table), request.lower, request.upper, request.filter)
         if len(numbers) == 1:
             [only] = self._begin_scans(table, [(numbers[0], request)], ask)
             only.index = _index_of_scans(table, numbers, [only])
@@ -783,7 +791,7 @@ class Partitions:
         assert ranges is not None
         asked = [
             (part.partition, replace(request, lower=part.lower or FIRST, upper=part.upper))
-            for part in ranges.within(request.lower, request.upper)
+            for part in pruned_by_range(table, ranges.within(request.lower, request.upper), request.filter)
         ] or [(ranges.owners[0], replace(request, lower=FIRST, upper=FIRST))]
         if request.reverse:
             asked.reverse()
@@ -843,23 +851,6 @@ class Partitions:
             present = self._catalog.find(table.name)
             if present is not None and present.origin == table.origin:
                 self.ready(present)
-
-    def _within(self, table: TableInfo, lower: bytes | None, upper: bytes | None) -> Sequence[int]:
-        """The partitions that may have keys in this range: one, if it says all that the table is divided by."""
-        by = _division(table)
-        if lower is not None and upper is not None and upper <= (prefix_end(lower) or b"\xff" * len(lower) + b"\xff"):
-            # All keys in it begin with `lower`, which may be a beginning of the key, whole columns of it.
-            for count in range(len(table.key), 0, -1):
-                columns = table.key[:count]
-                if not set(by.by) <= set(columns):
-                    break
-                codec = KeyCodec(pa.schema([table.schema.field(name) for name in columns]))
-                try:
-                    keys = codec.decode([lower])
-                except UsageError:
-                    continue
-                return [number for number in self.numbers(table, [keys]) if number is not None] or range(by.count)
-        return range(by.count)
 
     @in_time
     def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:

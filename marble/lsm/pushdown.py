@@ -19,6 +19,7 @@ from marble._core.expression import columns_in, conjuncts, key_bounds
 from marble._core.key_codec import prefix_end
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, encode_start, prefix_range
+from marble.model.constants import exactly
 from marble.model.schema import TableInfo
 
 MayMatch = Callable[[pa.RecordBatch], pa.BooleanArray]
@@ -81,7 +82,7 @@ def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], s
     ranges = [_key_range(info, demands)]
     for column, op, values in said:
         if column == first.name and op == "in" and len(values) <= CHOICES_MAX:
-            exact = _exact(values, first.type)
+            exact = exactly(values, first.type)
             if exact is not None:
                 ranges = [_key_range(info, [*demands, _Comparison(column, "==", value)]) for value in exact]
     return ranges or [NOTHING], {demand.column for demand in demands}
@@ -120,12 +121,12 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
     if pa.types.is_decimal(type_) and type_.scale < 0:
         return None  # Arrow does not compare these.
     if op == "in":
-        exact = _exact(value, type_) if len(value) and _has_order(type_) else None
+        exact = exactly(value, type_) if len(value) and _has_order(type_) else None
         if exact is None:
             return None
         ends = pc.min_max(exact)
         return _Comparison(column, op, (ends["min"], ends["max"]))
-    exact_value = _exact(value, type_)
+    exact_value = exactly(value, type_)
     if exact_value is None or (op == "starts_with" and type_ not in _BYTES):
         return None
     return _Comparison(column, op, exact_value)
@@ -133,25 +134,6 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
 
 def _has_order(type_: pa.DataType) -> bool:
     return bool(pa.types.is_integer(type_) or type_ in _BYTES)
-
-
-def _exact(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Array | None:
-    """`value` as one of the column's type, if it is one; the same of all values of an array."""
-    # Arrow would compare the column as floats, and so find numbers equal that are not.
-    if pa.types.is_floating(value.type) and not pa.types.is_floating(type_):
-        return None
-    try:
-        cast = _as(value, type_)
-        valid = cast.is_valid if isinstance(cast, pa.Scalar) else not cast.null_count
-        same = valid and _as(cast, value.type).equals(value)
-    except pa.ArrowException:
-        return None
-    return cast if same else None
-
-
-def _as(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.Array:
-    """A cast takes as long as a look-up, also to the same type."""
-    return value if value.type == type_ else value.cast(type_)
 
 
 def _key_range(info: TableInfo, demands: list[_Comparison]) -> KeyRange:

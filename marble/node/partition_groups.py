@@ -99,6 +99,11 @@ ASKED: Final = frozenset({EntryKind.SPLIT_RANGE, EntryKind.PARTITION_LOADS, Entr
 DIRECTORIES: Final = ("snapshots", "tables")
 
 
+def _turn_of(group: int) -> tuple[int, int]:
+    """Orders groups as they begin. Tables take turns: hundreds of partitions of one may wait for a node that is away."""
+    return partition_of(group)[1] // BEGIN_MAX, group
+
+
 def ended() -> UnavailableError:
     """What callers of a group are told that has ended here. Who asks again hears more."""
     return UnavailableError("the partition has moved away, or its table was dropped: ask again")
@@ -334,7 +339,7 @@ class PartitionGroups:
             self._settled = True
         self._due = [
             group
-            for group, place in sorted(self._places.items(), reverse=True)
+            for group, place in sorted(self._places.items(), key=lambda each: _turn_of(each[0]), reverse=True)
             if group not in self._running
             # Whoever was a member may still count as one.
             and (own in place.voters or group in self._found or (own in place.founders and group not in self._left))

@@ -29,6 +29,10 @@ class OutOfReachError(UsageError):
     """The data do not go back to that moment, whoever has them."""
 
 
+class PartitionsMissingError(OutOfReachError):
+    """A table of that moment has partitions that are not among the data."""
+
+
 def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]], moment_us: int) -> dict[int, int]:
     """Let all groups of `log`, which was opened to be read, end with their last entry up to `moment_us`.
 
@@ -81,10 +85,10 @@ def latest_snapshot_us(files: Files, groups: Collection[int]) -> int:
 
 
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:
-    """Raise OutOfReachError if a partition of `tables`, which are those of the moment, is in none of `groups`: it was dropped since."""
+    """Raise PartitionsMissingError if a partition of `tables`, those of the moment, is in none of `groups`: it was dropped since."""
     for table in tables:
         if any(group not in groups for group in _partitions_of(table)):
-            raise OutOfReachError(
+            raise PartitionsMissingError(
                 f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
                 "some nodes are away: take the backup before it as it is, without --at"
             )

@@ -1,0 +1,97 @@
+"""Which partitions a range of keys and a filter can find rows in. The others are not asked, and may be away.
+
+Invariant: a partition that is left out has no such row. In doubt it is asked.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from marble._core.expression import conjuncts
+from marble._core.key_codec import KeyCodec, prefix_end
+from marble.errors import UsageError
+from marble.model.constants import exactly
+from marble.model.key_ranges import Part
+from marble.model.schema import TableInfo
+
+COMBINATIONS_MAX: Final = 10_000
+"""Of values of the columns that divide a table: more of them are in nearly every partition."""
+
+_TEXT_END: Final = b"\0\0"
+"""See ``key_codec.hpp``."""
+
+
+def pruned_by_hash(
+    table: TableInfo, codec: KeyCodec, lower: bytes | None, upper: bytes | None, condition: pc.Expression | None = None
+) -> Sequence[int]:
+    """The numbers of these partitions, one at least. `codec`: of the columns that divide `table`."""
+    assert table.partitioning is not None
+    by, count = table.partitioning.by, table.partitioning.count
+    allowed = _common_start(table, by, lower or b"", upper)
+    for name, op, values in _demands(table, by, condition):
+        if op in ("==", "in") and (name not in allowed or len(values) < len(allowed[name])):
+            allowed[name] = values
+    sizes = [len(allowed.get(name, ())) for name in by]
+    if not 0 < math.prod(sizes) <= COMBINATIONS_MAX:
+        return range(count)
+    columns = [allowed[name] for name in by]
+    if len(by) > 1:
+        columns = [column.take(places.ravel()) for column, places in zip(columns, np.indices(sizes), strict=True)]
+    _, ends = codec.encode(pa.RecordBatch.from_arrays(columns, schema=codec.schema)).divide(count)
+    return [number for number, (start, end) in enumerate(itertools.pairwise([0, *ends])) if start < end]
+
+
+def pruned_by_range(table: TableInfo, parts: Sequence[Part], condition: pc.Expression | None) -> Sequence[Part]:
+    """Those of `parts` that have keys whose first column is as `condition` demands."""
+    for name, op, values in _demands(table, table.key[:1], condition):
+        batch = pa.record_batch({name: values})
+        starts = sorted(KeyCodec(batch.schema).encode(batch).to_pylist())
+        parts = [part for part in parts if _may_have(part, op, starts)]
+    return parts
+
+
+def _may_have(part: Part, op: str, starts: Sequence[bytes]) -> bool:
+    """Whether a key of `part` can stand in `op` to one of these values, which are encoded and ascend."""
+    first = 0 if op in (">", ">=") else bisect_left(starts, True, key=lambda each: each >= part.lower[: len(each)])
+    return first < len(starts) and (op in ("<", "<=") or part.upper is None or starts[first] < part.upper)
+
+
+def _demands(
+    table: TableInfo, names: Sequence[str], condition: pc.Expression | None
+) -> Iterator[tuple[str, str, pa.Array]]:
+    """Comparisons of these key columns that all rows pass, with values that keys can have."""
+    for name, op, given in () if condition is None else conjuncts(condition):
+        if name not in names or op == "starts_with":
+            continue
+        values = exactly(given if op == "in" else pa.repeat(given, 1), table.schema.field(name).type)
+        if values is not None and not (pa.types.is_floating(values.type) and pc.is_nan(values).true_count):
+            yield name, op, values
+
+
+def _common_start(table: TableInfo, names: Sequence[str], lower: bytes, upper: bytes | None) -> dict[str, pa.Array]:
+    """Those of the columns `names` that have one value in all keys of a range."""
+    found: dict[str, pa.Array] = {}
+    start = 0
+    for field in table.key_schema if lower else ():
+        codec = KeyCodec(pa.schema([field]))
+        end = start + (len(lower[start:].partition(_TEXT_END)[0] + _TEXT_END) if codec.width is None else codec.width)
+        behind = prefix_end(lower[:end])
+        if end > len(lower) or (behind is not None and (upper is None or upper > behind)):
+            break
+        if field.name in names:
+            try:
+                found[field.name] = codec.decode([lower[start:end]]).column(0)
+            except UsageError:  # A bound need not be a key.
+                break
+            if len(found) == len(names):
+                break
+        start = end
+    return found
