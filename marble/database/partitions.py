@@ -81,6 +81,9 @@ READY_TIMEOUT_S: Final = 60.0
 READY_WAIT_S: Final = 0.02
 """Between two looks whether it is."""
 
+CONFIRM_S: Final = 2.0
+"""How long who only asks how a partition is waits for its leader, where a replica that is still empty has answered."""
+
 WRITE_TIMEOUT_S: Final = 30.0
 """How long a write may wait until there is room for it."""
 
@@ -184,7 +187,7 @@ class Partitions:
                 why = UnavailableError(f"table {table.name!r}: partition {number} is not there yet: retry")
                 try:
                     backend = backend or self._open(table, number)
-                    info = _known_there(backend, table)
+                    info = _known_there(backend, table, CONFIRM_S if ready_s == 0 else math.inf)
                     if info is not None:
                         # Of several who seek it, all go on with the first: one stream keeps the order of writes.
                         known = parts = self._parts.setdefault((table.home, number), {})
@@ -1044,7 +1047,7 @@ def _begun(send: Callable[[], Future[int]]) -> Future[int]:
 
 
 def _place(table: TableInfo, number: int, said: tuple[Part, Mapping[str, Any]] | None) -> PartitionPlace:
-    if said is None:
+    if said is None or not said[1]["members"]:
         return PartitionPlace(number, _division(table).voters[number], None, None)
     _, status = said
     return PartitionPlace(number, tuple(status["members"]), status["leader_id"] or None, status["leader_endpoint"])
@@ -1057,14 +1060,14 @@ def bytes_there(part: Part, status: Mapping[str, Any]) -> int:
     return int(sizes.get(str(part.info.id), 0)) if len(sizes) > 1 else sum(map(int, sizes.values()))
 
 
-def _known_there(backend: Backend, table: TableInfo) -> TableInfo | None:
-    """`table` as it is known to a partition; None if that does not know it yet."""
-    for find in (backend.known, backend.find) if isinstance(backend, ReplicatedBackend) else (backend.find,):
-        present = find(table.name)
-        info = None if present is None else as_there(table, present)
-        if info is not None:
-            return info
-    return None
+def _known_there(backend: Backend, table: TableInfo, confirm_s: float) -> TableInfo | None:
+    """`table` as it is known to a partition; None if that does not know it yet. `confirm_s`: how long its leader is waited for."""
+    present = backend.known(table.name) if isinstance(backend, ReplicatedBackend) else None
+    if present is not None and (info := as_there(table, present)) is not None:
+        return info
+    with within(confirm_s):
+        present = backend.find(table.name)
+    return None if present is None else as_there(table, present)
 
 
 def _part_of(backend: Backend) -> GroupPart:

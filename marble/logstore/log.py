@@ -14,7 +14,7 @@ Rule 5: a segment is purged only when a start that finds nothing but the later o
 
 Threads: one may append and read while another one syncs, and a third one purge. `_lock` guards what is in memory and is
 never held over I/O; `_sync_lock` is held over a sync and guards the end of the log, `_purge_lock` is held over a purge
-and guards its beginning. Order: one of the latter two, then `_lock`.
+and guards its beginning. Order: `_purge_lock`, `_sync_lock`, `_lock`.
 """
 
 from __future__ import annotations
@@ -32,12 +32,13 @@ from marble.logstore.appended_frames import AppendedFrame, AppendedFrames
 from marble.logstore.cache import FrameCache
 from marble.logstore.extents import EntryLocation, Extents, OnDisk, Pending, term_runs
 from marble.logstore.frame_appender import FrameAppender
-from marble.logstore.frame_plan import Work, gather, plan_frames
+from marble.logstore.frame_plan import Plan, Work, gather, plan_frames
 from marble.logstore.options import LogOptions
 from marble.logstore.preallocation import SegmentPreallocator
 from marble.logstore.reader import EntryReader
 from marble.logstore.repair import prepare_directory
 from marble.logstore.replay import GroupState, Replay, check_hard_state
+from marble.logstore.rewriting import Rewrite, places_of, read_for_rewrite
 from marble.logstore.scan import RecoveryReport, Scan
 from marble.logstore.segment import WINDOW_BYTES, LogCheckpoint
 from marble.logstore.segment_writer import SegmentWriter
@@ -67,6 +68,7 @@ class Log:
         self._purge_lock = threading.Lock()
         self._states: dict[int, HardState] = {}
         self._starts: set[int] = set()
+        self._rewrites: set[int] = set()
         self._queue: list[tuple[Extents, Pending, int]] = []
         self._cache = FrameCache(options.cache_bytes_max)
         self._failure: str | None = None
@@ -487,10 +489,7 @@ class Log:
         if not self._writer.is_open:
             self._continue()
         plans = plan_frames(work.states, work.starts, work.items, self._options.frame_bytes_max)
-        tail, estimate = self._writer.tail, sum(plan.nbytes for plan in plans)
-        begun = tail.end > max(tail.opening, frame.METADATA_BYTES_MAX)
-        if begun and tail.end + estimate > self._options.segment_bytes_max:
-            self._roll()
+        self._roll_before(plans)
         written, tail = self._writer.write(plans)
         with self._lock:
             self._writer.tail = tail
@@ -503,6 +502,12 @@ class Log:
                 self._cache.remember(tail.segment, offset, batch, length)
             work.note_durable(self._extents, tail.segment)
         self._writer.mark()
+
+    def _roll_before(self, plans: list[Plan]) -> None:
+        tail, estimate = self._writer.tail, sum(plan.nbytes for plan in plans)
+        begun = tail.end > max(tail.opening, frame.METADATA_BYTES_MAX)
+        if begun and tail.end + estimate > self._options.segment_bytes_max:
+            self._roll()
 
     def _groups_on_disk(self) -> dict[int, OnDisk]:
         with self._lock:
@@ -545,6 +550,49 @@ class Log:
             found = {group: each for group, each in self._extents.items() if 0 < each.on_disk.oldest_segment <= segment}
             return {group: found[group].last_in(segment) for group in sorted(found)}
 
+    @property
+    def frame_bytes_max(self) -> int:
+        """What `rewrite` takes of a group."""
+        return self._options.frame_bytes_max
+
+    def rewrite(self, group: int) -> None:
+        """Have the next `purge` copy the entries of `group` to the end, unless they change: see `marble.logstore.rewriting`."""
+        with self._lock:
+            self._rewrites.add(group)
+
+    def _read_rewrites(self) -> list[Rewrite]:
+        """Of those that are wanted, about a frame's worth: syncs will wait for them."""
+        found: list[Rewrite] = []
+        bytes_left = self.frame_bytes_max
+        while self._rewrites and bytes_left > 0:
+            with self._lock:
+                self._appended.settle()
+                group = self._rewrites.pop()
+                extents = self._extents.get(group) or Extents()
+                places = places_of(extents)
+            reader = EntryReader(self._files, group, WINDOW_BYTES)
+            if places and (read := read_for_rewrite(reader, group, extents, places, self.frame_bytes_max)):
+                found.append(read)
+                bytes_left -= read.plan.nbytes
+        return found
+
+    def _write_rewrites(self, rewrites: list[Rewrite]) -> None:
+        with self._sync_lock, self._shared():
+            with self._lock:
+                self._check_writable()
+                self._appended.settle()
+                rewrites = [] if self._appended.late else [each for each in rewrites if each.is_current]
+            plans = [each.plan for each in rewrites]
+            if plans and self.has_space(sum(plan.nbytes for plan in plans)):
+                with self._failing("written"):
+                    self._roll_before(plans)
+                    written, tail = self._writer.write(plans)
+                    with self._lock:
+                        self._writer.tail = tail
+                        for each, (_, offset, _, length) in zip(rewrites, written, strict=True):
+                            each.note_durable(tail.segment, offset, length)
+                    self._writer.mark()
+
     def purge(self) -> int:
         """Delete the first segments, up to one that holds something that is still needed, and return how many bytes
         of the log went.
@@ -556,36 +604,57 @@ class Log:
         ------
         UsageError
             The log is closed or was not opened writable.
+        CorruptionError
+            Entries that are to be rewritten are damaged.
         InvariantError
             The disk failed, now or earlier. Whatever is left of the log is whole.
         """
-        freed = 0
         with self._purge_lock:
             with self._lock:
                 self._check_writable()
                 if not self._writer.is_open:
                     return 0
-                end = self._writer.tail.segment
-                for extents in self._extents.values():
-                    end = min(end, extents.on_disk.oldest_segment or end)
-            try:
-                for segment in range(self._first_segment, end):
-                    self.room.retire(segment, self._sealed[segment])
-                    with self._lock:
-                        self._cache.forget(segment)
-                        self._first_segment = segment + 1
-                        nbytes = self._sealed.pop(segment)
-                        self._sealed_bytes -= nbytes
-                    freed += nbytes
-                self.room.tidy()
-            except BaseException as error:
-                self._failure = f"{type(error).__name__}: {error}"
-                if not isinstance(error, Exception):
-                    raise
-                raise InvariantError(f"the log could not be purged ({self._failure}): this node must stop") from error
+            freed = self._delete_unneeded()
+            # Only now: the disk may have been full.
+            if self._rewrites:
+                try:
+                    rewrites = self._read_rewrites()
+                except OSError as error:
+                    raise InvariantError(f"the log could not be read ({error}): mend the disk") from error
+                self._write_rewrites(rewrites)
+                freed += self._delete_unneeded()
         if self.room.resting:
             self.roll(self._rest_segment_bytes)
         return freed
+
+    def _delete_unneeded(self) -> int:
+        freed = 0
+        with self._lock:
+            end = self._writer.tail.segment
+            for extents in self._extents.values():
+                end = min(end, extents.on_disk.oldest_segment or end)
+        with self._failing("purged"):
+            for segment in range(self._first_segment, end):
+                self.room.retire(segment, self._sealed[segment])
+                with self._lock:
+                    self._cache.forget(segment)
+                    self._first_segment = segment + 1
+                    nbytes = self._sealed.pop(segment)
+                    self._sealed_bytes -= nbytes
+                freed += nbytes
+            self.room.tidy()
+        return freed
+
+    @contextlib.contextmanager
+    def _failing(self, what: str) -> Iterator[None]:
+        """Whatever breaks in here ends the log."""
+        try:
+            yield
+        except BaseException as error:
+            self._failure = f"{type(error).__name__}: {error}"
+            if not isinstance(error, Exception):
+                raise
+            raise InvariantError(f"the log could not be {what} ({self._failure}): this node must stop") from error
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -624,7 +693,9 @@ class Log:
                 except (CorruptionError, OSError) as error:
                     with self._lock:
                         # Whoever reads what another thread purges, and perhaps writes over, asks for what is not there.
-                        self._find(group, index, end)
+                        now = self._find(group, index, end)
+                    if not isinstance(now, EntryLocation) or now.segment != found.segment:
+                        continue  # It was rewritten.
                     if isinstance(error, CorruptionError):
                         raise
                     raise InvariantError(f"the log could not be read ({error}): mend the disk") from error

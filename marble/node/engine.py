@@ -476,6 +476,8 @@ class Engine:
                 self._groups.tick(int(now * 1_000_000), self._look_at_space())
                 self._time_sync()
                 self._purge |= self._log.rests(now)
+                # A group that has ended lets go of the log without a driver.
+                self._purge |= self._groups.log_is_long and self._ticks % self._options.election_ticks == 0
                 self._tell_log |= self._lent
                 self._ticks += 1
                 # Whether a node answers where it is looked for may have changed without any entry.

@@ -33,6 +33,7 @@ from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
+from marble.model.schema import TableInfo
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, copy, finish
 from marble.replica.identity import CLUSTER_FORMAT, EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity, unseal
 from marble.replica.past import check_partitions, check_reach, go_back
@@ -209,17 +210,9 @@ def found_again(
         fresh = stack.enter_context(contextlib.closing(Log.open(new)))
         beyond = {} if moment_us is None else go_back(old, log, snapshots, moment_us)
         refounding = read_refounding(old, log, snapshots.get(0, []), members.voters)
-        tables = (
-            [] if refounding is None else [each for each in refounding.catalog.tables() if only in (None, each.name)]
-        )
+        tables = [each for each in (refounding.catalog.tables() if refounding else ()) if only in (None, each.name)]
         check_reach(tables, beyond)
-        if identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED:
-            lacking = partition_lacking(tables, identity["node_id"], log, snapshots)
-            if lacking is not None:
-                raise UsageError(
-                    f"this is the data of one node, and {lacking} is on others: restore a backup of the running cluster "
-                    "(`marble backup grpc://...`)"
-                )
+        _check_held(tables, identity, log, snapshots)
         groups = {*log.groups, *snapshots} - beyond.keys()
         if moment_us is not None:
             check_partitions(tables, groups)
@@ -263,6 +256,19 @@ def found_again(
             if state is not None:
                 restore_log(group, state, after, log, fresh, changed)
     return ends
+
+
+def _check_held(
+    tables: Iterable[TableInfo], identity: Mapping[str, Any], log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
+) -> None:
+    """Raise UsageError if these are the data of one node, and it lacks a partition of `tables`."""
+    if identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED:
+        lacking = partition_lacking(tables, identity["node_id"], log, snapshots)
+        if lacking is not None:
+            raise UsageError(
+                f"this is the data of one node, and {lacking} is on others: restore a backup of the running cluster "
+                "(`marble backup grpc://...`)"
+            )
 
 
 def _ends(

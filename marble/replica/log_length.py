@@ -6,6 +6,7 @@ behind its oldest entry.
 Rule 1: the log may have as many bytes as the tables, since who lags further behind is sooner sent these; but always `LOG_BYTES_MIN`, and
 `GROUP_BYTES_MIN` for each group.
 Rule 2: while it has more, the groups that need its first segments let go of what they have there, and of nothing behind it.
+Rule 3: what a group without a majority cannot let go of is rewritten at the end; not before others have written as much behind it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
+from marble.logstore.rewriting import frame_bytes
 from marble.replica.driver import Driver
 
 LOG_BYTES_MIN: Final = 64 * 1024 * 1024
@@ -27,6 +29,11 @@ class SharedLog(Protocol):
 
     @property
     def nbytes(self) -> int: ...
+
+    @property
+    def frame_bytes_max(self) -> int: ...
+
+    def rewrite(self, group: int) -> None: ...
 
     def sealed(self) -> Sequence[tuple[int, int]]: ...
 
@@ -64,19 +71,47 @@ class LogLength:
         """
         worth = 0 if asked else max(LOG_BYTES_MIN, GROUP_BYTES_MIN * len(drivers))
         least = min(self._bytes_max, max(worth, self._changes_bytes))
-        left, last = self._log.nbytes, 0
-        if left > least:
-            kept = min(self._bytes_max, max(least, _state_bytes(drivers.values())))
-            for segment, nbytes in self._log.sealed():
-                if left - (0 if asked else nbytes) <= kept:
-                    break
-                left, last = left - nbytes, segment
+        self.exceeded = False
+        if self._log.nbytes <= least:
+            return set()
+        kept = min(self._bytes_max, max(least, _state_bytes(drivers.values())))
+        last = self._last_beyond(kept, asked)
         self.exceeded = last > 0
         holders = self._log.holders(last) if last else {}
         found = [(driver, index) for group, index in holders.items() if (driver := drivers.get(group)) is not None]
-        return {
+        busy = {
             driver.group for driver, index in found if driver.snapshots is not None and driver.snapshots.let_go(index)
         }
+        if any(_undecided_bytes(driver) for driver, _ in found):
+            busy |= self._rewrite(drivers, kept, asked)
+        return busy
+
+    def _last_beyond(self, kept: int, asked: bool) -> int:
+        """The last segment that has to go if `kept` bytes stay, or 0."""
+        left, last = self._log.nbytes, 0
+        for segment, nbytes in self._log.sealed():
+            if left - (0 if asked else nbytes) <= kept:
+                break
+            left, last = left - nbytes, segment
+        return last
+
+    def _rewrite(self, drivers: Mapping[int, Driver], kept: int, asked: bool) -> set[int]:
+        """See Rule 3. Returns the groups that wait for a purge."""
+        most = self._log.frame_bytes_max
+        sizes = {group: nbytes for group, driver in drivers.items() if 0 < (nbytes := _undecided_bytes(driver)) <= most}
+        due = sizes.keys() & self._log.holders(self._last_beyond(max(kept, 2 * sum(sizes.values())), asked))
+        for group in due:
+            self._log.rewrite(group)
+            if (snapshots := drivers[group].snapshots) is not None:
+                snapshots.purger.purged = True
+        return due
+
+
+def _undecided_bytes(driver: Driver) -> int:
+    """Of a group's log, once it has nothing left that is known to be committed; else 0."""
+    raft = driver.raft
+    first, end = raft.log.first_index, raft.last_index + 1
+    return frame_bytes(end - first, raft.log.bytes(first, end)) if raft.commit_index < first < end else 0
 
 
 def _state_bytes(drivers: Iterable[Driver]) -> int:

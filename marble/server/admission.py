@@ -51,7 +51,14 @@ def check_change(
     if lost and not force:
         names = [*lost]
         more = f" and {len(names) - NAMED_MAX} more" if names[NAMED_MAX:] else ""
-        missing = ", ".join(map(str, sorted(frozenset[int]().union(*lost.values()))))
+        holders = frozenset[int]().union(*lost.values())
+        if running := sorted(holders - silent.keys()):
+            away = f", which may need node {', '.join(map(str, sorted(silent)))} to be started again" if silent else ""
+            raise UsageError(
+                f"node {running[0]} is still needed for {', '.join(names[:NAMED_MAX])}{more}: wait until "
+                f"`marble members URL --drain {running[0]}` has ended{away}"
+            )
+        missing = ", ".join(map(str, sorted(holders)))
         raise UsageError(
             f"{', '.join(names[:NAMED_MAX])}{more} would never have a leader again: too many of the nodes that hold them are gone. "
             f"Start node {missing} again, and they move by themselves. If that cannot be, `marble backup URL TARGET --survivors` "
@@ -102,10 +109,10 @@ def _check_majority(node: Node, changes: Sequence[Change], silent: Mapping[int, 
 
 def _given_up(node: Node, leaving: set[int], there: set[int], ask: AskStandings) -> dict[str, set[int]]:
     """The partitions that could never decide anything without `leaving`, and who of these holds them."""
-    tables = {table.home: table for table in _divided(node)}
-    if not tables:
+    divided = _divided(node)
+    if not divided:
         return {}
-    plans = {home: table.partitioning for home, table in tables.items() if table.partitioning is not None}
+    plans = {table.home: table.partitioning for table in divided if table.partitioning is not None}
     copies, all_told = _best_copies(node, there, ask)
     members = {partition_of(group): copy.members for group, copy in copies.items()}
     if all_told and (away := tuple(sorted(leaving - there))):
@@ -115,11 +122,13 @@ def _given_up(node: Node, leaving: set[int], there: set[int], ask: AskStandings)
                 if there.issuperset(voters):
                     members.setdefault((home, number), Members(away))
     return {
-        f"partition {number} of table {tables[fault.table].name!r}": leaving.intersection(fault.away)
+        f"partition {number} of table {table.name!r}": leaving.intersection(fault.away)
         for fault in judge(plans, there - leaving, members).faults
         if fault.offline and leaving.intersection(fault.away)
+        for table in divided
+        if table.home == fault.table
         for number in fault.partitions
-        if has_keys(tables[fault.table], number)
+        if has_keys(table, number)
     }
 
 

@@ -107,6 +107,17 @@ def sync(log: Log, model: Model) -> None:
     model.sync()
 
 
+def rewrite(*groups: int) -> Step:
+    """Changes nothing that a start finds."""
+
+    def step(log: Log, model: Model) -> None:
+        for group in groups:
+            log.rewrite(group)
+        log.purge()
+
+    return step
+
+
 def purge(log: Log, model: Model) -> None:
     before = log.nbytes
     freed = log.purge()

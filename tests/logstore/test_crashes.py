@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from logstore.model import Contents, Group, Model, Step, append, group_contents, purge, start_after, sync
+from logstore.model import Contents, Group, Model, Step, append, group_contents, purge, rewrite, start_after, sync
 from logstore.support import SEGMENT, SMALL, disk, entries, reopened
 
 from marble.errors import InvariantError
@@ -76,6 +76,27 @@ PURGING: tuple[Step, ...] = (
     purge,
 )
 
+# Groups 2 and 3 never learn what became of their entries, and group 1 goes on.
+REWRITING: tuple[Step, ...] = (
+    append(2, HardState(2, 0, 1), entries(1, [1, 1, 2], group=2)),
+    append(3, ONE[0], entries(1, [1], group=3, size=900)),
+    append(1, ONE[1], entries(1, [1], size=6000)),
+    sync,
+    append(2, None, entries(4, [2], group=2, size=900)),
+    append(1, ONE[2], entries(2, [1], size=6000)),
+    start_after(2, 1, 1),
+    rewrite(2),
+    start_after(1, 2, 1),
+    sync,
+    rewrite(2, 3),
+    append(1, ONE[3], entries(3, [1], size=7000)),
+    append(2, HardState(3, 0, 1), entries(4, [3], group=2, mark=1)),
+    sync,
+    start_after(1, 3, 1),
+    sync,
+    rewrite(2, 3),
+)
+
 
 def run(files: SimulatedFiles, model: Model, script: tuple[Step, ...]) -> None:
     """Live until the end of `script` or until the power goes or the disk fails."""
@@ -105,7 +126,7 @@ def groups_of(files: SimulatedFiles, *, writable: bool = False) -> Contents:
 
 @pytest.mark.long(sample=2)
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.parametrize("script", [SCRIPT, PURGING], ids=["writing", "purging"])
+@pytest.mark.parametrize("script", [SCRIPT, PURGING, REWRITING], ids=["writing", "purging", "rewriting"])
 def test_power_lost_at_every_operation(script: tuple[Step, ...], seed: int) -> None:
     for operation in range(1, operations_of(script) + 1):
         files, model = disk(1000 * seed + operation), Model()
@@ -131,7 +152,7 @@ def test_power_lost_at_every_operation(script: tuple[Step, ...], seed: int) -> N
 
 @pytest.mark.long(sample=1)
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("script", [SCRIPT, PURGING], ids=["writing", "purging"])
+@pytest.mark.parametrize("script", [SCRIPT, PURGING, REWRITING], ids=["writing", "purging", "rewriting"])
 def test_power_lost_again_at_every_operation_of_the_recovery(script: tuple[Step, ...], seed: int) -> None:
     for operation in range(1, operations_of(script) + 1, 3):
         for second in range(1, 12):
@@ -152,7 +173,7 @@ def test_power_lost_again_at_every_operation_of_the_recovery(script: tuple[Step,
 @pytest.mark.long(sample=2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("kill_first", [False, True])
-@pytest.mark.parametrize("script", [SCRIPT, PURGING], ids=["writing", "purging"])
+@pytest.mark.parametrize("script", [SCRIPT, PURGING, REWRITING], ids=["writing", "purging", "rewriting"])
 def test_disk_fails_at_every_operation(script: tuple[Step, ...], seed: int, kill_first: bool) -> None:
     """After a failed sync data may look sound and be nowhere: what a restarted process shows must be on the disk."""
     for operation in range(1, operations_of(script) + 1):
@@ -189,7 +210,7 @@ def test_failed_sync_leaves_data_that_looks_sound() -> None:
     assert len(reopened(files)[1][1]) == 2
 
 
-ACTIONS = ["entries", "entries", "replace", "state", "start", "install", "purge", "sync", "sync"]
+ACTIONS = ["entries", "entries", "replace", "state", "start", "install", "purge", "rewrite", "sync", "sync"]
 ACTIONS += ["reopen", "kill", "power", "fail"]
 
 
@@ -238,6 +259,9 @@ class Life:
         elif what == "purge":
             with self.crashing():
                 purge(self.log, self.model)
+        elif what == "rewrite":
+            with self.crashing():
+                rewrite(*range(1, group + 1))(self.log, self.model)
         elif what == "sync":
             with self.crashing():
                 self.log.sync()

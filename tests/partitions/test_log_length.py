@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from server.cluster import SCHEMA, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.commands.cli import main
+from marble.replica import log_length
 
 
 @pytest.mark.long
@@ -53,3 +54,30 @@ def test_partitions_that_have_left_a_node_keep_nothing_of_its_log(make_cluster: 
         # What is left are the groups that every node has.
         eventually(lambda: (log.sync(), log.holders(1).keys() <= {0, 1})[1], "an empty log")
         assert spread.count_rows() == 300
+
+
+@pytest.mark.parametrize("undecided_bytes", [1, 600_000], ids=["a row", "more than the log may have"])
+def test_a_partition_without_a_majority_does_not_keep_what_others_write(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, undecided_bytes: int
+) -> None:
+    monkeypatch.setattr(log_length, "LOG_BYTES_MIN", 256 * 1024)
+    monkeypatch.setattr(log_length, "GROUP_BYTES_MIN", 0)
+    cluster = make_cluster(3, segment_bytes_max=64 * 1024, changes_bytes_max=0)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        plain = db.create_table("plain", SCHEMA, ["id"])
+        pair = db.create_table("pair", SCHEMA, ["id"], partitions=1, replicas=2)
+        pair.write(rows(0, 10))
+        [place] = db.partitions("pair")
+        [other] = {*place.nodes} - {place.leader}
+        node = cluster.servers[place.leader]._started("a test").node
+        cluster.stop_node(other)
+        undecided = pair.write_async({"id": 10, "name": "u" * undecided_bytes})
+        for _ in range(200):
+            plain.write({"id": 0, "name": "x" * 20_000})
+        eventually(lambda: node.log.nbytes < 2_500_000, "a short log")
+        assert node.log.sealed()[-1][0] < 150, "it is not rewritten over and over"
+        cluster.stop_node(place.leader)
+        for each in place.nodes:
+            cluster.start_node(each)
+        undecided.result(WAIT_S)
+        assert pair.count_rows() == 11

@@ -1,0 +1,69 @@
+"""Entries that are written once more at the end of the log, so that the segments can go in which they were.
+
+A group without a majority does not know whether its last entries are committed: no snapshot may cover them, and they must not be lost.
+
+Invariant: the copy has all entries that a start would find of the group, in one frame. To a start it replaces them by themselves, and a
+crash keeps all of it or nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from marble._core import entry_batch, frame
+from marble.logstore.extents import EntryLocation, Extents, Pending, term_runs
+from marble.logstore.frame_plan import Item, Plan, plan_frames
+from marble.logstore.reader import EntryReader
+
+
+def frame_bytes(entries: int, payload_bytes: int) -> int:
+    """What the copy of so many entries takes at most."""
+    return frame.OVERHEAD_BYTES_MAX + entries * frame.ROW_BYTES_MAX + payload_bytes
+
+
+def places_of(extents: Extents) -> list[EntryLocation]:
+    """Where all entries of a group are; none while the disk has others than the log's user was told."""
+    on_disk, places = extents.on_disk, []
+    if not extents.pending and (on_disk.purged_index, on_disk.last_index) == (extents.purged_index, extents.last_index):
+        index = extents.first_index
+        while index <= extents.last_index:
+            places.append(extents.find(index, extents.last_index + 1))
+            index = places[-1].end
+    return places
+
+
+class Rewrite(NamedTuple):
+    """The ``rows`` that were read at ``places``, and the frame that is to have them."""
+
+    extents: Extents
+    places: Sequence[EntryLocation]
+    rows: pa.RecordBatch
+    plan: Plan
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the group's log is still what was read. Under the log's lock, like `note_durable`."""
+        return places_of(self.extents) == self.places
+
+    def note_durable(self, segment: int, offset: int, length: int) -> None:
+        """The frame is there. If the group has gone on meanwhile, its former places stay in use."""
+        if self.is_current:
+            extents = self.extents
+            first, end = extents.first_index, extents.last_index + 1
+            runs = term_runs(self.rows, first, extents.term_at(first), extents.last_term)
+            extents.recover(EntryLocation(first, end, segment, offset, length, 0), runs)
+            extents.on_disk.oldest_segment = segment
+
+
+def read_for_rewrite(
+    reader: EntryReader, group: int, extents: Extents, places: Sequence[EntryLocation], frame_bytes_max: int
+) -> Rewrite | None:
+    """None if one frame does not hold them. Raises as `EntryReader.load`."""
+    rows = entry_batch.concat([reader.load(place)[0] for place in places])
+    first, _, _, nbytes, _ = frame.check_entries(rows, group)
+    item = Item(extents, Pending(first, first + rows.num_rows, rows, first), nbytes)
+    plan, *more = plan_frames({}, [], [item], frame_bytes_max)
+    return None if more else Rewrite(extents, places, rows, plan)
