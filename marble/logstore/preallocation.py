@@ -59,6 +59,7 @@ class SegmentPreallocator:
         self._looked_at = 0.0
         self._written_then = 0
         self._resting = False
+        self._has_retired = False
 
     def behind(self, end: int, room: int, nbytes: int) -> int:
         """Note that a frame is written; see `zeros_behind`. By one thread at a time."""
@@ -94,6 +95,9 @@ class SegmentPreallocator:
 
     def retire(self, segment: int, nbytes: int) -> None:
         """Take away the name of `segment`, durably. Raises OSError."""
+        if segment > 1 and not self._has_retired:
+            self._files.sync_directory(DIRECTORY)  # Who took the one before it away may have been killed right then.
+        self._has_retired = True
         path = segment_path(segment)
         spare = path + TEMPORARY_SUFFIX
         with self._lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 
 import pytest
@@ -14,7 +15,7 @@ from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.segment import segment_numbers
 from marble.logstore.show import rows as shown
-from marble.testing.disk import SimulatedFiles
+from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.types import HardState
 
 
@@ -357,3 +358,23 @@ def test_rows_of_a_purged_log_are_shown() -> None:
     log.start_after(1, 4, 3)
     log.close()
     assert list(shown(files))[-1].truncates == 0
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_purge_that_another_process_has_begun_leaves_no_hole(seed: int) -> None:
+    """That one was killed before it had synced the directory, and the power goes while this one purges."""
+    for operation in (1, 2, 3):
+        files = disk(seed)
+        log = Log.open(files, SMALL)
+        for index in (1, 2, 3):
+            log.append(1, HardState(1, 1, index), entries(index, [1], size=6000))
+            log.sync()
+        log.start_after(1, 2, 1)
+        log.sync()
+        files.remove(SEGMENT(1))
+        log = Log.open(files, SMALL)
+        files.lose_power_at = files.operations + operation
+        with contextlib.suppress(DiskCrash, InvariantError):
+            log.purge()
+        files.crash()
+        assert Log.open(files, SMALL).last_index(1) == 3
