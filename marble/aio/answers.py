@@ -59,6 +59,7 @@ class Answers:
         self.loop: Final = loop
         self._patience = patience
         self.window: Final = Window()
+        self._of_partitions = Window(counts=False)
         self._windows: dict[Hashable, Window] = {None: self.window}
         self._done: deque[tuple[asyncio.Future[Any], Future[Any], Room | None]] = deque()
         self._woken = False
@@ -67,11 +68,11 @@ class Answers:
 
     def window_of(self, subject: Hashable) -> Window:
         """See `marble.aio.calls.Calls.about`."""
-        return self._windows.get(subject) or self._windows.setdefault(subject, Window(self.window))
+        return self._windows.get(subject) or self._windows.setdefault(subject, Window(self._of_partitions))
 
     def close_windows(self) -> None:
         """Nobody is to wait for room any more."""
-        for window in self._windows.values():
+        for window in (*self._windows.values(), self._of_partitions):
             window.end(closed())
 
     async def wait(self, source: Future[T], room: Room | None = None, given_up: GivenUp | None = None) -> T:

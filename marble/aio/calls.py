@@ -4,7 +4,7 @@ Rule 1: what was cancelled does not take effect after a later change: that waits
 Rule 2: what may read for long has threads of its own, and ends soon when it is cancelled: it holds up no other call. So have
 look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
-Rule 4: a partition that is away takes neither the threads nor the room of calls about tables that lie elsewhere.
+Rule 4: calls about a table with partitions have threads and room of their own (`Calls.about`): one of these may be away for long.
 """
 
 from __future__ import annotations

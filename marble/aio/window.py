@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from typing import Final
 
@@ -16,84 +17,85 @@ BYTES_MAX: Final = 32 << 20
 
 
 class Window:
-    """What is under way about one subject: at most `WRITES_MAX` writes of `BYTES_MAX` bytes, or one.
+    """What is under way: at most `WRITES_MAX` writes of `BYTES_MAX` bytes, or one.
 
-    A node limits the bytes of all tables together, so these also take room in `whole`, of which they leave some to others.
+    A node limits the bytes of all tables together. So several windows may take room in a `whole` one, which `counts` no writes, and of
+    which each leaves some to the others.
 
     - ``transactions``: room for those that have no thread.
     - ``alone``: so many writes in a row had no other beside them.
     """
 
-    def __init__(self, whole: Window | None = None) -> None:
+    def __init__(self, whole: Window | None = None, *, counts: bool = True) -> None:
         self.transactions: Final = asyncio.Semaphore(CONDITIONS_TOLD_MAX)
         self.alone = 0
         self._whole = whole
+        self._writes_max = WRITES_MAX if counts else math.inf
         self._bytes_max = BYTES_MAX if whole is None else BYTES_MAX * 3 // 4
         self._writes = 0
         self._bytes = 0
-        self._waiting: deque[tuple[asyncio.Future[None], int, int]] = deque()
+        self._waiting: deque[tuple[asyncio.Future[None], int]] = deque()
 
     @property
     def is_empty(self) -> bool:
         return not self._writes
 
-    async def enter(self, size: int, writes: int = 1) -> None:
-        """Take room for a write of `size` bytes, once there is some; with `writes` 0 for the bytes alone."""
-        if not self._waiting and self._fits(size, writes):
-            self._take(size, writes)
+    async def enter(self, size: int) -> None:
+        """Take room for a write of `size` bytes, once there is some."""
+        if not self._waiting and self._fits(size):
+            self._take(size)
         else:
-            await self._wait(size, writes)
+            await self._wait(size)
         if self._whole is not None:
             try:
-                await self._whole.enter(size, 0)
+                await self._whole.enter(size)
             except BaseException:
-                self._give_back(size, writes)
+                self._give_back(size)
                 raise
 
-    def leave(self, size: int) -> None:
-        """A write of `size` bytes has ended."""
-        if self._whole is not None:
-            self._whole._give_back(size, 0)
-        self._give_back(size, 1)
-
-    def end(self, error: Exception) -> None:
-        """All who wait for room get `error`."""
-        while self._waiting:
-            turn, _, _ = self._waiting.popleft()
-            if not turn.done():
-                turn.set_exception(error)
-
-    async def _wait(self, size: int, writes: int) -> None:
+    async def _wait(self, size: int) -> None:
         turn = asyncio.get_running_loop().create_future()
-        self._waiting.append((turn, size, writes))
+        self._waiting.append((turn, size))
         try:
             await turn
         except asyncio.CancelledError:
             if turn.cancelled():
                 self._admit()  # It may have stood before smaller ones.
             elif turn.exception() is None:
-                self._give_back(size, writes)
+                self._give_back(size)
             raise
 
-    def _fits(self, size: int, writes: int) -> bool:
-        return self._writes + writes <= WRITES_MAX and (not self._bytes or self._bytes + size <= self._bytes_max)
+    def leave(self, size: int) -> None:
+        """A write of `size` bytes has ended."""
+        if self._whole is not None:
+            self._whole.leave(size)
+        self._give_back(size)
 
-    def _take(self, size: int, writes: int) -> None:
-        self._writes += writes
-        self._bytes += size
-
-    def _give_back(self, size: int, writes: int) -> None:
-        self._writes -= writes
+    def _give_back(self, size: int) -> None:
+        self._writes -= 1
         self._bytes -= size
-        if self._waiting:
-            self._admit()
+        self._admit()
+
+    def end(self, error: Exception) -> None:
+        """All who wait for room get `error`."""
+        while self._waiting:
+            turn, _ = self._waiting.popleft()
+            if not turn.done():
+                turn.set_exception(error)
+
+    def _fits(self, size: int) -> bool:
+        return not self._writes or (self._writes < self._writes_max and self._bytes + size <= self._bytes_max)
+
+    def _take(self, size: int) -> None:
+        self._writes += 1
+        self._bytes += size
 
     def _admit(self) -> None:
         while self._waiting:
-            turn, size, writes = self._waiting[0]
+            turn, size = self._waiting[0]
             if not turn.done():
-                if not self._fits(size, writes):
+                if not self._fits(size):
                     return
-                self._take(size, writes)
+                self._take(size)
                 turn.set_result(None)
             self._waiting.popleft()

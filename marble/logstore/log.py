@@ -274,13 +274,8 @@ class Log:
         with self._sync_lock, self._shared():
             tail = self._writer.tail
             if self._writer.is_open and tail.end > max(tail.opening, frame.METADATA_BYTES_MAX, bytes_min):
-                try:
+                with self._failing("written"):
                     self._roll()
-                except OSError as error:
-                    self._failure = f"{type(error).__name__}: {error}"
-                    raise InvariantError(
-                        f"the log could not be written ({self._failure}): this node must stop"
-                    ) from error
 
     def start_after(self, group: int, index: int, term: int, hard_state: HardState | None = None) -> None:
         """Forget the entries of `group` up to `index`, whose term is `term`: a durable snapshot holds what they did.
@@ -582,8 +577,7 @@ class Log:
                 self._check_writable()
                 self._appended.settle()
                 rewrites = [] if self._appended.late else [each for each in rewrites if each.is_current]
-            plans = [each.plan for each in rewrites]
-            if plans and self.has_space(sum(plan.nbytes for plan in plans)):
+            if plans := [each.plan for each in rewrites]:
                 with self._failing("written"):
                     self._roll_before(plans)
                     written, tail = self._writer.write(plans)

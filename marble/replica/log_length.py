@@ -33,6 +33,8 @@ class SharedLog(Protocol):
     @property
     def frame_bytes_max(self) -> int: ...
 
+    def has_space(self, nbytes: int) -> bool: ...
+
     def rewrite(self, group: int) -> None: ...
 
     def sealed(self) -> Sequence[tuple[int, int]]: ...
@@ -100,6 +102,8 @@ class LogLength:
         most = self._log.frame_bytes_max
         sizes = {group: nbytes for group, driver in drivers.items() if 0 < (nbytes := _undecided_bytes(driver)) <= most}
         due = sizes.keys() & self._log.holders(self._last_beyond(max(kept, 2 * sum(sizes.values())), asked))
+        if not self._log.has_space(sum(sizes[group] for group in due)):
+            return set()
         for group in due:
             self._log.rewrite(group)
             if (snapshots := drivers[group].snapshots) is not None:

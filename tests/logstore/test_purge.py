@@ -7,7 +7,7 @@ import threading
 
 import pytest
 from logstore.late import THREES, UNCACHED, filled, groups_of
-from logstore.support import SEGMENT, SYNCED, disk, entries, frame_ends
+from logstore.support import SEGMENT, SMALL, SYNCED, disk, entries, frame_ends
 from logstore.test_log import rows_of
 
 from marble.errors import CorruptionError, InvariantError, UsageError

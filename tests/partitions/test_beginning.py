@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -136,6 +136,15 @@ def test_those_that_get_no_leader_do_not_hold_up_the_others(host: Host, groups: 
     for _ in range(STAY_TICKS + 2):
         groups.tick()
     assert len(host.waiting) == 2 * BEGIN_MAX
+
+
+def test_a_new_table_does_not_wait_for_all_of_those(host: Host, groups: PartitionGroups) -> None:
+    groups.look()
+    groups._catalog.catalog = SimpleNamespace(by_id={1: TABLE, 2: replace(TABLE, id=2, name="new")}, next_id=3)
+    groups.look()
+    for _ in range(STAY_TICKS + 2):
+        groups.tick()
+    assert group_of(2, 0) in host.cores
 
 
 def test_one_in_which_a_vote_is_wanted_begins_at_once(host: Host, groups: PartitionGroups) -> None:

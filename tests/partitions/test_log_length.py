@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pyarrow as pa
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.commands.cli import main
+from marble.logstore.log import Log
 from marble.replica import log_length
+from marble.types import EntryKind
 
 
 @pytest.mark.long
@@ -56,28 +59,52 @@ def test_partitions_that_have_left_a_node_keep_nothing_of_its_log(make_cluster: 
         assert spread.count_rows() == 300
 
 
-@pytest.mark.parametrize("undecided_bytes", [1, 600_000], ids=["a row", "more than the log may have"])
-def test_a_partition_without_a_majority_does_not_keep_what_others_write(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, undecided_bytes: int
-) -> None:
+@pytest.fixture
+def short_logs(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(log_length, "LOG_BYTES_MIN", 256 * 1024)
     monkeypatch.setattr(log_length, "GROUP_BYTES_MIN", 0)
-    cluster = make_cluster(3, segment_bytes_max=64 * 1024, changes_bytes_max=0)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        plain = db.create_table("plain", SCHEMA, ["id"])
-        pair = db.create_table("pair", SCHEMA, ["id"], partitions=1, replicas=2)
-        pair.write(rows(0, 10))
-        [place] = db.partitions("pair")
-        [other] = {*place.nodes} - {place.leader}
-        node = cluster.servers[place.leader]._started("a test").node
-        cluster.stop_node(other)
-        undecided = pair.write_async({"id": 10, "name": "u" * undecided_bytes})
-        for _ in range(200):
-            plain.write({"id": 0, "name": "x" * 20_000})
-        eventually(lambda: node.log.nbytes < 2_500_000, "a short log")
-        assert node.log.sealed()[-1][0] < 150, "it is not rewritten over and over"
-        cluster.stop_node(place.leader)
-        for each in place.nodes:
-            cluster.start_node(each)
-        undecided.result(WAIT_S)
-        assert pair.count_rows() == 11
+    return make_cluster(3, segment_bytes_max=64 * 1024, changes_bytes_max=0)
+
+
+def write_behind_undecided(cluster: Cluster, db: marble.Database, nbytes: int) -> tuple[int, int, Log]:
+    """Table ``pair`` loses its follower and takes a row, and another one gets 4 MB. Returns both nodes, and the leader's log."""
+    plain = db.create_table("plain", SCHEMA, ["id"])
+    pair = db.create_table("pair", SCHEMA, ["id"], partitions=1, replicas=2)
+    pair.write(rows(0, 10))
+    [place] = db.partitions("pair")
+    [follower] = {*place.nodes} - {place.leader}
+    backend = cluster.servers[place.leader].backend
+    replica = backend.replica_of(pair.info.group(0))
+    [info] = replica.tables()
+    cluster.stop_node(follower)
+    replica.write(info, pa.record_batch({"id": [10], "name": ["u" * nbytes]}, info.schema))
+    for _ in range(200):
+        plain.write({"id": 0, "name": "x" * 20_000})
+    return place.leader, follower, backend.node.log
+
+
+@pytest.mark.parametrize("nbytes", [1, 600_000], ids=["a row", "more than the log may have"])
+def test_a_partition_without_a_majority_does_not_keep_what_others_write(short_logs: Cluster, nbytes: int) -> None:
+    with marble.connect("grpc://" + ",".join(short_logs.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        leader, follower, log = write_behind_undecided(short_logs, db, nbytes)
+        eventually(lambda: log.nbytes < 2_500_000, "a short log")
+        assert log.sealed()[-1][0] < 150, "it is not rewritten over and over"
+        group = db.table("pair").info.group(0)
+        # A leader that had stepped down by then has refused the row.
+        left = log.replay(group, log.first_index(group), log.last_index(group) + 1)
+        taken = any(EntryKind.WRITE in batch["kind"].to_pylist() for batch in left)
+        short_logs.stop_node(leader)
+        for each in (leader, follower):
+            short_logs.start_node(each)
+        assert db.table("pair").count_rows() == 10 + taken
+
+
+def test_one_that_has_too_much_to_be_rewritten_lets_go_when_it_is_dropped(
+    short_logs: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Log, "frame_bytes_max", 0)
+    monkeypatch.setattr(Log, "rests", lambda log, now: False)  # That purges once, too.
+    with marble.connect("grpc://" + ",".join(short_logs.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        *_, log = write_behind_undecided(short_logs, db, 1)
+        db.drop_table("pair")
+        eventually(lambda: log.nbytes < 2_500_000, "a short log")

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from aio.running import run
-from server.cluster import SCHEMA, WAIT_S, Cluster, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 import marble.aio
@@ -124,3 +124,24 @@ def test_tasks_that_wait_for_it_hold_up_no_other_table(outage: Outage) -> None:
 
     run(crowd)
     outage.cluster.stop_node(outage.away)
+
+
+def test_a_node_that_cannot_be_drained_is_not_called_lost(
+    make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = make_cluster(4)
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        db.create_table("pairs", SCHEMA, ["id"], partitions=8, replicas=2)
+        db.create_table("beside", SCHEMA, ["id"], together_with="pairs")
+        leader = cluster.leader()
+        away, leaving = next(place.nodes for place in db.partitions("pairs") if leader not in place.nodes)
+        cluster.stop_node(away)
+        assert main(["members", url, "--demote", str(leaving)]) == 0
+        eventually(lambda: all(leaving not in each for each in db.table("pairs").info.partitioning.voters), "a plan")
+    assert main(["members", url, "--remove", str(leaving)]) == 2
+    told = capsys.readouterr().err
+    assert f"node {leaving} is still needed for" in told
+    assert f"may need node {away} to be started" in told
+    assert "of table 'beside'" in told
+    assert "of table 'pairs'" in told
