@@ -1159,7 +1159,7 @@ class RemotePartition(RemoteBackend):
 
     def find(self, name: str) -> TableInfo | None:
         # Others hear of new nodes, and a table may have a thousand partitions.
-        return self._find(name, "linearizable")
+        return self._small_reads.find(name) or self._find(name, "linearizable")
 
     def known(self, name: str) -> TableInfo | None:
         """See `marble.database.backend.ReplicatedBackend`."""

@@ -33,6 +33,13 @@ class GroupPart:
     conditions: list[TableCondition] = field(default_factory=list)
     numbers: list[int] = field(default_factory=list)
 
+    def confirm(self) -> None:
+        """Raise UnavailableError unless a read shows that the group has a majority."""
+        if some := self.changes or self.conditions:
+            self.backend.find(some[0].table.name)
+        else:
+            self.backend.tables()
+
 
 def change_all(
     parts: Mapping[int, GroupPart],
@@ -92,10 +99,10 @@ def change_all(
                 raise
             return []  # The database is closed, or lacks threads. The transaction is decided all the same, and all will hear of it.
 
-    # What is held for a group that is away stays held until that is back. A read shows that it has a majority.
+    # What is held for a group that is away stays held until that is back.
     decides = max(parts, key=order_of)
     if time.monotonic() - decided_at.get(decides, -math.inf) > FRESH_S:
-        patiently(parts[decides].backend.tables)
+        patiently(parts[decides].confirm)
     while True:
         steps = carried_out(secrets.randbits(63) + 1, parts)
         try:

@@ -5,6 +5,7 @@ Invariant: a partition that is left out has no such row. In doubt it is asked.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from bisect import bisect_left
@@ -43,19 +44,27 @@ def pruned_by_hash(
     if not 0 < math.prod(sizes) <= COMBINATIONS_MAX:
         return range(count)
     columns = [allowed[name] for name in by]
-    if len(by) > 1:
+    if len(by) > 1 and max(sizes) > 1:
         columns = [column.take(places.ravel()) for column, places in zip(columns, np.indices(sizes), strict=True)]
-    _, ends = codec.encode(pa.RecordBatch.from_arrays(columns, schema=codec.schema)).divide(count)
+    rows = pa.RecordBatch.from_arrays(columns, schema=codec.schema)
+    if (only := codec.partition_of_each([rows], count))[0] >= 0:
+        return only
+    _, ends = codec.encode(rows).divide(count)
     return [number for number, (start, end) in enumerate(itertools.pairwise([0, *ends])) if start < end]
 
 
 def pruned_by_range(table: TableInfo, parts: Sequence[Part], condition: pc.Expression | None) -> Sequence[Part]:
     """Those of `parts` that have keys whose first column is as `condition` demands."""
-    for name, op, values in _demands(table, table.key[:1], condition):
-        batch = pa.record_batch({name: values})
-        starts = sorted(KeyCodec(batch.schema).encode(batch).to_pylist())
+    for _, op, values in _demands(table, table.key[:1], condition):
+        codec = _codec_of(values.type)
+        starts = sorted(codec.encode(pa.record_batch([values], codec.schema)).to_pylist())
         parts = [part for part in parts if _may_have(part, op, starts)]
     return parts
+
+
+@functools.lru_cache(maxsize=64)
+def _codec_of(type_: pa.DataType) -> KeyCodec:
+    return KeyCodec(pa.schema({"value": type_}))
 
 
 def _may_have(part: Part, op: str, starts: Sequence[bytes]) -> bool:
@@ -80,15 +89,15 @@ def _common_start(table: TableInfo, names: Sequence[str], lower: bytes, upper: b
     """Those of the columns `names` that have one value in all keys of a range."""
     found: dict[str, pa.Array] = {}
     start = 0
-    for field in table.key_schema if lower else ():
-        codec = KeyCodec(pa.schema([field]))
+    for name, type_ in zip(table.key, table.key_schema.types, strict=True):
+        codec = _codec_of(type_)
         end = start + (len(lower[start:].partition(_TEXT_END)[0] + _TEXT_END) if codec.width is None else codec.width)
         behind = prefix_end(lower[:end])
         if end > len(lower) or (behind is not None and (upper is None or upper > behind)):
             break
-        if field.name in names:
+        if name in names:
             try:
-                found[field.name] = codec.decode([lower[start:end]]).column(0)
+                found[name] = codec.decode([lower[start:end]]).column(0)
             except UsageError:  # A bound need not be a key.
                 break
             if len(found) == len(names):

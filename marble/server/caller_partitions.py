@@ -109,10 +109,6 @@ class _Held(PartitionBackend):
     ) -> tuple[int, int]:
         return self.client().change_jointly(step, changes, conditions)
 
-    def tables(self) -> Sequence[TableInfo]:
-        # A transaction asks so whether there is a majority, and this replica may lag.
-        return self.client().tables()
-
 
 class _Tables(LocalBackend):
     """The node's tables, and the way to the partitions for one caller."""

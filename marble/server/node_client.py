@@ -308,6 +308,9 @@ class NodeClient(RemoteBackend):
     def tables(self) -> Sequence[TableInfo]:
         return self._read("linearizable", lambda here: here.tables(), super().tables)
 
+    def find(self, name: str) -> TableInfo | None:
+        return self._read("linearizable", lambda here: here.find(name), partial(super().find, name))
+
     def status(self) -> dict[str, Any]:
         return self._read("linearizable", lambda here: here.status(), super().status)
 

@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -84,9 +83,6 @@ class WorkerTables(NodeClient):
         index = super().drop_table(table)
         self.forget(table)
         return index
-
-    def find(self, name: str) -> TableInfo | None:
-        return self._read("linearizable", lambda here: here.find(name), partial(super().find, name))
 
     def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:
         """See `marble.database.backend.PromptBackend`."""

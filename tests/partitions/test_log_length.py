@@ -103,7 +103,6 @@ def test_one_that_has_too_much_to_be_rewritten_lets_go_when_it_is_dropped(
     short_logs: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Log, "frame_bytes_max", 0)
-    monkeypatch.setattr(Log, "rests", lambda log, now: False)  # That purges once, too.
     with marble.connect("grpc://" + ",".join(short_logs.config.endpoints.values()), timeout_s=WAIT_S) as db:
         *_, log = write_behind_undecided(short_logs, db, 1)
         db.drop_table("pair")
