@@ -3,7 +3,8 @@
 Invariants:
 - a partition has as many voters as it should, or all hosts if there are fewer, and all of them are hosts;
 - a host that asked last to lead a partition leads it (`Partitioning.preferred`);
-- else no host has two replicas more than another that could take one;
+- a host that is away gets no replica that another could take, but of a new partition that has a majority without it;
+- else no host has two replicas more than another that is there and could take one;
 - nor could a voter lead a partition so that less is written into what the busier one of the two leads. Partitions at rest count alike;
 - who gets a part of a range is where that is, until it has it (`marble.model.key_ranges`);
 - what is already so stays: no more replicas move than that takes, and none when the plan has been carried out.
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Final
 
 from marble.model.partitioning import Partitioning
@@ -34,6 +35,7 @@ def place(
     replicas: int,
     hosts: Sequence[int],
     tables: Mapping[int, Partitioning] | None = None,
+    away: Set[int] = frozenset(),
 ) -> tuple[tuple[int, ...], ...]:
     """The voters of each partition of a new table `name`, beside `tables`, which stay where they are.
 
@@ -49,12 +51,17 @@ def place(
         start = turn % len(others) if others else 0
         held[0, partition] = [known[leader], *(others[start:] + others[:start])[: replicas - 1]]
     settled = [voters for table in (tables or {}).values() for voters in table.voters]
-    _even_out(held, _load([*held.values(), *settled], known), {})
+    load = _load([*held.values(), *settled], known)
+    for voters in held.values():
+        _give_majority(voters, load, away)
+    _even_out(held, load, {}, away)
     _share_leads(held, _leads([*held.values(), *settled], known), {}, {})
     return tuple(tuple(voters) for voters in held.values())
 
 
-def moves(tables: Mapping[int, Partitioning], hosts: Sequence[int]) -> dict[Place, tuple[int, ...]]:
+def moves(
+    tables: Mapping[int, Partitioning], hosts: Sequence[int], away: Set[int] = frozenset()
+) -> dict[Place, tuple[int, ...]]:
     """What is to change of where partitions are, now that `hosts` can hold them: the new voters of each that moves.
 
     `tables` by id. Nothing, if there are no hosts.
@@ -82,11 +89,11 @@ def moves(tables: Mapping[int, Partitioning], hosts: Sequence[int]) -> dict[Plac
         while len(voters) < min(tables[table].replicas, len(hosts)):
             node = min(
                 (host for host in load if host not in voters),
-                key=lambda host: (load[host], (host + number) % len(load)),
+                key=lambda host: (host in away, load[host], (host + number) % len(load)),
             )
             voters.append(node)
             load[node] += 1
-    _even_out(held, load, preferred)
+    _even_out(held, load, preferred, away)
     weights = {at: _weight(tables, at) for at in held}
     leads = dict.fromkeys(sorted(hosts), 0)
     for at, voters in held.items():
@@ -120,7 +127,23 @@ def _leads(places: Iterable[Sequence[int]], hosts: Sequence[int]) -> dict[int, i
     return {host: found[host] for host in sorted(hosts)}
 
 
-def _even_out(held: Mapping[Place, list[int]], load: dict[int, int], preferred: Mapping[Place, int]) -> None:
+def _give_majority(voters: list[int], load: dict[int, int], away: Set[int]) -> None:
+    """Put hosts that are there in the place of others, until a new partition can begin."""
+    for host in sorted(load, key=load.__getitem__):
+        missing = [node for node in voters if node in away]
+        if host not in away and host not in voters and 2 * len(missing) >= len(voters):
+            _replace(voters, max(missing, key=load.__getitem__), host, load)
+
+
+def _replace(voters: list[int], old: int, new: int, load: dict[int, int]) -> None:
+    voters[voters.index(old)] = new
+    load[old] -= 1
+    load[new] += 1
+
+
+def _even_out(
+    held: Mapping[Place, list[int]], load: dict[int, int], preferred: Mapping[Place, int], away: Set[int]
+) -> None:
     """Move replicas from who has many to who has few."""
     for _ in range(STEPS_MAX):
         hosts = sorted(load, key=load.__getitem__)
@@ -128,6 +151,7 @@ def _even_out(held: Mapping[Place, list[int]], load: dict[int, int], preferred: 
             (
                 (voters, many, few)
                 for few in hosts
+                if few not in away
                 for many in reversed(hosts)
                 if load[many] > load[few] + 1
                 for at, voters in held.items()
@@ -137,10 +161,7 @@ def _even_out(held: Mapping[Place, list[int]], load: dict[int, int], preferred: 
         )
         if found is None:
             return
-        voters, many, few = found
-        voters[voters.index(many)] = few
-        load[many] -= 1
-        load[few] += 1
+        _replace(*found, load)
 
 
 def _share_leads(

@@ -202,7 +202,9 @@ class Node:
     ) -> PartitionGroups | None:
         if make is None or not isinstance(catalog, TableMachine):
             return None
-        return PartitionGroups(self._hosted, catalog, make, self.options, self._files, self._log.groups)
+        return PartitionGroups(
+            self._hosted, catalog, make, self.options, self._files, self._log.groups, misses=self.misses
+        )
 
     def _new_groups(self) -> Groups:
         options = self.options
@@ -451,6 +453,10 @@ class Node:
         return other == self.options.node_id or (
             isinstance(transport, ConnectedTransport) and transport.connected(other)
         )
+
+    def misses(self, other: int) -> bool:
+        """Whether node `other` is away. A transport that does not know says so of none."""
+        return not self.is_there(other) and isinstance(self._transport, ConnectedTransport)
 
     def identify(self, endpoint: str) -> int:
         """Which node is at `endpoint`. Raises UnavailableError if nobody says so, ProtocolError if it is not what it was."""
@@ -796,10 +802,8 @@ class Node:
         return {peer: reason[:REFUSAL_CHARS_MAX] for peer, reason in found.items() if reason}
 
     def _live(self) -> set[int]:
-        """The nodes that are there, as far as this one hears. A transport that does not know tells of all."""
-        transport = self._transport
-        knows = isinstance(transport, ConnectedTransport)
-        return {self.options.node_id, *(peer for peer in self._peers if not knows or self.is_there(peer))}
+        """The nodes that are there, as far as this one hears."""
+        return {self.options.node_id, *(peer for peer in self._peers if not self.misses(peer))}
 
 
 def _reached_at(transport: object, node: int) -> Collection[str]:

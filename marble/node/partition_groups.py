@@ -220,6 +220,8 @@ class PartitionGroups:
         The groups that its log knew when it was opened.
     crowd
         See `CROWD`.
+    misses
+        Whether a node is known to be away.
     """
 
     def __init__(
@@ -231,7 +233,9 @@ class PartitionGroups:
         files: Files,
         found: Mapping[int, object],
         crowd: int = CROWD,
+        misses: Callable[[int], bool] = lambda node: False,
     ) -> None:
+        self._misses = misses
         self._crowd = crowd
         self._host = host
         self._catalog = catalog
@@ -563,12 +567,13 @@ class PartitionGroups:
     def _plan(self) -> None:
         """As the leader of group 0: say where partitions are to be, now that these nodes take part."""
         raft = self._host.core(0)
-        state = self._seen, raft.members.voters
+        away = set(filter(self._misses, raft.members.voters))
+        state = self._seen, raft.members.voters, away
         if raft.role is not Role.LEADER or 0 in self._changing or raft.members.joint or state == self._planned:
             return
         plans = {partition_of(group)[0]: place.tables[0].partitioning for group, place in self._places.items()}
         tables = {home: plan for home, plan in plans.items() if plan is not None}
-        planned = moves(tables, raft.members.voters)
+        planned = moves(tables, raft.members.voters, away)
         if planned:
             proposal = Proposal(EntryKind.MOVE_PARTITIONS, 0, payload.encode_moves(planned))
             self._changing[0] = self._host.offer_to(0, proposal)

@@ -130,11 +130,16 @@ class PlacedProcess:
             files,
             self.log.groups,
             crowd=CROWD if node.id % 2 else 0,  # Some nodes do as if they had many.
+            misses=self.misses,
         )
         self.turn()
 
     def _send(self, to: int, envelopes: list[Envelope]) -> bool:
         return self.node.cluster.send(self.node.id, to, envelopes)
+
+    def misses(self, other: int) -> bool:
+        """See `marble.node.node.Node.misses`."""
+        return other != self.node.id and not self.node.cluster.reaches(self.node.id, other)
 
     def tables_of(self, group: int) -> dict[int, TableInfo]:
         """The tables of a partition as they are here now, by the ids that they were created with there."""

@@ -342,7 +342,8 @@ class PlacementSimulation:
                 body = payload.encode_create_together(definition, ["k"], self.loop.random.choice(others).home)
                 process.hosted.offer_to(GROUP, Proposal(EntryKind.CREATE_TOGETHER, 0, body))
                 return
-            voters = place(name, partitions, replicas, process.hosted.core(GROUP).members.voters)
+            hosts = process.hosted.core(GROUP).members.voters
+            voters = place(name, partitions, replicas, hosts, away=set(filter(process.misses, hosts)))
             body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters, replicas))
             kind = EntryKind.CREATE_RANGED if ranged else EntryKind.CREATE_PARTITIONED
             process.hosted.offer_to(GROUP, Proposal(kind, 0, body))

@@ -92,11 +92,35 @@ def test_nodes_come_and_go() -> None:
                 hosts.remove(random_.choice(hosts))
             else:
                 hosts.append(max(hosts) + 1)
-            planned = moves(tables, hosts)
-            for (table, number), voters in planned.items():
-                tables[table] = tables[table].moved({number: voters})
+            carry_out(tables, moves(tables, hosts))
             check(tables, hosts)
             assert moves(tables, hosts) == {}
+
+
+def carry_out(tables: dict[int, Partitioning], planned: dict[tuple[int, int], tuple[int, ...]]) -> None:
+    for (table, number), voters in planned.items():
+        tables[table] = tables[table].moved({number: voters})
+
+
+def test_nothing_is_planned_that_waits_for_nodes_that_are_away() -> None:
+    for seed in range(200):
+        random_ = random.Random(seed)
+        hosts = list(range(1, random_.randint(3, 9) + 1))
+        away = set(random_.sample(hosts, random_.randint(1, (len(hosts) - 1) // 2)))
+        tables = {1: made("old", random_.randint(1, 30), random_.randint(1, 5), hosts)}
+        replicas = random_.randint(1, 5)
+        founders = place("new", random_.randint(1, 30), replicas, hosts, tables, away)
+        assert all(2 * len(set(each) - away) > len(each) == min(replicas, len(hosts)) for each in founders)
+        tables[2] = Partitioning(("k",), founders, founders, replicas)
+        hosts.remove(random_.choice(hosts))
+        planned = moves(tables, hosts, away)
+        for (table, number), voters in planned.items():
+            waits_for = away & set(voters) - set(tables[table].voters[number])
+            assert not waits_for or set(hosts) - away <= set(voters)
+        carry_out(tables, planned)
+        assert moves(tables, hosts, away) == {}
+        carry_out(tables, moves(tables, hosts))
+        check(tables, hosts)
 
 
 def test_a_node_that_joins_gets_its_share_and_no_more_moves() -> None:

@@ -126,7 +126,10 @@ class Cluster:
                     raise
                 self.directory = directory / f"attempt{attempt + 2}"
         eventually(self._elect, "the first leader")
-        self.leader()
+        first = self.servers[self.leader()].backend.node
+        eventually(
+            lambda: all(map(first.is_there, self.servers)), "all nodes: partitions begin on those that are there"
+        )
 
     def _elect(self) -> bool:
         """Whether there is a leader; otherwise call for one, as every test would first wait for the election timeout."""
