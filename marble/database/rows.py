@@ -59,16 +59,24 @@ def conform(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
 
 def conform_rows(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
     """As `conform`, of rows that may lack what the table fills by itself, or be in columns that it had before it was altered."""
+    rows = with_added(fill(batch, table.schema, table.options), table)
     try:
-        return conform(with_added(fill(batch, table.schema, table.options), table), table)
-    except UsageError:
+        return conform(rows, table)
+    except UsageError as error:
+        # Names and types say which columns are meant, never a value: one that does not fit would send all others elsewhere.
+        if _is_named_as(rows, table) and not isinstance(error, OtherTypeError):
+            raise
         for former in table.definitions:
             if former is not table:
                 rows = fill(with_added(batch, former), former.schema, former.options)
-                if set(rows.schema.names) == set(former.schema.names):
-                    with contextlib.suppress(UsageError):
+                if _is_named_as(rows, former):
+                    with contextlib.suppress(OtherTypeError):
                         return carried(conform(rows, former), former, table)
         raise
+
+
+def _is_named_as(rows: pa.RecordBatch, table: TableInfo) -> bool:
+    return set(rows.schema.names) == set(table.schema.names)
 
 
 def conform_keys(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:

@@ -419,3 +419,18 @@ def test_a_drop_that_somebody_had_done_by_hand_is_not_done_at_the_next_start(db:
             table.alter(**line, exist_ok=True)
         table.write({"k": start, "x": 0, "a": "kept"})
     assert db.table("shared").scan().to_table()["a"].to_pylist() == ["kept", "kept"]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [[{"drop": ["a"]}, {"add": {"a": pa.int8()}}], [{"rename": {"a": "b", "b": "a"}}]],
+    ids=["anew", "swapped"],
+)
+def test_a_value_that_does_not_fit_sends_no_rows_into_former_columns(changes: list[dict[str, Any]]) -> None:
+    with marble.open(":memory:") as db:
+        db.create_table("t", pa.schema({"k": pa.int64(), "a": pa.int64(), "b": pa.int8()}), ["k"])
+        for change in changes:
+            db.table("t").alter(**change)
+        with pytest.raises(UsageError, match="column 'a'"):
+            db.table("t").write(pa.table({"k": [1, 2], "a": [5, 300], "b": [2, 7]}))
+        assert db.table("t").count_rows() == 0
