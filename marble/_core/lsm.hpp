@@ -196,14 +196,18 @@ class LsmReader {
       if (levels_->empty() || keys.num_rows() <= kGetKeys) return GetPart(keys, *encoded, columns, out, found);
       arrow::RecordBatchVector parts;
       arrow::ArrayVector founds;
+      std::vector<int64_t> text_bytes(columns.size());
       for (int64_t first = 0; first < keys.num_rows(); first += kGetKeys) {
         const auto part = keys.Slice(first, kGetKeys);
         ARROW_RETURN_NOT_OK(layout_->codec->Encode(*part, &encoded));
         parts.emplace_back();
         founds.emplace_back();
         ARROW_RETURN_NOT_OK(GetPart(*part, *encoded, columns, &parts.back(), &founds.back()));
+        ARROW_RETURN_NOT_OK(CountTexts(*parts.back(), &text_bytes));
       }
-      ARROW_ASSIGN_OR_RAISE(*out, arrow::ConcatenateRecordBatches(parts));
+      // The parts are sound, so their offsets have overflown. That ends as it does where a replica has the rows in memory.
+      const arrow::Status joined = arrow::ConcatenateRecordBatches(parts).Value(out);
+      ARROW_RETURN_NOT_OK(joined.IsInvalid() ? arrow::Status::CapacityError(joined.message()) : joined);
       return arrow::Concatenate(founds).Value(found);
     });
   }
@@ -330,6 +334,18 @@ class LsmReader {
     Held held;
     if (!open.empty() && !levels_->empty()) ARROW_RETURN_NOT_OK(FindInFiles(encoded, columns, &open, &lookup, &held));
     return lookup.Gather(*layout_->get_schema, layout_->key, keys, columns, out, found);
+  }
+
+  // Adds the bytes of each column of texts. An error as soon as no batch holds them: the rest need not be read.
+  static arrow::Status CountTexts(const arrow::RecordBatch& rows, std::vector<int64_t>* bytes) {
+    for (size_t i = 0; i < bytes->size(); ++i) {
+      const auto& column = rows.column_data()[i];
+      if (!arrow::is_binary_like(column->type->id())) continue;
+      const auto* offsets = column->GetValues<int32_t>(1);
+      (*bytes)[i] += offsets[column->length] - offsets[0];
+      if ((*bytes)[i] > INT32_MAX) return arrow::Status::CapacityError("more bytes than offsets reach");
+    }
+    return arrow::Status::OK();
   }
 
   static void FindInState(const State& state, const KeyColumn& keys, std::vector<uint32_t>* open, Lookup* lookup) {

@@ -697,9 +697,10 @@ class RemoteBackend:
         """See `marble.database.backend.CountingBackend`."""
         path = (table.name,) if consistency == "linearizable" else (table.name, GET, consistency)
 
-        def ask(endpoint: str, left: float) -> int:
+        def ask(endpoint: str, left: float) -> int | None:
             descriptor, options = fl.FlightDescriptor.for_path(*path), call_options(left, definition=table.origin)
-            return int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
+            count = int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
+            return None if count < 0 else count
 
         try:
             return self._call(ask, self._replicas(consistency))

@@ -37,7 +37,7 @@ from marble.replica.checkpoint import DIRECTORIES
 from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
 from marble.replica.cluster_clock import SLACK_US
 from marble.replica.identity import IDENTITY_FILE
-from marble.replica.past import PartitionsMissingError
+from marble.replica.past import PartitionsMissingError, shown
 from marble.replica.survivors import Copy, copy_of, remains_of
 from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
@@ -90,12 +90,19 @@ def backup(
         parent = SystemFiles(place.parent)
         if isinstance(cluster, _Stopped):
             return back_up_directory(cluster.files, parent, place.name, told)
-        if cluster.partitions():
-            found = back_up_cluster(cluster, parent, place.name, told)
-        else:
-            found = back_up_node(cluster.node(), parent, place.name, told)
+        found = _back_up_running(cluster, parent, place.name, told)
         cluster.note(begun_us)
         return found
+
+
+def _back_up_running(cluster: _Cluster, parent: SystemFiles, name: str, told: Progress) -> Verified:
+    if not cluster.partitions():
+        try:
+            return back_up_node(cluster.node(), parent, name, told)
+        except UsageError:
+            if not cluster.partitions():  # Else the first ones were made just now.
+                raise
+    return back_up_cluster(cluster, parent, name, told)
 
 
 @contextlib.contextmanager
@@ -204,7 +211,9 @@ def taken_out(
             repository = Repository(kept if runs else source)
             if runs:
                 with _opened(source, dropped=moment_us is not None, only=fetched) as cluster:
-                    repository.add(cluster, told)
+                    made, _ = repository.add(cluster, told)
+                if moment_us is not None and moment_us > (made.moment_us or made.made_us):
+                    raise UsageError(f"{shown(moment_us)} has not come yet: check the time zone, or leave out --at")
             repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us, only=only)
 
     with tempfile.TemporaryDirectory(prefix=".marble-backup-", dir=beside) as place:

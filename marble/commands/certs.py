@@ -292,7 +292,7 @@ def add_credentials_options(commands: Any) -> None:
     """Add the options that say who calls to each of `commands` that calls a cluster."""
     for parser in commands.choices.values():
         known = {action.dest for action in parser._actions}
-        if known & {"url", "source"}:
+        if known & {"url", "source", "backup"}:
             for option, destination, variable, what in _PAPERS:
                 # What a command means by an option of its own, it means: the environment still says the other.
                 if destination not in known and option not in parser._option_string_actions:

@@ -99,7 +99,12 @@ def restore_table(
             if any(map(info.is_same_table, db.tables())):
                 db.drop_table(called)
             raise
-        rows: int = db.table(called).count_rows()
+        restored = db.table(called)
+        if not info.is_same_table(restored.info):
+            raise UsageError(
+                f"somebody dropped table {called!r} meanwhile, and made another: choose a name with --rename"
+            )
+        rows: int = restored.count_rows()
         return rows
 
 

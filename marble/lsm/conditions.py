@@ -5,23 +5,24 @@ there.
 Rule 2: nothing that is stored otherwise at another replica counts. So the index of a row that is there is asked for, which files,
 memtables and snapshots keep for as long as the row, and never that of a deletion.
 Rule 3: the snapshots of an older marble did not keep it, so it is asked for from the first entry on that all replicas of this marble have.
+Rule 4: no size of rows refuses a condition: another replica may judge it by kernels, which copy none.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.key_codec import KeyCodec
-from marble._core.lsm import Reader
 from marble.errors import ConditionError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import check_free
 from marble.lsm.tree import Tree
+from marble.lsm.view import reader_of
 from marble.model.alteration import renamed
 from marble.model.conditions import BOUNDS, ConditionKind, failed, same_values, text_of, within_bound
 from marble.model.leases import LEASES, Leases
@@ -114,34 +115,41 @@ def _check(number: int, condition: payload.Condition, tree: Tree, time_us: int, 
     keys, values = payload.decode_condition(condition, written)
     if values is not None:
         values = renamed(values, written, info)
-    rows = tree.view(0, time_us).get_many(keys)
-    found = rows.column(info.schema.get_field_index(info.key[0]))
-    absent = condition.kind is ConditionKind.ABSENT
+    view = tree.view(0, time_us)
+    found, absent = view.has(keys), condition.kind is ConditionKind.ABSENT
 
     def breach(at: int, column: int = -1, written: int = 0) -> ConditionError:
         asked = keys
         if values is not None:
             asked = pa.record_batch([*keys.columns, *values.columns], [*keys.schema.names, *values.schema.names])
-        row = rows.slice(at, 1) if found[at].is_valid else None
+        row = view.get_many(keys.slice(at, 1)) if found[at].as_py() else None
         return Breach(number, condition.kind, asked.slice(at, 1), column, row, condition.since, written).error(info)
 
-    if found.null_count != (keys.num_rows if absent else 0):
-        raise breach(int(pc.index(found.is_valid(), absent).as_py()))
-    if values is not None and not all(
-        _fits(condition.kind, rows.column(name), column)
-        for name, column in zip(values.schema.names, values.columns, strict=True)
-    ):
-        for at in range(keys.num_rows):
-            for column, name in enumerate(values.schema.names):
-                if not _fits(condition.kind, rows.column(name).slice(at, 1), values.column(column).slice(at, 1)):
-                    raise breach(at, column)
+    if found.true_count != (0 if absent else keys.num_rows):
+        raise breach(int(pc.index(found, absent).as_py()))
+    if values is not None and (misfit := _misfit(condition.kind, view.values_of(keys, values.schema.names), values)):
+        raise breach(*misfit)
     if condition.kind is ConditionKind.UNCHANGED and condition.since < dated_from:
         why = f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
-        raise failed(number, info, keys.slice(0, 1), rows.slice(0, 1), why)
+        raise failed(number, info, keys.slice(0, 1), view.get_many(keys.slice(0, 1)), why)
     if condition.kind is ConditionKind.UNCHANGED:
         for at, index in enumerate(_indexes(tree, keys)):
             if index > condition.since:
                 raise breach(at, written=index)
+
+
+def _misfit(kind: ConditionKind, found: Iterable[pa.RecordBatch], wanted: pa.RecordBatch) -> tuple[int, int] | None:
+    """The first row, and its first column, in which the pieces that were `found` are not as `wanted`."""
+    done = 0
+    for piece in found:
+        pairs = list(zip(piece.columns, wanted.slice(done, piece.num_rows).columns, strict=True))
+        if not all(_fits(kind, *pair) for pair in pairs):
+            for at in range(piece.num_rows):
+                for column, pair in enumerate(pairs):
+                    if not _fits(kind, *(each.slice(at, 1) for each in pair)):
+                        return done + at, column
+        done += piece.num_rows
+    return None
 
 
 def _fits(kind: ConditionKind, found: pa.Array, wanted: pa.Array) -> bool:
@@ -167,8 +175,7 @@ def _check_lease(number: int, condition: payload.Condition, leases: Leases, time
 
 def _indexes(tree: Tree, keys: pa.RecordBatch) -> list[int]:
     """Which entry wrote each of the rows with these keys, which are there."""
-    rows = tree.view(0, None).snapshot
-    reader = rows if isinstance(rows, Reader) else Reader([rows], [])
+    reader = reader_of(tree.view(0, None).snapshot)
     found = []
     for key in KeyCodec(tree.info.key_schema).encode(keys).to_pylist():
         _, indexes, _ = next(reader.scan_versions(1, key, key + b"\0"))

@@ -38,7 +38,7 @@ from marble.lsm.files import TableFile, Versions
 from marble.lsm.indexes import IndexShape, MemoryIndex, entries_for, keys_in, shapes_of
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.levels import Levels
-from marble.lsm.view import TableView
+from marble.lsm.view import TableView, find_living
 from marble.model.alteration import mapping
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, expired_rows
@@ -357,13 +357,8 @@ class Tree:
             self._found(keys, None)
 
     def _found(self, keys: pa.RecordBatch, until: int | None) -> pa.BooleanArray:
-        """Which of `keys` have a row whose time to live is not over."""
         data = self.data()
-        reader = data.reader if isinstance(data, TableData) else Reader([data], [])
-        if until is None:
-            return reader.get_many(keys, ())[1]
-        rows, found = reader.get_many(keys, [self.info.options.ttl_column or ""])
-        return pc.and_not(found, expired_rows(rows, self.info, until))
+        return find_living(data.reader if isinstance(data, TableData) else data, self.info, keys, until)
 
     def delete_range(self, keys: KeyRange, index: int, time_us: int) -> int:
         """Delete all rows whose keys lie in `keys`. Returns how many were there, at `time_us`, and are no longer.
@@ -405,7 +400,8 @@ class Tree:
         gone, parts = sum(alone.values()), []
         left = below.without(alone)
         if self._meets(left, keys, active):
-            columns = [*self.info.key, *([] if until is None else [self.info.options.ttl_column or ""])]
+            timed = [] if until is None else [self.info.options.ttl_column or ""]
+            columns = [*dict.fromkeys([*self.info.key, *timed])]
             for batch in self._keys_in(left, keys, active, columns):
                 expired = 0 if until is None else expired_rows(batch, self.info, until).true_count
                 gone += batch.num_rows - expired

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 import pyarrow as pa
@@ -24,7 +24,7 @@ from marble.lsm.pushdown import living_blocks, push_down
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
 from marble.model.batches import Batches, first_rows
 from marble.model.decimals import unscaled
-from marble.model.key_ranges import KeySpan, moved
+from marble.model.key_ranges import RESTORING, KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, expired_rows, with_dictionaries
 from marble.model.selection import filter_rows, take_rows
@@ -50,6 +50,20 @@ def in_one_batch(info: TableInfo) -> Iterator[None]:
         ) from None
 
 
+def reader_of(rows: Snapshot | Reader) -> Reader:
+    """`rows`, also if they are in one memtable alone."""
+    return rows if isinstance(rows, Reader) else Reader([rows])
+
+
+def find_living(rows: Snapshot | Reader, info: TableInfo, keys: pa.RecordBatch, until: int | None) -> pa.BooleanArray:
+    """Which of `keys` have one of `rows` whose time to live is not over; `until` as `TableView.expired_until`."""
+    reader = reader_of(rows)
+    if until is None:
+        return reader.get_many(keys, ())[1]
+    times, found = reader.get_many(keys, [info.options.ttl_column or ""])
+    return pc.and_not(found, expired_rows(times, info, until))
+
+
 @dataclass(frozen=True, slots=True)
 class TableView:
     """What table `info` held after entry `index` of the log was applied, in memory alone or in files too."""
@@ -65,6 +79,11 @@ class TableView:
         field(default=None, repr=False, compare=False)
     )
     """What the table's indexes say of a filter, if it has any: see `marble.lsm.tree.TableData.keys_for`."""
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether it has only some of the rows of a backup so far."""
+        return self.info.span == RESTORING
 
     @property
     def row_count(self) -> int:
@@ -98,15 +117,32 @@ class TableView:
         """
         self._check_within(keys)
         try:
-            return self._visible(*self.snapshot.get_many(keys))
+            return self._look_up(keys)
         except CorruptionError as error:
             self._tell(error)
             raise
+
+    def _look_up(self, keys: pa.RecordBatch) -> pa.RecordBatch:
+        try:
+            return self._visible(*self.snapshot.get_many(keys))
         except OverflowError:
-            # Rows that have expired are not to count: not all replicas have them still.
-            half = keys.num_rows // 2
             with in_one_batch(self.info):
-                return pa.concat_batches([self.get_many(keys.slice(0, half)), self.get_many(keys.slice(half))])
+                if self.expired_until is None:
+                    raise
+                # Rows that have expired are not to count: not all replicas have them still.
+                living = self.has(keys)
+                rows = self._visible(*self.snapshot.get_many(filter_rows(keys, living)))
+                counted = pc.cumulative_sum(living.cast(pa.int64()), start=-1)
+                return take_rows(rows, pc.if_else(living, counted, pa.scalar(None, pa.int64())))
+
+    def has(self, keys: pa.RecordBatch) -> pa.BooleanArray:
+        """Which of `keys` have a row, whose values are not read. Nobody is told of damage."""
+        self._check_within(keys)
+        return find_living(self.snapshot, self.info, keys, self.expired_until)
+
+    def values_of(self, keys: pa.RecordBatch, columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        """These columns of the rows of `keys`, all of which it `has`, in pieces of any size."""
+        return self._rows_of([keys], columns, ROWS_BYTES)
 
     @staticmethod
     def get_each(asked: Sequence[tuple[TableView, pa.RecordBatch]]) -> list[pa.RecordBatch]:
@@ -114,7 +150,7 @@ class TableView:
         readers = []
         for view, keys in asked:
             view._check_within(keys)
-            readers.append((view.snapshot if isinstance(view.snapshot, Reader) else Reader([view.snapshot]), keys))
+            readers.append((reader_of(view.snapshot), keys))
         try:
             return [view._visible(*found) for (view, _), found in zip(asked, Reader.get_each(readers), strict=True)]
         except OverflowError:
@@ -263,12 +299,15 @@ class TableView:
         self, found: Iterable[pa.RecordBatch], columns: Sequence[str], bytes_max: int
     ) -> Iterator[pa.RecordBatch]:
         """The rows that there are of these keys, in batches of about `bytes_max`."""
-        reader, count = self.snapshot, 16
-        assert isinstance(reader, Reader)
+        reader, count = reader_of(self.snapshot), 16
         for keys in found:
             start = 0
             while start < keys.num_rows:
-                rows, there = reader.get_many(keys.slice(start, count), columns)
+                try:
+                    rows, there = reader.get_many(keys.slice(start, count), columns)
+                except OverflowError:
+                    count = 1  # Large rows follow small ones.
+                    continue
                 start += count
                 if there.true_count:
                     yield filter_rows(rows, there)
@@ -279,6 +318,7 @@ class TableView:
 
         What files say of their blocks mostly spares reading them.
         """
+        stored = replace(self, info=replace(self.info, span=None)) if self.is_restoring else self
         for floats in wanted:
             there = self.info.schema.field(floats.name)
             most = whole_max(there, floats)
@@ -289,7 +329,7 @@ class TableView:
             if pa.types.is_signed_integer(there.type):
                 beyond.append(column < pa.scalar(-most, there.type))
             for each in beyond:
-                for batch in self.scan([floats.name], each, limit=1):
+                for batch in stored.scan([floats.name], each, limit=1):
                     raise UsageError(unfit(self.info.name, floats, most, batch.column(0)[0].as_py()))
 
     def _numbered(self, dictionaries: Sequence[str], read: Sequence[str], filter: pc.Expression | None) -> list[str]:  # noqa: A002

@@ -33,6 +33,9 @@ DEFINITIONS_MAX: Final = 1000
 DEFAULT_BYTES_MAX: Final = 256
 """Of one default value: each row that was written without it has one in memory."""
 
+FILLED_BYTES_MAX: Final = 4 << 30
+"""Of the defaults and nulls that one write in former columns gets. A small entry could else take all memory, at each start anew."""
+
 _NOTHING: Final = pa.RecordBatch.from_arrays([], schema=pa.schema([]))
 
 
@@ -248,11 +251,35 @@ def carried(rows: pa.RecordBatch, written: TableInfo, table: TableInfo) -> pa.Re
     if written.id == table.id:
         return rows
     places, defaults = mapping(written, table)
+    filled = sum(_width(defaults.column(i)[0]) for i, place in enumerate(places) if place < 0)
+    if rows.num_rows * filled > FILLED_BYTES_MAX:
+        raise UsageError(
+            f"table {table.name!r}: columns that were added take more than {FILLED_BYTES_MAX >> 30} GiB in {rows.num_rows:,} rows "
+            "that lack them: write fewer at a time"
+        )
     columns = [
         _repeated(defaults.column(i)[0], rows.num_rows) if place < 0 else _as(rows.column(place), field.type)
         for i, (place, field) in enumerate(zip(places, table.schema, strict=True))
     ]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
+
+
+def _width(default: pa.Scalar) -> int:
+    """How many bytes it takes in each row, at least."""
+    if isinstance(default, pa.BinaryScalar) and default.is_valid:
+        return len(default.as_buffer())
+    return _null_bits(default.type) // 8
+
+
+def _null_bits(type_: pa.DataType) -> int:
+    if pt.is_fixed_size_list(type_):
+        return int(type_.list_size * _null_bits(type_.value_type))
+    if pt.is_struct(type_):
+        return sum(_null_bits(field.type) for field in type_)
+    try:
+        return int(type_.bit_width)
+    except ValueError:
+        return 32  # An offset.
 
 
 def _repeated(default: pa.Scalar, count: int) -> pa.Array:

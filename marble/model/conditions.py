@@ -10,8 +10,9 @@ from __future__ import annotations
 import base64
 import contextlib
 import enum
+import itertools
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
@@ -122,7 +123,7 @@ def failed(number: int, info: TableInfo, keys: pa.RecordBatch, row: pa.RecordBat
     if row is not None:
         values, left = {}, ROW_CHARACTERS_MAX
         for name in sorted(row.schema.names, key=lambda name: name not in info.key):
-            value = plain(row.column(name)[0])
+            value = plain(row.column(name)[0], iter(range(ROW_CHARACTERS_MAX)))
             left -= len(json.dumps({name: value}))
             if left < 0:
                 break
@@ -156,21 +157,24 @@ def _row_of(values: Mapping[str, Any], info: TableInfo) -> dict[str, Any]:
 
 def text_of(value: pa.Scalar) -> str:
     """`value` for a message."""
-    text = json.dumps(plain(value))
+    text = json.dumps(plain(value, iter(range(VALUE_CHARACTERS_MAX))))
     return text if len(text) <= VALUE_CHARACTERS_MAX else text[: VALUE_CHARACTERS_MAX - 3] + "..."
 
 
-def plain(value: pa.Scalar) -> Any:
-    """`value` as JSON has it: moments and the like as numbers of their units, bytes as base64, decimals as text."""
-    type_ = value.type
+def plain(value: pa.Scalar, items: Iterator[int] | None = None) -> Any:
+    """`value` as JSON has it: moments and the like as numbers of their units, bytes as base64, decimals as text.
+
+    Its lists end when `items` does, from which each of their items takes one: a message has no room for millions.
+    """
+    type_, items = value.type, items or itertools.count()
     if type_.id in _AS_IN_JSON or not value.is_valid:
         return value.as_py()
     if pt.is_struct(type_):
-        return {name: plain(each) for name, each in value.items()}
+        return {name: plain(each, items) for name, each in value.items()}
     if pt.is_map(type_):
-        return [[plain(pair[0]), plain(pair[1])] for pair in value.values]
+        return [[plain(pair[0], items), plain(pair[1], items)] for pair, _ in zip(value.values, items, strict=False)]
     if pt.is_nested(type_):
-        return [plain(each) for each in value.values]
+        return [plain(each, items) for each, _ in zip(value.values, items, strict=False)]
     if pt.is_interval(type_):
         return list(value.as_py())
     if pt.is_temporal(type_):

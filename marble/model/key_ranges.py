@@ -152,6 +152,9 @@ class KeySpan:
 CLOSED: Final = KeySpan(closed=True)
 """Of a partition that never had a range."""
 
+RESTORING: Final = KeySpan(frozen=b"", closed=True)
+"""Of a table that gets the rows of a backup. Unlike that partition it is not to be taken for empty: nobody else has them."""
+
 
 def moved(name: str) -> MovedError:
     """What is told who asks the wrong partition of a table."""

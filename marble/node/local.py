@@ -108,6 +108,11 @@ def then(
 
 def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None = None) -> Batches:
     """What `request` asks for of `view`."""
+    if view.is_restoring:
+        raise UsageError(
+            f"table {view.info.name!r} lacks rows, since it is being restored: wait for that. If that was killed, drop the table; if this "
+            "is a backup of that time, take another"
+        )
     keys = KeyRange(request.lower or b"", request.upper)
     batches = view.scan(
         request.columns,
@@ -370,8 +375,9 @@ class LocalBackend:
             return True
         return self.node.is_caught_up(self.group) and (consistency != "linearizable" or self.replica.alone)
 
-    def count_rows(self, table: TableInfo, consistency: str) -> int:
-        return self.view(table, consistency).row_count
+    def count_rows(self, table: TableInfo, consistency: str) -> int | None:
+        view = self.view(table, consistency)
+        return None if view.is_restoring else view.row_count
 
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
@@ -524,7 +530,8 @@ class LocalBackend:
             return payload.encode_create_together(definition, division.by, division.home)
         tables = {info.home: info.partitioning for info in self.machine.tables() if info.partitioning is not None}
         replicas = division.replicas or self.node.options.replicas
-        voters = place(name, division.partitions, replicas, self.node.members().voters, tables)
+        hosts = self.node.members().voters
+        voters = place(name, division.partitions, replicas, hosts, tables, set(filter(self.node.misses, hosts)))
         return payload.encode_partitioned(definition, Partitioning(division.by, voters, voters, replicas))
 
     def prefer(self, table: TableInfo, numbers: Sequence[int]) -> None:

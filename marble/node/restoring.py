@@ -18,7 +18,7 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.key_ranges import KeySpan
+from marble.model.key_ranges import RESTORING, KeySpan
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.transport.wire.acks import Stamp
@@ -34,17 +34,15 @@ def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, loca
         raise UsageError(f"table {info.name!r} {HAS_ROWS}: restore into a new table")
     if backend.machine.begins_closed:
         raise UsageError(f"a range of table {info.name!r} gets its rows from another one: restore into the first")
-    span = payload.encode_span(KeySpan(0, closed=True))
-    return backend.propose(EntryKind.SET_SPAN, info.id, span, stamp=stamp, local=local)
+    return backend.propose(EntryKind.SET_SPAN, info.id, payload.encode_span(RESTORING), stamp=stamp, local=local)
 
 
 def fill(
     backend: LocalBackend, table: int, rows: pa.Buffer, stamp: Stamp | None = None, *, local: bool = False
 ) -> Future[Any]:
-    """Store `rows`, the payload of a WRITE. Raises UsageError if they are not the table's."""
-    info = _table(backend, table, local)
-    payload.decode_rows(rows, info)
-    return backend.propose(EntryKind.FILL_SPAN, info.id, rows, stamp=stamp, local=local)
+    """Store `rows`, the payload of a WRITE under this id: the table may have been altered since. Raises UsageError if they are not."""
+    payload.decode_rows(rows, _table(backend, table, local).as_of(table))
+    return backend.propose(EntryKind.FILL_SPAN, table, rows, stamp=stamp, local=local)
 
 
 def end(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:

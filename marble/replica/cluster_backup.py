@@ -197,6 +197,7 @@ class _Attempt:
 
     def __init__(self, cluster: Cluster, *, cuts: bool) -> None:
         self._cluster = cluster
+        self._cuts = cuts
         self._splits = _settled(cluster)
         self._then = {*cluster.partitions()} if cuts else set[int]()
         self.moment_us = cluster.now_us() if self._then else None
@@ -208,6 +209,8 @@ class _Attempt:
         """Have the checkpoints made. Returns whether they go back to the moment, as far as can be told. Raises _RangesSplitError."""
         given: set[int] = set()
         _gather_all(self._cluster, self._splits, self._hold, given)
+        if self._cuts and not self._then:
+            return not self._cluster.partitions()  # Group 0 may know of the first ones, which would come back empty.
         return self.moment_us is None or (
             self._then <= given and all(share.snapshots_us <= self.moment_us for share in self._begun)
         )

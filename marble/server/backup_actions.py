@@ -67,6 +67,11 @@ class BackupActions:
         check_backup(self._machine.tables())
         self._node.catch_up_all()
         token, files = self._node.checkpoints.make()
+        try:
+            check_backup(self._machine.tables())  # Partitions may have been made meanwhile.
+        except UsageError:
+            self._node.checkpoints.drop(token)
+            raise
         return json_values.encode_json({"token": token, "files": files})
 
     def _begin_share(self, body: bytes | pa.Buffer) -> bytes:

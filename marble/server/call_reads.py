@@ -24,7 +24,7 @@ from marble.fast_path._replicator import Replicator
 from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
-from marble.lsm.view import TableView, here
+from marble.lsm.view import TableView, here, reader_of
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
@@ -89,7 +89,7 @@ class CallReads:
     def present(self, group: int, table: int, index: int) -> tuple[int, Reader | None]:
         view = self._view(group, table, index)
         plain = view.expired_until is None and view.info.span is None and not view.info.held
-        return view.index, _reader_of(view) if plain else None
+        return view.index, reader_of(view.snapshot) if plain else None
 
     @or_elsewhere
     def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch, int] | None:
@@ -100,12 +100,14 @@ class CallReads:
     @or_elsewhere
     def scan(self, group: int, table: int, asked: Scan, index: int) -> tuple[pa.RecordBatch | None, int]:
         view = self._view(group, table, index)
-        return None if view.info.held else _scan(view, *asked), view.index
+        return None if view.info.held or view.is_restoring else _scan(view, *asked), view.index
 
     @or_elsewhere
     def scan_index(self, group: int, table: int, ticket: bytes, index: int) -> tuple[pa.RecordBatch | None, int]:
         view = self._view(group, table, index)
-        return None if view.info.held else _scan_index(view, decode_ticket(ticket).request), view.index
+        if view.info.held or view.is_restoring:
+            return None, view.index
+        return _scan_index(view, decode_ticket(ticket).request), view.index
 
     @or_elsewhere
     def definition(self, group: int, name: bytes, index: int) -> bytes | None:
@@ -141,10 +143,6 @@ class CallReads:
         return view
 
 
-def _reader_of(view: TableView) -> Reader:
-    return view.snapshot if isinstance(view.snapshot, Reader) else Reader([view.snapshot])
-
-
 def _scan(
     view: TableView, columns: list[int], lower: bytes, upper: bytes | None, reverse: bool, limit: int
 ) -> pa.RecordBatch | None:
@@ -153,11 +151,11 @@ def _scan(
     if info.span is not None:
         keys = here(info.name, info.span, keys)
     if view.expired_until is None:
-        return scan_small(_reader_of(view), columns, keys.lower, keys.upper, reverse, limit)
+        return scan_small(reader_of(view.snapshot), columns, keys.lower, keys.upper, reverse, limit)
     read = [*dict.fromkeys([*columns, info.schema.get_field_index(info.options.ttl_column)])]
     # Rows that have expired do not count for the limit.
     for most in (limit, INDEX_MAX):
-        rows = scan_small(_reader_of(view), read, keys.lower, keys.upper, reverse, most)
+        rows = scan_small(reader_of(view.snapshot), read, keys.lower, keys.upper, reverse, most)
         if rows is None:
             break
         living = filter_rows(rows, pc.invert(expired_rows(rows, info, view.expired_until)))

@@ -75,7 +75,7 @@ class _Client(RemotePartition):
         found = self._call(
             lambda endpoint, left: self._client(endpoint).get_flight_info(descriptor, call_options(left))
         )
-        return int(found.total_records)
+        return max(0, int(found.total_records))
 
     def close(self) -> None:
         """It is kept for the caller's next call."""
@@ -91,9 +91,16 @@ class _Held(PartitionBackend):
 
     client: Callable[[], _Client]
 
+    def known(self, name: str) -> TableInfo | None:
+        """See `marble.database.backend.ReplicatedBackend`."""
+        return self.machine.catalog.by_name.get(name)
+
     def find(self, name: str) -> TableInfo | None:
-        # It came with the group.
-        return self.machine.catalog.by_name.get(name) or super().find(name)
+        if self.known(name) is None:
+            return super().find(name)
+        # A transaction asks so whether there is a majority, and is not to wait for a replica that lags.
+        self.client().find(name)
+        return self.known(name)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return self.client().write(table, batch)

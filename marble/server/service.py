@@ -418,7 +418,9 @@ class TablesService:
         locations = [flight.Location(f"{scheme}://{address}") for address in addresses]
         endpoint = flight.FlightEndpoint(encode_ticket(view.info.name, request), locations)
         descriptor = flight.FlightDescriptor.for_path(view.info.name)
-        return flight.FlightInfo(view.info.schema, descriptor, [endpoint], view.row_count, -1)
+        return flight.FlightInfo(
+            view.info.schema, descriptor, [endpoint], -1 if view.is_restoring else view.row_count, -1
+        )
 
     def _view(
         self, name: str, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pyarrow as pa
 import pytest
 from lsm.harness import TINY, Harness
@@ -10,8 +12,10 @@ from marble._core.entry_batch import Proposal, build
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
+from marble.model import conditions
 from marble.model.conditions import ConditionKind
 from marble.model.features import LATEST_LEVEL
+from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.int64())])
@@ -78,3 +82,41 @@ def test_what_an_older_marble_wrote_is_unchanged_since_all_know_it() -> None:
     assert answers[0] == answers[1] == answers[2]
     # The first condition is entry 8: what was read before that has to be read again.
     assert answers[0] == ["condition"] * 21 + [None] * 12
+
+
+def test_the_first_row_that_differs_is_named_whichever_piece_has_it() -> None:
+    machine, count = TableMachine(), 6000
+    machine.apply(entries(1, create(LATEST_LEVEL), write(*range(count))))
+    for wrong in (0, 15, 16, 5500, count):
+        rows = pa.record_batch([range(count), [*range(wrong), *[-1] * (count - wrong)]], SCHEMA)
+        condition = payload.Condition(ConditionKind.EQUALS, 1, payload.encode_rows(rows), ("v",))
+        asked = Proposal(EntryKind.CONDITIONAL, 0, payload.encode_conditional([condition], []))
+        [result] = machine.apply(entries(machine.applied_index + 1, asked))
+        expected = f"table 't', key {wrong}: v is {wrong}, not -1" if wrong < count else ""
+        assert result.message.partition("\n")[0] == expected
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_rows_that_no_batch_holds_are_judged_wherever_they_are(in_file: bool) -> None:
+    harness, large = Harness(), pa.record_batch({"k": [1], "v": ["x" * 3_000_000]})
+    made = Proposal(EntryKind.CREATE_TABLE, LATEST_LEVEL, payload.encode_create_table("t", large.schema, ["k"]))
+    writes = [
+        Proposal(EntryKind.WRITE, 1, payload.encode_rows(each))
+        for each in (large, pa.record_batch({"k": [0], "v": [""]}))
+    ]
+    harness.machine.apply(entries(1, made, *writes))
+    if in_file:
+        harness.snapshot()
+    keys = payload.encode_rows(pa.record_batch({"k": [1] * 720}))
+    body = payload.encode_conditional([payload.Condition(ConditionKind.UNCHANGED, 1, keys, since=2)], [])
+    assert harness.machine.apply(entries(4, Proposal(EntryKind.CONDITIONAL, 0, body)))[0].message == ""
+
+
+def test_no_more_of_a_long_list_is_looked_at_than_a_message_has_room_for() -> None:
+    values = [[[7] * 300] * 300]
+    row = pa.record_batch({"k": [1], "v": values})
+    with mock.patch.object(conditions, "plain", wraps=conditions.plain) as plain:
+        error = conditions.failed(0, TableInfo(1, "t", row.schema, ("k",)), row.select(["k"]), row, "why")
+        assert conditions.text_of(row["v"][0]) == str(values[0])[:57] + "..."
+    assert str(error).endswith('"row": {"k": 1}}')
+    assert plain.call_count < 1000

@@ -82,21 +82,21 @@ def test_a_look_up_says_how_to_get_such_a_value(type_: pa.DataType) -> None:
         assert table.get_many([1])["v"].equals(row["v"].chunk(0))
 
 
-@pytest.mark.long
 def test_a_small_write_that_meets_more_than_a_column_holds_is_refused(tmp_path: Path) -> None:
     schema = pa.schema([("k", pa.int64()), ("v", pa.string())])
     with marble.open(tmp_path) as db:
         table = db.create_table("t", schema, ["k"], keep_before=True)
         table.write({"k": 0, "v": "x" * 50_000})
         updates = pa.table({"k": [0] * 45_000, "v": ["y"] * 45_000})
-        with pytest.raises(UsageError, match="more than 2 GiB in one column"):
+        with pytest.raises(ConditionError, match="there is a row"):
             table.write(updates, if_absent=True)
+        with pytest.raises(UsageError, match="more than 2 GiB in one column"):
+            table.get_many(updates["k"])
         assert len(table.get(0)["v"]) == 50_000
         table.write(updates)  # What was before is looked up once.
         assert table.get(0)["v"] == "y"
 
 
-@pytest.mark.long
 def test_rows_that_have_expired_do_not_count_for_that() -> None:
     schema = pa.schema([("k", pa.int64()), ("v", pa.string()), ("at", pa.int64())])
     with marble.open(":memory:") as db:
@@ -191,3 +191,24 @@ def test_a_range_is_split_neither_at_a_long_key_nor_before_a_row_that_no_entry_h
         assert [outcome(can_move(view, key, most)) for most in (7000, 9000)] == [False, True]
         not_last = replace(view, info=replace(view.info, span=KeySpan(upper=key + b"\0")))
         assert outcome(can_move(not_last, key, 9000))
+
+
+def test_a_range_is_deleted_where_the_time_of_expiry_is_in_the_key() -> None:
+    rows = pa.table({"sensor": [1, 1, 1, 2], "at": [0, 2**60, 2**61, 2**60]})
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", rows.schema, ["sensor", "at"], ttl=60, ttl_column="at")
+        table.write(rows)
+        with db.transaction() as t:
+            t.write(table, {"sensor": 3, "at": 2**60})
+            t.delete_range(table, prefix=(1,))
+        assert table.scan().to_table()["sensor"].to_pylist() == [2, 3]
+
+
+def test_a_small_write_in_former_columns_does_not_take_all_memory() -> None:
+    with marble.open(":memory:") as db:
+        former = db.create_table("t", pa.schema({"k": pa.int64()}), ["k"])
+        db.table("t").alter(add={"image": pa.struct({"pixels": pa.list_(pa.float32(), 1_000_000)})})
+        with pytest.raises(UsageError, match="more than 4 GiB in 100,000 rows that lack them: write fewer"):
+            former.write(pa.table({"k": np.arange(100_000)}))
+        former.write({"k": 1})
+        assert former.count_rows() == 1

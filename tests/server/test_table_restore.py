@@ -287,19 +287,6 @@ def test_no_partition_answers_before_all_have_their_rows(
     assert steps == ["begin"] * 3 + ["fill"] * 3 + ["end"] * 3
 
 
-def test_a_table_whose_restore_was_killed_counts_no_rows_and_says_why(
-    saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    marble.open(tmp_path / "db").close()
-    monkeypatch.setattr(table_restore._Target, "open", lambda target: None)
-    assert main(["restore", str(saved[0]), str(tmp_path / "db"), "--table", "spread"]) == 0
-    with marble.open(tmp_path / "db") as db:
-        table = db.table("spread")
-        assert table.count_rows() == table.scan().to_table().num_rows == 0
-        with pytest.raises(marble.MarbleError, match="being restored"):
-            table.get_many(saved[1]["spread"].select(table.key))
-
-
 @pytest.mark.parametrize("replaced", [False, True])
 def test_a_restore_that_is_stopped_takes_its_own_table_away(
     saved: tuple[Path, dict[str, pa.Table]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: bool

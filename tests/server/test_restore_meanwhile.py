@@ -1,0 +1,173 @@
+"""What others do while a table is restored, or a backup made, never lets wrong rows or a part pass for the table."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+from server.cluster import WAIT_S, Cluster
+
+import marble
+from marble.commands.backup import _Cluster, backup
+from marble.commands.cli import main
+from marble.commands.table_restore import _Target, restore_table
+from marble.errors import MarbleError, UsageError
+from marble.node.node import Node
+from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, unseal
+
+COUNT = 100
+ROWS = pa.table({"k": range(COUNT), "v": [100] * COUNT, "w": [2**60 + 1] * COUNT})
+KINDS = {
+    "plain": {"index": ["v"]},
+    "spread": {"partitions": 2},
+    "ranged": {"partitions": 2, "partition_by": marble.ranges},
+}
+kinds = pytest.mark.parametrize("kind", KINDS)
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    cluster = Cluster(tmp_path_factory.mktemp("meanwhile"), 1)
+    yield f"grpc://{cluster.config.endpoints[1]}"
+    cluster.stop()
+
+
+@pytest.fixture
+def db(url: str) -> Iterator[marble.Database]:
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        yield db
+        for info in db.tables():
+            db.drop_table(info.name)
+
+
+def make(db: marble.Database, kind: str, name: str = "old") -> None:
+    db.create_table(name, ROWS.schema, ["k"], **KINDS[kind]).write(ROWS)
+
+
+@contextlib.contextmanager
+def before(owner: type, name: str, act: Callable[[], object]) -> Iterator[None]:
+    """`act` comes before all calls of that method."""
+    method, lock, left = getattr(owner, name), threading.Lock(), [act]
+
+    def late(*given: Any) -> Any:
+        with lock:
+            if left:
+                left.pop()()
+        return method(*given)
+
+    with mock.patch.object(owner, name, late):
+        yield
+    assert not left
+
+
+@kinds
+@pytest.mark.parametrize(
+    "change",
+    [{"widen": {"v": pa.float64()}}, {"drop": ["v"], "add": {"x": pa.int64()}}, {"add": {"x": pa.string()}}],
+    ids=["widen", "replace", "add"],
+)
+def test_its_rows_follow_an_alteration(db: marble.Database, url: str, kind: str, change: dict[str, Any]) -> None:
+    make(db, kind)
+    with before(_Target, "fill", lambda: db.table("new").alter(**change)):
+        assert restore_table(url, url, "old", "new") == COUNT
+    db.table("old").alter(**change)
+    assert db.table("new").scan().to_table() == db.table("old").scan().to_table()
+
+
+@kinds
+@pytest.mark.parametrize("step", ["fill", "open"])
+def test_no_number_becomes_another_float(db: marble.Database, url: str, kind: str, step: str) -> None:
+    make(db, kind)
+    with before(_Target, step, lambda: db.table("new").alter(widen={"w": pa.float64()})):
+        with pytest.raises(UsageError, match=r"846,?977"):
+            restore_table(url, url, "old", "new")
+
+
+@kinds
+def test_a_part_is_not_read_for_the_whole(
+    db: marble.Database, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    def read(db: marble.Database) -> None:
+        table = db.table("new")
+        for call in (
+            table.count_rows,
+            table.scan().to_table,
+            table.scan(limit=1).to_table,
+            table.scan(filter=pc.field("v") == 100).to_table,
+            lambda: db.sql("select count(*) from new join old using (k)"),
+            lambda: db.sql("delete from new where v = 100"),
+        ):
+            with pytest.raises(UsageError, match="being restored"):
+                call()
+        if kind != "ranged":  # That waits for it.
+            with pytest.raises(MarbleError, match="being restored"):
+                table.get_many([1])
+
+    def meanwhile() -> None:
+        read(db)
+        assert main(["tables", url]) == 1
+        assert "being restored" in "".join(capsys.readouterr())
+        assert main(["snapshot", url]) == 0
+        backup(url, tmp_path / "backup")
+
+    make(db, kind)
+    with before(_Target, "open", meanwhile):
+        assert restore_table(url, url, "old", "new") == COUNT
+    with marble.open(tmp_path / "backup") as then:
+        read(then)
+    with pytest.raises(UsageError, match="being restored"):
+        restore_table(tmp_path / "backup", url, "new", "again")
+    assert [info.name for info in db.tables()] == ["new", "old"]
+
+
+def test_another_table_of_its_name_is_not_counted(db: marble.Database, url: str) -> None:
+    def replace(_: _Target) -> None:
+        db.drop_table("new")
+        make(db, "plain", "new")
+
+    make(db, "plain")
+    with mock.patch.object(_Target, "open", replace):
+        with pytest.raises(UsageError, match="somebody dropped table 'new'"):
+            restore_table(url, url, "old", "new")
+
+
+def test_partitions_that_are_made_during_the_restore_are_in_it(db: marble.Database, url: str) -> None:
+    with before(_Cluster, "everywhere", lambda: make(db, "spread")):
+        assert restore_table(url, url, "old", "new") == COUNT
+
+
+@pytest.mark.parametrize(("scheme", "step"), [("file://", "everywhere"), ("", "node")])
+def test_the_first_partitions_are_in_a_backup_that_knows_them(
+    db: marble.Database, url: str, tmp_path: Path, scheme: str, step: str
+) -> None:
+    with before(_Cluster, step, lambda: make(db, "spread")):
+        backup(url, f"{scheme}{tmp_path}/backup")
+    assert restore_table(tmp_path / "backup", url, "old", "new") == COUNT
+
+
+def test_one_node_gives_no_whole_backup_of_partitions_that_are_made_meanwhile(
+    db: marble.Database, url: str, tmp_path: Path
+) -> None:
+    with before(Node, "catch_up_all", lambda: make(db, "spread")):
+        backup(url, tmp_path / "backup")
+    identity = (tmp_path / "backup" / IDENTITY_FILE).read_bytes()
+    assert unseal(identity, "identity file", IDENTITY_FILE)["format"] == CLUSTER_FORMAT
+
+
+def test_a_moment_that_lies_ahead_is_called_so(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["restore", url, url, "--table", "old", "--at", "2200-01-01T00:00:00Z"]) == 2
+    assert "has not come yet" in capsys.readouterr().err
+
+
+def test_a_restore_takes_credentials(url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["restore", url, url, "--table", "old", "--token-file", str(tmp_path / "none")]) == 2
+    told = capsys.readouterr().err
+    assert str(tmp_path / "none") in told
+    assert "unrecognized" not in told
