@@ -1156,7 +1156,12 @@ class RemotePartition(RemoteBackend):
             presence.farewell_s -= time.monotonic() - begun
 
     def status(self) -> dict[str, Any]:
-        return self.ask("status", b"")
+        endpoint, status = self._call(lambda endpoint, left: (endpoint, self.ask_one(endpoint, "status", b"", left)))
+        if not status["leader_id"] or status.get("lacks_space"):
+            self._tracker.refused(
+                endpoint
+            )  # It may never hear that the partition has left it: another one is asked next.
+        return status
 
     def find(self, name: str) -> TableInfo | None:
         # Others hear of new nodes, and a table may have a thousand partitions.

@@ -82,7 +82,7 @@ class EndpointTracker:
     """The nodes that one client knows.
 
     - ``given`` are the user's endpoints; what asks one replica about itself stays with them. ``learnt`` are the others that nodes named.
-    - ``_unwilling`` has those that last answered that they cannot. All are hints, as in `Presence`.
+    - ``_unwilling`` has those that last answered that they cannot, and when. All are hints, as in `Presence`.
 
     Parameters
     ----------
@@ -103,7 +103,7 @@ class EndpointTracker:
         self._clock = clock
         self.presence = presence or Presence()
         self._silent = self.presence.silent
-        self._unwilling: set[str] = set()
+        self._unwilling: dict[str, float] = {}
         self._heard: dict[str, float] = {}
 
     @property
@@ -126,8 +126,8 @@ class EndpointTracker:
         return self.willing_first(others if leader is None else [leader, *others])
 
     def willing_first(self, endpoints: Sequence[str]) -> list[str]:
-        """These, those last that did not answer or could not help."""
-        return sorted(endpoints, key=lambda each: (each in self._silent, each in self._unwilling))
+        """These, those last that did not answer or could not help, and of them the latest."""
+        return sorted(endpoints, key=lambda each: (each in self._silent, self._unwilling.get(each, -math.inf)))
 
     def learn(self, status: Mapping[str, Any]) -> None:
         """A node has said which nodes there are."""
@@ -150,11 +150,11 @@ class EndpointTracker:
     def helped(self, endpoint: str) -> None:
         """It did what was asked of it."""
         self.answered(endpoint)
-        self._unwilling.discard(endpoint)
+        self._unwilling.pop(endpoint, None)
 
     def refused(self, endpoint: str) -> None:
         """It could not do what was asked of it, or did not in time."""
-        self._unwilling.add(endpoint)
+        self._unwilling[endpoint] = self._clock()
         self._heard.pop(endpoint, None)
         self.presence.heard.pop(endpoint, None)
         if self._leader == endpoint:

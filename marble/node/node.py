@@ -165,7 +165,7 @@ class Node:
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
         self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
         self._resources = contextlib.ExitStack()
-        with contextlib.ExitStack() as stack:
+        with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
             stack.enter_context(files.lock(LOCK_FILE))
             voters = () if options.join else tuple(sorted(options.endpoints))

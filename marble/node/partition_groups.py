@@ -65,7 +65,7 @@ CARE_TICKS: Final = 10
 """How often it is looked whether partitions are to move, and who is to lead."""
 
 MOVES_MAX: Final = 4
-"""Groups that one node lets move at a time, of those that it leads. Each sends all of its rows to somebody."""
+"""Changes of members that one node has under way at a time. One that takes longer than an election timeout counts no more."""
 
 STAY_TICKS: Final = 100
 """For how long a node runs a group again in which it was asked for its vote: others win an election within that."""
@@ -265,6 +265,8 @@ class PartitionGroups:
         """Changes of a partition's table that this node has proposed."""
         self._changing: dict[int, Future[Any]] = {}
         """Changes of members that this node has proposed; of group 0: the last plan."""
+        self._counted: dict[int, int] = {}
+        """Groups whose changes count for `MOVES_MAX`, and until which tick."""
         self._led_since: dict[int, int] = {}
         """Groups that this node leads, and in which tick that was first seen."""
         self._restless: set[int] = set()
@@ -298,7 +300,8 @@ class PartitionGroups:
     @property
     def moving(self) -> int:
         """How many partitions are on their way, as far as their leaders are here."""
-        return len(self._changing.keys() - {0})
+        led = filter(self._host.leads, self._restless & self._running.keys() & self._places.keys())
+        return sum(set(self._host.core(group).voters) != set(self._places[group].voters) for group in led)
 
     def status(self, live: Set[int], names: bool) -> dict[str, Any]:
         """What of partitions is at this node, and how all are while the nodes in `live` are there, for JSON."""
@@ -672,7 +675,14 @@ class PartitionGroups:
         self._blank.pop(group, None)
 
     def _change(self, group: int, changes: Sequence[Change]) -> None:
-        if self.moving < MOVES_MAX:
+        raft = self._host.core(group)
+        if any(index > raft.applied_index for index in raft.log.changes[-1:]):
+            return  # The last one waits for a node, one whose disk is full, say. Other groups need not.
+        self._counted = {
+            each: end for each, end in self._counted.items() if each in self._changing and end > self._ticks
+        }
+        if len(self._counted) < MOVES_MAX:
+            self._counted[group] = self._ticks + self._options.election_ticks
             self._changing[group] = self._host.change_members(group, changes)
 
     def _next_changes(self, group: int, raft: Raft, voters: tuple[int, ...]) -> list[Change]:

@@ -95,16 +95,21 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
 
 
 def _check_majority(node: Node, changes: Sequence[Change], silent: Mapping[int, str]) -> None:
-    """Raise UsageError if somebody gets a vote whom the others need for a majority, and who does not answer."""
+    """Raise UsageError if the voters that answer would be no majority afterwards."""
     coming = {change.node for change in changes if change.kind is ChangeKind.ADD_VOTER}
     gone = {change.node for change in changes} - coming
     voters = frozenset({*node.members(GROUP).voters, *coming} - gone)
-    if not is_majority(voters, voters - silent.keys()):
+    if voters and not is_majority(voters, voters - silent.keys()):
         for other in sorted(coming & silent.keys()):
             raise UsageError(
                 f"node {other} does not answer, and without it there would be no majority: {silent[other]}. "
                 "Start it first, or add it without a vote: --learner"
             )
+        away = ", ".join(map(str, sorted(voters & silent.keys())))
+        raise UsageError(
+            f"the cluster would stop: those left of its voters are no majority without node {away}, from which there is no answer. "
+            "Start or remove those first"
+        )
 
 
 def _given_up(node: Node, leaving: set[int], there: set[int], ask: AskStandings) -> dict[str, set[int]]:

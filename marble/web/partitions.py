@@ -48,11 +48,14 @@ def nodes_away(fault: Mapping[str, Any]) -> list[int]:
 
 
 def most_informed(statuses: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """The status that knows most of what is wrong with partitions; empty if there is none. Who is cut off from the others knows least."""
+    """The status that knows most of what is wrong with partitions; empty if there is none.
 
-    def known(status: Mapping[str, Any]) -> tuple[bool, int, int]:
+    Who is cut off from the others knows least, and whose disk is full has learnt nothing since.
+    """
+
+    def known(status: Mapping[str, Any]) -> tuple[bool, bool, int, int]:
         offline, lacking = status.get("partitions_offline"), status.get("partitions_under_replicated")
-        return bool(status.get("leader_id")), _whole(offline), _whole(lacking)
+        return bool(status.get("leader_id")), not status.get("lacks_space"), _whole(offline), _whole(lacking)
 
     return max(statuses, key=known, default={})
 

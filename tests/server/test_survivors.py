@@ -70,6 +70,21 @@ def test_nodes_whose_partitions_need_them_are_not_removed(
     assert found == cut_off(places, gone)
 
 
+def test_a_node_keeps_its_vote_while_the_others_that_answer_are_no_majority(
+    make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = make_cluster(3)
+    url, leader = url_of(cluster), cluster.leader()
+    away, needed = cluster.servers.keys() - {leader}
+    cluster.stop_node(away)
+    eventually(lambda: not any(each.backend.node.is_there(away) for each in cluster.servers.values()), "its end")
+    for option in ("--drain", "--demote", "--remove"):
+        assert main(["members", url, option, str(needed)]) == 2
+        assert f"no majority without node {away}" in capsys.readouterr().err
+    assert main(["members", url, "--remove", str(away)]) == 0
+    assert main(["members", url, "--drain", str(needed)]) == 0
+
+
 def test_a_node_without_whom_there_would_be_no_majority_must_answer(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     (nowhere,) = free_endpoints(1)

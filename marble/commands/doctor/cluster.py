@@ -27,7 +27,7 @@ _ADVICE: Final = {
     "log": "look at the disk: iostat, dmesg. The others go on without this node",
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
     "storage": "write less for a while, or give it a faster disk; damaged files are fetched anew from the others: test the disk",
-    "disk": "make room or enlarge the volume: a node whose log cannot be written stops",
+    "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
     "replication": "it catches up by itself if the numbers fall; else the peer's disk or network is slower than what is written",
     "clock": "run an NTP client (chrony, systemd-timesyncd) on all nodes",
     "certificates": RENEW,
