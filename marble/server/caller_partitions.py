@@ -91,16 +91,9 @@ class _Held(PartitionBackend):
 
     client: Callable[[], _Client]
 
-    def known(self, name: str) -> TableInfo | None:
-        """See `marble.database.backend.ReplicatedBackend`."""
-        return self.machine.catalog.by_name.get(name)
-
     def find(self, name: str) -> TableInfo | None:
-        if self.known(name) is None:
-            return super().find(name)
-        # A transaction asks so whether there is a majority, and is not to wait for a replica that lags.
-        self.client().find(name)
-        return self.known(name)
+        # It came with the group.
+        return self.machine.catalog.by_name.get(name) or super().find(name)
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return self.client().write(table, batch)

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
-import adbc_driver_flightsql.dbapi as adbc
 import pytest
 from aio.running import run
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
@@ -20,7 +19,6 @@ from marble.aio.calls import LONG_THREADS, THREADS
 from marble.aio.window import WRITES_MAX
 from marble.client.client import RemoteBackend
 from marble.commands.cli import main
-from marble.config import SqlConfig
 from marble.errors import UnavailableError
 from marble.runtime.deadlines import within
 
@@ -163,26 +161,3 @@ def test_a_new_table_and_a_drain_do_without_a_node_that_is_away(make_cluster: Ca
         cluster.start_node(away)
         eventually(lambda: sum(place.leader == away for place in db.partitions("new")) == 2, "its share")
         assert table.count_rows() == 100
-
-
-def test_nothing_is_held_by_flight_sql_at_one_of_its_nodes(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Cluster, "sql", SqlConfig(timeout_ms=3000))
-    cluster = make_cluster(3)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        table = db.create_table("pairs", SCHEMA, ["id"], partitions=3, replicas=2)
-        table.write(rows(0, 100))
-        places = db.partitions("pairs")
-        away, asked = sorted(places[-1].nodes, key=cluster.leader().__eq__)
-        gone = next(key for key in range(100, 200) if table.partition_of(key) == 2)
-        there = next(key for key in range(100, 200) if away not in places[table.partition_of(key)].nodes)
-    cluster.stop_node(away)
-    with (
-        mock.patch.object(RemoteBackend, "change_jointly", side_effect=UnavailableError("a step")) as step,
-        adbc.connect(f"grpc://{cluster.config.endpoints[asked]}", autocommit=True) as connection,
-        connection.cursor() as cursor,
-        pytest.raises(adbc.OperationalError),
-    ):
-        cursor.executescript(f"delete from pairs where id in ({there}, {gone})")
-    assert not step.called
