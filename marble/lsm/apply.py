@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -35,8 +34,6 @@ from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import time_value
 from marble.types import EntryKind
-
-_GONE: Final = "_marble_gone"
 
 
 @dataclass(slots=True)
@@ -245,8 +242,8 @@ class _TransactionOverlay:
     """A table of which an operation has to know the rows that are there, as the next one of a transaction sees it: as before, and what was
     done since.
 
-    - ``_since`` holds every row and every deletion of the transaction, the latest of each key; it hides ``_before``.
-    - ``_hidden`` are ranges in which nothing of ``_before`` is left.
+    - ``_since`` holds the rows that the transaction has written and not deleted since; they hide those of ``_before``.
+    - ``_deleted`` are keys, and ``_hidden`` ranges, of which nothing of ``_before`` is left.
     """
 
     def __init__(self, before: TableView) -> None:
@@ -254,8 +251,11 @@ class _TransactionOverlay:
         self._info = before.info
         self._hidden: list[KeyRange] = []
         self._since: Memtable | None = None
-        self._schema: pa.Schema | None = None
-        """Of what is in ``_since``."""
+        self._deleted: Memtable | None = None
+
+    @property
+    def _is_as_before(self) -> bool:
+        return self._since is None and self._deleted is None and not self._hidden
 
     def get(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The rows that have one of `keys`, which differ."""
@@ -263,29 +263,26 @@ class _TransactionOverlay:
         if self._since is None:
             return filter_rows(rows, found)
         newer, known = self._since.snapshot().get_many(keys)
-        there = pc.and_not(known, pc.fill_null(newer.column(_GONE), False))
         old = filter_rows(rows, pc.and_not(found, known))
-        new = filter_rows(newer, there).select(rows.schema.names)
+        new = filter_rows(newer, known)
         return pa.concat_batches([old, pa.RecordBatch.from_arrays(new.columns, schema=old.schema)])
 
     def look_up(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The row of each of `keys`, in their order; nulls where there is none."""
         rows, found = self._find(keys)
-        if self._since is None and not self._hidden:
+        if self._is_as_before:
             return rows
         places = pc.if_else(found, pa.array(range(keys.num_rows), pa.int64()), pa.scalar(None, pa.int64()))
         if self._since is not None:
             newer, known = self._since.snapshot().get_many(keys)
-            there = pc.and_not(known, pc.fill_null(newer.column(_GONE), False))
             behind = pa.array(range(keys.num_rows, 2 * keys.num_rows), pa.int64())
-            places = pc.if_else(known, pc.if_else(there, behind, pa.scalar(None, pa.int64())), places)
-            columns = newer.select(rows.schema.names).columns
-            rows = pa.concat_batches([rows, pa.RecordBatch.from_arrays(columns, schema=rows.schema)])
+            places = pc.if_else(known, behind, places)
+            rows = pa.concat_batches([rows, pa.RecordBatch.from_arrays(newer.columns, schema=rows.schema)])
         return take_rows(rows, places)
 
     def rows_in(self, keys: KeyRange) -> Iterator[pa.RecordBatch]:
         """All rows whose keys lie in `keys`, in order."""
-        if self._since is None and not self._hidden:
+        if self._is_as_before:
             yield from self._before.scan(keys=keys, batch_rows_max=RANGE_ROWS)
             return
         names = list(self._info.key)
@@ -303,6 +300,8 @@ class _TransactionOverlay:
         """What was there before the transaction, and for which of `keys` that still counts, unless it changed them since."""
         rows = self._before.get_many(keys)
         found = rows.column(self._info.key[0]).is_valid()
+        if self._deleted is not None:
+            found = pc.and_not(found, self._deleted.snapshot().get_many(keys)[1])
         return rows, pc.and_not(found, self._in_hidden(keys)) if self._hidden else found
 
     def _in_hidden(self, keys: pa.RecordBatch) -> pa.BooleanArray:
@@ -310,25 +309,19 @@ class _TransactionOverlay:
         return pa.array([any(key in hidden for hidden in self._hidden) for key in encoded], pa.bool_())
 
     def write(self, rows: pa.RecordBatch) -> None:
-        self._note([*rows.columns, pa.repeat(pa.scalar(False), rows.num_rows)])
+        if self._since is None:
+            self._since = Memtable(self._info.schema, self._info.key)
+        self._since.upsert(rows, 1)
 
     def delete(self, keys: pa.RecordBatch) -> None:
-        columns = [
-            keys.column(each.name) if each.name in self._info.key else pa.nulls(keys.num_rows, each.type)
-            for each in self._info.schema
-        ]
-        self._note([*columns, pa.repeat(pa.scalar(True), keys.num_rows)])
+        if self._deleted is None:
+            self._deleted = Memtable(self._info.key_schema, self._info.key)
+        self._deleted.upsert(keys, 1)
+        if self._since is not None:
+            self._since.delete(keys, 1)
 
     def delete_range(self, keys: KeyRange) -> None:
         self._hidden.append(keys)
         if self._since is not None:
             for part in self._since.snapshot().scan(RANGE_ROWS, list(self._info.key), keys.lower, keys.upper):
-                self.delete(part)
-
-    def _note(self, columns: list[pa.Array]) -> None:
-        if self._since is None or self._schema is None:
-            info = self._info
-            loose = [each if each.name in info.key else each.with_nullable(True) for each in info.schema]
-            self._schema = pa.schema([*loose, pa.field(_GONE, pa.bool_())])
-            self._since = Memtable(self._schema, info.key)
-        self._since.upsert(pa.RecordBatch.from_arrays(columns, schema=self._schema), 1)
+                self._since.delete(part, 1)

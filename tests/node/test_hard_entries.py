@@ -154,10 +154,13 @@ def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path
                 table.delete(pa.table({{"k": np.arange(500_000)}}))
                 assert table.count_rows() == 0
                 assert sum(each.num_rows for each in table.changes(since, timeout_s=0)) == 500_000
+                with db.transaction() as t:
+                    t.write(table, {{"k": 7, "v": [0.0] * 1536}})
+                    t.delete(table, pa.table({{"k": np.arange(200_000)}}))
         print(pa.default_memory_pool().max_memory() >> 20)"""
     done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) < 600  # MiB; the nulls are 2,930
+    assert int(done.stdout) < 900  # MiB; the nulls are 2,930, and 1,170 in the transaction
 
 
 def test_a_checkpoint_that_nobody_closes_ends_in_silence(tmp_path: Path) -> None:
