@@ -53,6 +53,15 @@ foreach(library arrow arrow_python arrow_flight arrow_python_flight)
   target_include_directories(${library} SYSTEM INTERFACE ${ARROW_INCLUDE_DIRS})
 endforeach()
 
+# Read once for all modules: that is half of the time that a small one takes.
+file(CONFIGURE OUTPUT arrow_headers.cpp CONTENT "")
+add_library(arrow_headers OBJECT "${CMAKE_CURRENT_BINARY_DIR}/arrow_headers.cpp")
+set_target_properties(arrow_headers PROPERTIES POSITION_INDEPENDENT_CODE ON)
+target_link_libraries(arrow_headers PRIVATE arrow)
+target_precompile_headers(arrow_headers PRIVATE
+  <arrow/api.h> <arrow/compute/api.h> <arrow/csv/api.h> <arrow/io/api.h> <arrow/ipc/api.h>
+  <arrow/util/future.h> <arrow/util/thread_pool.h> <arrow/util/value_parsing.h>)
+
 # From a module's path follow its dotted name, where it is installed, and where it finds pyarrow's libraries from there.
 function(marble_module source)
   cmake_path(GET source PARENT_PATH package)
@@ -87,6 +96,9 @@ function(marble_module source)
   target_link_libraries(${target} PRIVATE arrow arrow_python)
   if(package MATCHES "^marble/(transport|fast_path)")
     target_link_libraries(${target} PRIVATE arrow_flight arrow_python_flight)
+  endif()
+  if(NOT package STREQUAL "marble/runtime")
+    target_precompile_headers(${target} REUSE_FROM arrow_headers)
   endif()
   install(TARGETS ${target} LIBRARY DESTINATION "${package}")
 endfunction()
