@@ -81,6 +81,7 @@ def load(
     finally:
         progress.end()
     assert table is not None
+    table._present()  # A client's later rows would have gone into another table of its name.
     there = table.count_rows()
     said = f"{name}: {progress.rows:,} rows loaded, {progress.rows / progress.seconds:,.0f} a second; the table has {there:,}"
     if not exists and there < progress.rows:

@@ -100,6 +100,8 @@ def _members(options: argparse.Namespace) -> int:
     changes = [Change(kind, node) for kind, nodes in kinds for node in nodes]
     if changes and options.leave:
         raise UsageError("--leave ends a transition and goes with no other change")
+    if emptied and Transition(options.transition) is Transition.EXPLICIT:
+        raise UsageError("no partition moves until --leave: use --demote in this transition, and --drain after it")
     with ClusterAdmin(options.url) as admin:
         for node in emptied:
             if node in admin.members().members.learners:

@@ -153,6 +153,8 @@ class Repository:
         for name in self._names():
             try:
                 found.append(self._read(name))
+            except FileNotFoundError:
+                continue  # Another command has just removed it.
             except _OtherFormatError:
                 raise
             except CorruptionError as error:
@@ -172,6 +174,11 @@ class Repository:
         moment_us = record_cluster(cluster, taken.begin)
         now = datetime.datetime.now(datetime.UTC)
         made = Backup(f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6), tuple(taken.given), moment_us)
+        if not made.stored <= self._sizes(FILES).keys():
+            raise UnavailableError(
+                f"files that this backup shares were removed from {self.place} meanwhile, as --keep of another command does: "
+                "run one at a time, and this one again"
+            )
         self.write(f"{BACKUPS}/{made.name}.json", [_encode(made)])
         return made, taken.new_bytes
 
@@ -220,20 +227,27 @@ class Repository:
                 _Recorded(self, known[number], before), parent, name, told, moment_us=moment_us, only=only
             )
         except (CorruptionError, UnavailableError) as error:  # No other node is there to be asked.
+            if known[number].name not in self._names():
+                raise UsageError(f"backup {known[number].name} was removed meanwhile: take a newer one") from None
             raise CorruptionError(
                 f"backup {known[number].name} is damaged, and later ones may share that file: back up into a new place ({error})",
                 self.place,
             ) from None
 
     def keep(self, count: int) -> tuple[int, int]:
-        """Remove all but the newest `count`, and files that none has any more. Returns how many of each."""
-        kept = self.backups()[-count:] if count else []
+        """Remove all but the newest `count`, and files that none has any more. Returns how many of each.
+
+        One that lacks files does not count: it is not to take the place of one that has them.
+        """
+        known, files = self.backups(), self._infos(FILES)
+        there = {info.base_name for info in files}
+        kept = [each for each in known if each.stored <= there][-count:] if count else []
         gone = [name for name in self._names() if not count or (kept and name < kept[0].name)]
         for name in gone:
             self._system.delete_file(f"{self._root}/{BACKUPS}/{name}.json")
-        used = {stored for each in kept for stored in each.stored}
+        used = {stored for each in self.backups() for stored in each.stored}  # Also of one that has just ended.
         old = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=UNUSED_S)
-        unused = [info for info in self._infos(FILES) if info.base_name not in used and info.mtime < old]
+        unused = [info for info in files if info.base_name not in used and info.mtime < old]
         for info in unused:
             self._system.delete_file(info.path)
         return len(gone), len(unused)

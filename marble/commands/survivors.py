@@ -115,6 +115,7 @@ class _Survivors:
         """What each node that answers has of each group."""
         found: dict[int, Mapping[str, Mapping[str, Any]]] = {}
         asked: set[str] = set()
+        reached: dict[int, str] = {}
         why: list[str] = []
 
         def ask(endpoint: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
@@ -124,8 +125,8 @@ class _Survivors:
         while left := [each for each in (*endpoints, *self._nodes.values()) if each not in asked]:
             asked.update(left)
             with ThreadPoolExecutor(len(left), "marble-survivors") as threads:
-                answers = [threads.submit(ask, endpoint) for endpoint in dict.fromkeys(left)]
-            for answer in answers:
+                answers = {endpoint: threads.submit(ask, endpoint) for endpoint in dict.fromkeys(left)}
+            for address, answer in answers.items():
                 try:
                     status, groups = answer.result()
                 except UnavailableError as error:
@@ -133,8 +134,10 @@ class _Survivors:
                     continue
                 self._nodes |= {int(node): endpoint for node, endpoint in status["nodes"].items()}
                 found[status["node_id"]] = groups["groups"]
+                reached.setdefault(status["node_id"], address)
         if not found:
             raise UnavailableError("; ".join(why))
+        self._nodes |= reached  # Without a majority nobody can be told that a node has moved.
         return found
 
     def partitions(self) -> Mapping[int, Place]:

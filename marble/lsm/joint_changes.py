@@ -117,8 +117,7 @@ class JointChanges:
         self.judge(conditions)
         for operation in operations:
             info = self.tree(operation.table).info
-            adds = operation.kind is EntryKind.ADD or (operation.kind is EntryKind.WRITE and info.options.merge)
-            if adds and info.options.ttl_column:
+            if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
                 raise UsageError(
                     f"table {info.name!r}: rows that expire cannot be added to in a transaction over several partitions: choose "
                     "partition_by so that what belongs together has the same values there"

@@ -251,17 +251,22 @@ def carried(rows: pa.RecordBatch, written: TableInfo, table: TableInfo) -> pa.Re
     if written.id == table.id:
         return rows
     places, defaults = mapping(written, table)
-    filled = sum(_width(defaults.column(i)[0]) for i, place in enumerate(places) if place < 0)
-    if rows.num_rows * filled > FILLED_BYTES_MAX:
-        raise UsageError(
-            f"table {table.name!r}: columns that were added take more than {FILLED_BYTES_MAX >> 30} GiB in {rows.num_rows:,} rows "
-            "that lack them: write fewer at a time"
-        )
     columns = [
         _repeated(defaults.column(i)[0], rows.num_rows) if place < 0 else _as(rows.column(place), field.type)
         for i, (place, field) in enumerate(zip(places, table.schema, strict=True))
     ]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
+
+
+def check_filled(count: int, written: TableInfo, table: TableInfo) -> None:
+    """Raise UsageError if `count` rows are too many to be `carried`. For who proposes them: logs may have more, which were acknowledged."""
+    known = {*column_numbers(written)}
+    added = (field for number, field in zip(column_numbers(table), table.schema, strict=True) if number not in known)
+    if count * sum(_width(default_of(table, field)[0]) for field in added) > FILLED_BYTES_MAX:
+        raise UsageError(
+            f"table {table.name!r}: columns that were added take more than {FILLED_BYTES_MAX >> 30} GiB in {count:,} rows that lack "
+            "them: write fewer at a time"
+        )
 
 
 def _width(default: pa.Scalar) -> int:

@@ -37,7 +37,7 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.lsm.view import TableView
 from marble.memory import FreedMemory
-from marble.model.alteration import Alteration
+from marble.model.alteration import Alteration, check_filled
 from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
@@ -214,8 +214,14 @@ class LocalBackend:
         lane: OfferStream | None = None,
     ) -> Future[Committed]:
         """Upsert the rows of `batch`, whoever it came from, as one entry."""
-        body = payload.encode_rows(conform_rows(batch, table))
+        body = self._encode_written(table, conform_rows(batch, table))
         return self.propose(EntryKind.WRITE, table.id, body, term, stamp, lane)
+
+    def _encode_written(self, table: TableInfo, rows: pa.RecordBatch) -> pa.Buffer:
+        present = self._machine_of(table.local).catalog.by_name.get(table.name)
+        if present is not None and present.id > table.id and present.origin == table.origin:
+            check_filled(rows.num_rows, table, present)
+        return payload.encode_rows(rows)
 
     def delete_entry(
         self,
@@ -240,7 +246,7 @@ class LocalBackend:
 
     def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         # `Table` has conformed what it hands over.
-        return self._changed(EntryKind.WRITE, table, payload.encode_rows(batch))
+        return self._changed(EntryKind.WRITE, table, self._encode_written(table, batch))
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         return self._changed(EntryKind.DELETE, table, payload.encode_rows(keys))

@@ -235,11 +235,8 @@ class PartitionGroups:
         crowd: int = CROWD,
         misses: Callable[[int], bool] = lambda node: False,
     ) -> None:
-        self._misses = misses
-        self._crowd = crowd
-        self._host = host
-        self._catalog = catalog
-        self._make = make
+        self._host, self._catalog, self._make = host, catalog, make
+        self._crowd, self._misses = crowd, misses
         self._options = options
         self._files = files
         self._found = {group for group in found if group >= FIRST_GROUP}

@@ -75,7 +75,9 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
     known = node.endpoints
     found = {other: "" for other in known if other not in endpoints and node.is_there(other)}
     unheard = {other: place for other, place in {**known, **endpoints}.items() if other not in found}
-    unheard.pop(node.options.node_id, None)
+    own = node.options.node_id
+    if len(found | unheard) == 1 or endpoints.get(own) in (None, known.get(own)):
+        unheard.pop(own, None)  # Else the others must find it where it is to be.
     with ThreadPoolExecutor(max(1, len(unheard)), "marble-admission") as threads:
         asked = {other: threads.submit(node.identify, addresses_of(place)[0]) for other, place in unheard.items()}
     for other, answer in asked.items():
@@ -91,7 +93,7 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
             if there != other and other in endpoints:
                 raise UsageError(f"at {endpoints[other]} is node {there}, not {other}")
             found[other] = "" if there == other else f"node {there} is in its place"
-    return found | {node.options.node_id: ""}
+    return {own: ""} | found
 
 
 def _check_majority(node: Node, changes: Sequence[Change], silent: Mapping[int, str]) -> None:

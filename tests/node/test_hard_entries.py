@@ -205,13 +205,3 @@ def test_a_range_is_deleted_where_the_time_of_expiry_is_in_the_key() -> None:
             t.write(table, {"sensor": 3, "at": 2**60})
             t.delete_range(table, prefix=(1,))
         assert table.scan().to_table()["sensor"].to_pylist() == [2, 3]
-
-
-def test_a_small_write_in_former_columns_does_not_take_all_memory() -> None:
-    with marble.open(":memory:") as db:
-        former = db.create_table("t", pa.schema({"k": pa.int64()}), ["k"])
-        db.table("t").alter(add={"image": pa.struct({"pixels": pa.list_(pa.float32(), 1_000_000)})})
-        with pytest.raises(UsageError, match="more than 4 GiB in 100,000 rows that lack them: write fewer"):
-            former.write(pa.table({"k": np.arange(100_000)}))
-        former.write({"k": 1})
-        assert former.count_rows() == 1

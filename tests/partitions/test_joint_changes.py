@@ -366,12 +366,3 @@ def test_no_drop_takes_a_decision_away(db: marble.Database, monkeypatch: pytest.
     db.drop_table(dropped)
     [kept] = tables.keys() - {dropped}
     assert money(tables[kept]) == [1] * len(OWNERS)
-
-
-def test_rows_that_are_merged_and_expire_are_deleted_in_several_partitions() -> None:
-    rows = pa.table({"k": range(20), "n": [1, 2] * 10, "at": [2**60] * 20})
-    with marble.open(":memory:") as db:
-        table = db.create_table("t", rows.schema, ["k"], partitions=3, merge={"n": "sum"}, ttl=60, ttl_column="at")
-        table.write(rows)
-        db.sql("delete from t where n = 1")
-        assert table.scan().to_table()["k"].to_pylist() == list(range(1, 20, 2))

@@ -85,6 +85,37 @@ def test_a_node_keeps_its_vote_while_the_others_that_answer_are_no_majority(
     assert main(["members", url, "--drain", str(needed)]) == 0
 
 
+def test_a_leader_that_is_needed_must_answer_where_it_is_to_be(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(2)
+    leader, (nowhere,) = cluster.leader(), free_endpoints(1)
+    moved = [Change(ChangeKind.ADD_VOTER, leader)]
+    with ClusterAdmin(url_of(cluster), timeout_s=WAIT_S) as admin:
+        with pytest.raises(UsageError, match=f"node {leader} does not answer"):
+            admin.change_membership(moved, {leader: nowhere})
+        by_name = cluster.config.endpoints[leader].replace("127.0.0.1", "localhost")
+        admin.change_membership(moved, {leader: by_name})
+        assert admin.members().endpoints[leader] == by_name
+
+
+def test_a_drain_does_not_wait_for_the_end_of_its_own_transition(
+    make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["members", url_of(make_cluster(2)), "--drain", "2", "--transition", "explicit"]) == 2
+    assert "no partition moves until --leave" in capsys.readouterr().err
+
+
+def test_a_survivor_is_asked_where_it_answers(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(1)
+    cluster.join_node(2)
+    assert main(["members", url_of(cluster), "--add", f"2={cluster.joined[2]}"]) == 0
+    cluster.create_table("t")
+    for node in (1, 2):
+        cluster.stop_node(node)
+    del cluster.joined[2]
+    cluster.join_node(2)
+    assert main(["backup", f"grpc://{cluster.joined[2]}", str(tmp_path / "saved"), "--survivors"]) == 0
+
+
 def test_a_node_without_whom_there_would_be_no_majority_must_answer(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     (nowhere,) = free_endpoints(1)

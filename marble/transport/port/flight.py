@@ -45,7 +45,7 @@ from marble.transport.port.listener import PortListener
 from marble.transport.port.port import FlightService
 from marble.transport.security.files import Credentials
 from marble.transport.security.reloading import WatchedSecurity
-from marble.transport.wire.codec import Codec, Envelope
+from marble.transport.wire.codec import NO_PEER_OF, Codec, Envelope
 from marble.transport.wire.errors import STREAM_ERRORS, Unsupported, cause_of, to_flight_error
 
 COUNTED_BY_PEER: Final = (
@@ -335,6 +335,8 @@ class FlightTransport(Messaging):
             with contextlib.closing(stream), alarm(f"marble-ask-{self.node_id}", timeout_s, stream.cancel):
                 return self._handshake.ask(stream, endpoint)
         except STREAM_ERRORS as error:
+            if cause_of(error) == f"{self.node_id} {NO_PEER_OF} {self.node_id}":
+                return self.node_id
             raise UnavailableError(f"nobody at {endpoint} says who it is: {cause_of(error)}") from None
 
     def disconnect_from_peer(self, peer: Peer) -> None:

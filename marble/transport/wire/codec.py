@@ -31,6 +31,9 @@ from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.snapshot_rows import offer_of, piece_of
 from marble.types import NO_NODE, NODE_ID_MAX, Members, Position
 
+NO_PEER_OF: Final = "cannot be the id of a peer of node"
+"""Stands in the refusal that a node gets from itself."""
+
 PROTOCOL_VERSION: Final = 1
 CLUSTER_ID_BYTES_MAX: Final = 255
 ENDPOINT_BYTES_MAX: Final = 512
@@ -167,7 +170,7 @@ class Codec:
         if to != self.node_id and to != NO_NODE:
             raise ProtocolError(f"this is node {self.node_id}, not {to}: two nodes have each other's endpoint")
         if sender == self.node_id or not 1 <= sender <= NODE_ID_MAX:
-            raise ProtocolError(f"{sender} cannot be the id of a peer of node {self.node_id}")
+            raise ProtocolError(f"{sender} {NO_PEER_OF} {self.node_id}")
         if lane not in _LANES:
             raise ProtocolError(f"node {sender} opens a stream for an unknown purpose, {lane}")
         return Hello(sender, place.decode(errors="replace"), incarnation, _LANES[lane], features, to == NO_NODE)

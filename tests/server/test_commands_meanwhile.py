@@ -1,8 +1,10 @@
-"""What others do while a table is restored, or a backup made, never lets wrong rows or a part pass for the table."""
+"""What others do while a table is restored, loaded or exported, or a backup made, never lets wrong rows or a part pass for the table."""
 
 from __future__ import annotations
 
 import contextlib
+import csv
+import os
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,10 +17,12 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
+from marble.commands import load
 from marble.commands.backup import _Cluster, backup
 from marble.commands.cli import main
+from marble.commands.repository import Repository, _Taken
 from marble.commands.table_restore import _Target, restore_table
-from marble.errors import MarbleError, UsageError
+from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.node.node import Node
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, unseal
 
@@ -52,15 +56,15 @@ def make(db: marble.Database, kind: str, name: str = "old") -> None:
 
 
 @contextlib.contextmanager
-def before(owner: type, name: str, act: Callable[[], object]) -> Iterator[None]:
+def before(owner: object, name: str, act: Callable[[], object]) -> Iterator[None]:
     """`act` comes before all calls of that method."""
-    method, lock, left = getattr(owner, name), threading.Lock(), [act]
+    method, lock, left = getattr(owner, name), threading.RLock(), [act]
 
-    def late(*given: Any) -> Any:
+    def late(*given: Any, **more: Any) -> Any:
         with lock:
             if left:
                 left.pop()()
-        return method(*given)
+        return method(*given, **more)
 
     with mock.patch.object(owner, name, late):
         yield
@@ -171,3 +175,58 @@ def test_a_restore_takes_credentials(url: str, tmp_path: Path, capsys: pytest.Ca
     told = capsys.readouterr().err
     assert str(tmp_path / "none") in told
     assert "unrecognized" not in told
+
+
+@kinds
+def test_an_export_has_the_header_of_its_rows(db: marble.Database, url: str, tmp_path: Path, kind: str) -> None:
+    make(db, kind)
+    with before(
+        marble.Scan, "_begin", lambda: db.table("old").alter(drop=["w"], add={"x": pa.int64()}, default={"x": 9})
+    ):
+        assert main(["export", url, "old", str(tmp_path / "rows.csv")]) == 0
+    assert next(csv.DictReader((tmp_path / "rows.csv").read_text().splitlines())) == {"k": "0", "v": "100", "x": "9"}
+
+
+def test_a_load_says_that_its_table_was_dropped(
+    db: marble.Database, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    make(db, "plain")
+    (tmp_path / "rows.csv").write_text("k,v,w\n1,2,3\n")
+    with before(load._Progress, "end", lambda: (db.drop_table("old"), make(db, "plain"))):
+        assert main(["load", url, "old", str(tmp_path / "rows.csv")]) == 2
+    assert "dropped" in capsys.readouterr().err
+
+
+def empty(place: Path) -> None:
+    """Do with a repository what ``--keep`` does when newer backups share nothing with those of yesterday."""
+    for file in (place / "files").iterdir():
+        os.utime(file, (0, 0))
+    Repository(place).keep(0)
+
+
+def test_a_backup_whose_files_are_removed_meanwhile_fails(tmp_path: Path) -> None:
+    marble.open(tmp_path / "db").close()
+    place = tmp_path / "saved"
+    backup(tmp_path / "db", f"file://{place}")
+    with before(_Taken, "take", lambda: empty(place)), pytest.raises(UnavailableError, match="run one at a time"):
+        backup(tmp_path / "db", place)
+    assert Repository(place).backups() == []
+
+
+def test_a_backup_that_lacks_files_pushes_no_other_out(db: marble.Database, url: str, tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        make(db, "plain", name)
+        backup(url, f"file://{tmp_path}")
+    sound, lacking = Repository(tmp_path).backups()
+    (tmp_path / "files" / min(lacking.stored - sound.stored)).unlink()
+    Repository(tmp_path).keep(1)
+    assert restore_table(tmp_path, url, "old", "again", name=sound.name) == COUNT
+
+
+def test_a_backup_that_is_removed_meanwhile_is_not_called_damaged(url: str, tmp_path: Path) -> None:
+    backup(url, f"file://{tmp_path}")
+    with before(Repository, "read", lambda: empty(tmp_path)), pytest.raises(UsageError, match="removed meanwhile"):
+        restore_table(tmp_path, url, "old")
+    backup(url, tmp_path)
+    with before(Repository, "_read", lambda: empty(tmp_path)):
+        assert Repository(tmp_path).backups() == []
