@@ -785,8 +785,11 @@ class RemoteBackend:
         )
         source, cancel = self._unfiltered(table, asked)
         if source.schema.types != _types_of(table, chosen) or source.schema.names != [*(chosen or table.schema.names)]:
+            unread = [field for field in table.key_schema if field.name not in source.schema.names]
             try:  # It was altered.
-                check_scan(dataclasses.replace(table, schema=source.schema), None, request.filter)
+                check_scan(
+                    dataclasses.replace(table, schema=pa.schema([*source.schema, *unread])), None, request.filter
+                )
             except UsageError:
                 cancel()
                 raise
@@ -794,7 +797,7 @@ class RemoteBackend:
         aligned = (decode_payload(encode_payload(batch), source.schema) for batch in source)
         kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
         rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
-        return Batches(kept.schema, rows, source.index)
+        return Batches(kept.schema, rows, source.index, source.definition)
 
     def _shapes_of(self, table: TableInfo) -> Sequence[IndexShape]:
         if not table.indexes:
@@ -823,7 +826,7 @@ class RemoteBackend:
             if request.entries and (read is None or not names_agree(table, read)):
                 reader.cancel()
                 return self._unfiltered(table, dataclasses.replace(request, entries=None))
-        return Batches(reader.schema.remove_metadata(), batches, index), reader.cancel
+        return Batches(reader.schema.remove_metadata(), batches, index, definition), reader.cancel
 
     def _begin_scan(
         self, table: TableInfo, request: ScanRequest

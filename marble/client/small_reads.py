@@ -177,7 +177,7 @@ class SmallReads:
         rows, index = found
         if rows is None and whole:
             place.large_until = now + LARGE_S
-        return None if rows is None else Batches(schema, [rows] if rows.num_rows else [], index)
+        return None if rows is None else Batches(schema, [rows] if rows.num_rows else [], index, place.info.id)
 
     def find(self, name: str) -> TableInfo | None:
         """The table of this name as it is now."""

@@ -18,11 +18,12 @@ from typing import Any, Final, NoReturn, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.dataset as ds
+import pyarrow.types as pt
 
 from marble._core.expression import columns_in
 from marble._core.text_dictionary import encode_texts
-from marble.database.sql_columns import alike
-from marble.database.values import cast_rows
+from marble.database.sql_columns import OTHER_COLUMNS, alike
+from marble.database.values import cast_rows, is_binary, is_number, is_text
 from marble.errors import UsageError
 from marble.model.batches import Batches, Unbroken, first_rows, read_whole
 from marble.model.schema import nearest, with_dictionaries
@@ -194,10 +195,10 @@ class TableScanner:
     def _projected(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         try:
             chosen = batch.select(self._names)
-            return chosen if chosen.schema.equals(self.projected_schema) else cast_rows(chosen, self.projected_schema)
+            return chosen if chosen.schema.equals(self.projected_schema) else _as_before(chosen, self.projected_schema)
         except (KeyError, ValueError, pa.ArrowException) as error:
             raise UsageError(
-                f"table {self._table!r} has other columns than its dataset ({error.args[0]}): make that anew, by db.table(name).dataset()"
+                f"table {self._table!r} {OTHER_COLUMNS} ({error.args[0]}): make that anew, by db.table(name).dataset()"
             ) from None
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:
@@ -312,3 +313,14 @@ class _Refusing(io.RawIOBase):
 
     def read(self, size: int = -1) -> bytes:
         raise UsageError(f"table {self._table!r}: pyarrow cannot read its dataset here: give it dataset().to_table()")
+
+
+def _as_before(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """As `cast_rows`, but of values that mean the same: Arrow would make True of 5, and 7 of "007"."""
+    for field, type_ in zip(schema, rows.schema.types, strict=True):
+        one, other = (each.value_type if pt.is_dictionary(each) else each for each in (field.type, type_))
+        if one.id != other.id and not any(
+            kind(one) and kind(other) for kind in (is_number, is_text, is_binary, pt.is_date)
+        ):
+            raise ValueError(f"column {field.name!r} is {other} now")
+    return cast_rows(rows, schema)

@@ -10,6 +10,7 @@ Thread-safe. Threads ("marble-partition", until `Partitions.close`) ask several 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import threading
@@ -55,14 +56,14 @@ from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.alteration import Alteration, to_promise
+from marble.model.alteration import Alteration, names_agree, to_promise
 from marble.model.batches import Batches, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseRequest
-from marble.model.partition_tables import as_there
+from marble.model.partition_tables import as_there, id_there
 from marble.model.partitioning import Partitioning
 from marble.model.refusals import table_dropped
 from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCondition
@@ -845,7 +846,7 @@ class Partitions:
         deadline = until(self._ready_s)
         while True:
             answers = ask()
-            if all(answer.schema.equals(answers[0].schema) for answer in answers):
+            if all(answer.schema.equals(answers[0].schema) for answer in answers) and self._agree(table, answers):
                 return answers
             if time.monotonic() > deadline:
                 raise UnavailableError(
@@ -854,6 +855,14 @@ class Partitions:
             present = self._catalog.find(table.name)
             if present is not None and present.origin == table.origin:
                 self.ready(present)
+
+    def _agree(self, table: TableInfo, answers: Sequence[_Answer]) -> bool:
+        """Whether names mean the same columns in all scans among `answers`, which the few that were asked for need not show."""
+        ids = {answer.definition for answer in answers if isinstance(answer, Batches)} - {None}
+        if len(ids) < 2 or (present := self._catalog.find(table.name)) is None:
+            return True
+        read = [each for each in present.definitions if id_there(each.id, present.home) in ids]
+        return all(names_agree(*pair) for pair in itertools.combinations(read, 2))
 
     @in_time
     def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:

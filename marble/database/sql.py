@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from marble.database.backend import Backend, HoldingBackend, PromptBackend
 from marble.database.rows import OtherTypeError
 from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
-from marble.database.sql_columns import alike, in_sql, scan_for_sql
+from marble.database.sql_columns import OTHER_COLUMNS, alike, in_sql, scan_for_sql
 from marble.database.sql_inserts import RepeatedKeyError, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
@@ -57,8 +57,18 @@ def run(
     parameters = exact(parameters)
     statement = read_statement(text, parameters)
     if isinstance(statement, Select):
-        return read(backend, backend.tables(), statement.text, parameters, ask)
+        return _run_query(backend, statement.text, parameters, ask)
     return _run_change(backend, statement, parameters, ask, returned_bytes_max)
+
+
+def _run_query(backend: Backend, text: str, parameters: Parameters, ask: Ask) -> pa.Table:
+    """Once more if a table was altered between the look at its columns and its scan."""
+    try:
+        return read(backend, backend.tables(), text, parameters, ask)
+    except UsageError as error:
+        if OTHER_COLUMNS not in str(error):
+            raise
+    return read(backend, backend.tables(), text, parameters, ask)
 
 
 def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_bytes_max: int) -> list[pa.Table]:

@@ -11,6 +11,7 @@ import dataclasses
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.types as pt
@@ -29,6 +30,9 @@ from marble.sql.parameters import DIGITS_MAX
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
+
+OTHER_COLUMNS: Final = "has other columns than its dataset"
+"""Stands in that error, also when it has passed through DuckDB."""
 
 
 def alike(names: Sequence[str]) -> list[str]:

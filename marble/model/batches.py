@@ -68,11 +68,20 @@ class Batches:
     ----------
     index
         Of which state of a table they are: that after this entry of the log. None: nobody said.
+    definition
+        The id that the table had then, or None.
     """
 
-    def __init__(self, schema: pa.Schema, batches: Iterable[pa.RecordBatch], index: int | None = None) -> None:
+    def __init__(
+        self,
+        schema: pa.Schema,
+        batches: Iterable[pa.RecordBatch],
+        index: int | None = None,
+        definition: int | None = None,
+    ) -> None:
         self.schema = schema
         self.index = index
+        self.definition = definition
         self._batches = Unbroken(batches)
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:

@@ -145,12 +145,17 @@ def explained(error: ConditionError, tables: Collection[TableInfo]) -> Condition
 
 def _row_of(values: Mapping[str, Any], info: TableInfo) -> dict[str, Any]:
     def read(value: Any, type_: pa.DataType) -> Any:
-        return value if type_.id in _AS_IN_JSON else pa.array([_value_of(value, type_)], type_)[0].as_py()
+        # A float may be of a column that has been widened.
+        return (
+            value
+            if type_.id in _AS_IN_JSON or type(value) is float
+            else pa.array([_value_of(value, type_)], type_)[0].as_py()
+        )
 
     row = {}
     for field in info.schema:
-        # It may not have come, or Python may have no such value.
-        with contextlib.suppress(KeyError, ArithmeticError, ValueError):
+        # It may not have come, or be of another column of that name by now, or Python may have no such value.
+        with contextlib.suppress(KeyError, ArithmeticError, TypeError, ValueError):
             row[field.name] = read(values[field.name], field.type)
     return row
 

@@ -124,7 +124,7 @@ def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None
         dictionaries=request.dictionaries,
         entries=request.entries,
     )
-    batches.index = view.index
+    batches.index, batches.definition = view.index, view.info.id
     return batches
 
 

@@ -23,7 +23,14 @@ from typing import Any, Final
 from marble.client.client import RemoteBackend
 from marble.config import RaftClusterConfig
 from marble.config.endpoints import addresses_of, parse_endpoint
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import (
+    ForbiddenError,
+    MarbleError,
+    OutcomeUnknownError,
+    UnauthenticatedError,
+    UnavailableError,
+    UsageError,
+)
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime import forks
 from marble.runtime.disk_space import NoSpaceToStartError
@@ -181,6 +188,8 @@ class WorkerNode:
             try:
                 self._client.order("change_membership", encode_json({"changes": [change], "transition": "auto"}))
                 return
+            except ForbiddenError as error:
+                raise ForbiddenError(f"this worker may not add its new node {node} to the cluster: {error}") from None
             except UsageError:
                 # An attempt without an answer may have taken effect, so that the next one is refused.
                 if self._is_member(node):
@@ -226,16 +235,26 @@ class WorkerNode:
         return False
 
     def _ask_members(self, asking: int) -> Mapping[str, Any] | None:
-        """What the first of the other nodes that answers says of who takes part."""
+        """What the first of the other nodes that answers says of who takes part. Raises their refusal: who refuses may be a cluster."""
+        refusal: MarbleError | None = None
         for node, endpoint in self._config.endpoints.items():
             if node == asking:
                 continue
-            with contextlib.suppress(MarbleError):
+            try:
                 found = self._client.ask_one(
                     endpoint, "members", encode_json({"consistency": "local"}), MEMBERS_TIMEOUT_S
                 )
+            except (UnauthenticatedError, ForbiddenError) as error:
+                refusal = type(error)(
+                    f"new node {asking} cannot ask node {node} who takes part; see security.token_file: {error}"
+                )
+            except MarbleError:
+                continue
+            else:
                 if found["voters"]:  # Else it waits to be added itself.
                     return found
+        if refusal is not None:
+            raise refusal
         return None
 
     def _leave(self, timeout_s: float) -> None:

@@ -359,3 +359,30 @@ def test_without_a_majority_a_worker_ends_in_time_whatever_it_writes_into_partit
         table.write_async(rows(0, 200))
         begun = time.monotonic()
     assert time.monotonic() - begun < 20
+
+
+def secured(place: Path, holder: str) -> marble.SecurityConfig:
+    """Of a worker with the token of `holder`; the nodes know "admin" and "write"."""
+    known = "".join(f'[tokens.{each}]\ntoken = "{each * 8}"\naccess = "{each}"\n' for each in ("admin", "write"))
+    for name, text in {"tokens": known, "secret": "s" * 64, holder: holder * 8}.items():
+        if not (place / name).exists():
+            (place / name).touch(0o600)
+            (place / name).write_text(text)
+    return marble.SecurityConfig(None, marble.TokensConfig(place / "tokens"), place / "secret", place / holder)
+
+
+@pytest.mark.parametrize("first", [None, 2])
+def test_a_worker_whose_token_is_refused_starts_no_cluster_of_its_own(tmp_path: Path, first: int | None) -> None:
+    config = marble.RaftClusterConfig("served", free_endpoints(2), **TIMES)
+
+    def second(holder: str) -> marble.Database:
+        return marble.serve(config, tmp_path / "b", node=2, first=first, security=secured(tmp_path, holder))
+
+    with marble.serve(config, tmp_path / "a", node=1, first=1, security=secured(tmp_path, "admin")) as db:
+        db.create_table("t", SCHEMA, ["id"])
+        with pytest.raises(marble.UnauthenticatedError, match="new node 2 cannot ask node 1"), second("stale"):
+            pass
+        with pytest.raises(marble.ForbiddenError, match="may not add its new node 2"), second("write"):
+            pass
+        with second("admin") as joined:
+            assert [info.name for info in joined.tables()] == ["t"]

@@ -128,7 +128,7 @@ def credentials_for(
     ca, certificate, key = _file(tls_ca, CA), _file(tls_cert, CERTIFICATE), _file(tls_key, KEY)
     if (certificate is None) != (key is None):
         raise UsageError(
-            "a client's certificate and its key belong together: tls_cert and tls_key, or --cert and --key"
+            "a client's certificate and its key belong together: tls_cert and tls_key, or --cert and --key (MARBLE_KEY for load)"
         )
 
     def read() -> Pems:
