@@ -1161,9 +1161,8 @@ class RemotePartition(RemoteBackend):
     def status(self) -> dict[str, Any]:
         endpoint, status = self._call(lambda endpoint, left: (endpoint, self.ask_one(endpoint, "status", b"", left)))
         if not status["leader_id"] or status.get("lacks_space"):
-            self._tracker.refused(
-                endpoint
-            )  # It may never hear that the partition has left it: another one is asked next.
+            # It may never hear that the partition has left it: another one is asked next.
+            self._tracker.refused(endpoint)
         return status
 
     def find(self, name: str) -> TableInfo | None:

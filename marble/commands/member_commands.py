@@ -100,8 +100,6 @@ def _members(options: argparse.Namespace) -> int:
     changes = [Change(kind, node) for kind, nodes in kinds for node in nodes]
     if changes and options.leave:
         raise UsageError("--leave ends a transition and goes with no other change")
-    if emptied and Transition(options.transition) is Transition.EXPLICIT:
-        raise UsageError("no partition moves until --leave: use --demote in this transition, and --drain after it")
     with ClusterAdmin(options.url) as admin:
         for node in emptied:
             if node in admin.members().members.learners:
@@ -111,6 +109,8 @@ def _members(options: argparse.Namespace) -> int:
             admin.change_membership(changes, places, Transition(options.transition), force=options.force)
             for name in admin.given_up:
                 print(f"given up: {name} has no leader any more")
+        if emptied and Transition(options.transition) is Transition.EXPLICIT:
+            print("no partition moves until `marble members URL --leave` has ended the transition", flush=True)
         for node in emptied:
             _wait_until_empty(options.url, node)
         if later:

@@ -115,7 +115,7 @@ class _Survivors:
         """What each node that answers has of each group."""
         found: dict[int, Mapping[str, Mapping[str, Any]]] = {}
         asked: set[str] = set()
-        reached: dict[int, str] = {}
+        reached: dict[str, int] = {}
         why: list[str] = []
 
         def ask(endpoint: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
@@ -134,10 +134,11 @@ class _Survivors:
                     continue
                 self._nodes |= {int(node): endpoint for node, endpoint in status["nodes"].items()}
                 found[status["node_id"]] = groups["groups"]
-                reached.setdefault(status["node_id"], address)
+                reached[address] = status["node_id"]
         if not found:
             raise UnavailableError("; ".join(why))
-        self._nodes |= reached  # Without a majority nobody can be told that a node has moved.
+        # Without a majority nobody can be told that a node has moved.
+        self._nodes |= {node: at for at, node in reached.items() if reached.get(self._nodes.get(node, "")) != node}
         return found
 
     def partitions(self) -> Mapping[int, Place]:

@@ -97,11 +97,11 @@ def test_a_leader_that_is_needed_must_answer_where_it_is_to_be(make_cluster: Mak
         assert admin.members().endpoints[leader] == by_name
 
 
-def test_a_drain_does_not_wait_for_the_end_of_its_own_transition(
+def test_a_drain_says_that_it_waits_for_the_end_of_its_transition(
     make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["members", url_of(make_cluster(2)), "--drain", "2", "--transition", "explicit"]) == 2
-    assert "no partition moves until --leave" in capsys.readouterr().err
+    assert main(["members", url_of(make_cluster(2)), "--drain", "2", "--transition", "explicit"]) == 0
+    assert "no partition moves until" in capsys.readouterr().out
 
 
 def test_a_survivor_is_asked_where_it_answers(make_cluster: MakeCluster, tmp_path: Path) -> None:
