@@ -197,7 +197,8 @@ class Partitions:
                     why = UnavailableError(f"table {table.name!r}: partition {number} cannot be reached: {error}")
                 if time.monotonic() > deadline:
                     raise why
-                self._check_there(table)
+                with contextlib.suppress(UnavailableError):  # Group 0 may be electing, and there is time.
+                    self._check_there(table)
                 if self._closed.wait(READY_WAIT_S):
                     raise self._refusal()
         finally:

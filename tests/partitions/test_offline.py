@@ -19,6 +19,7 @@ from marble.aio.calls import LONG_THREADS, THREADS
 from marble.aio.window import WRITES_MAX
 from marble.client.client import RemoteBackend
 from marble.commands.cli import main
+from marble.database import partitions
 from marble.errors import UnavailableError
 from marble.runtime.deadlines import within
 
@@ -161,3 +162,16 @@ def test_a_new_table_and_a_drain_do_without_a_node_that_is_away(make_cluster: Ca
         cluster.start_node(away)
         eventually(lambda: sum(place.leader == away for place in db.partitions("new")) == 2, "its share")
         assert table.count_rows() == 100
+
+
+def test_a_new_partition_is_waited_for_through_an_election_in_group_0() -> None:
+    def electing(*_: object) -> None:
+        known.return_value = mock.DEFAULT
+        raise UnavailableError("no leader confirmed the read")
+
+    with (
+        marble.open(":memory:") as db,
+        mock.patch.object(partitions, "_known_there", wraps=partitions._known_there, return_value=None) as known,
+        mock.patch.object(partitions.Partitions, "_check_there", electing),
+    ):
+        assert db.create_table("t", SCHEMA, ["id"], partitions=1).count_rows() == 0

@@ -6,6 +6,7 @@ import datetime
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -15,6 +16,7 @@ import marble
 from marble.commands.cli import main
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.features import FeatureLevel
+from marble.node.node import Node
 
 ORDERS = pa.schema([("customer", pa.int64()), ("id", pa.int64())])
 OFFSETS = pa.schema([("customer", pa.int64()), ("source", pa.string()), ("offset", pa.int64())])
@@ -141,7 +143,8 @@ def test_one_is_made_while_a_partition_is_away(cluster: Cluster, db: marble.Data
             OutcomeUnknownError, match="table 'offsets' is made, and some partitions do not have it yet"
         ):
             hasty.create_table("offsets", OFFSETS, ["customer", "source"], together_with="orders")
-        with pytest.raises(OutcomeUnknownError, match="table 'apart' is made"):
+        unnoticed = mock.patch.object(Node, "misses", return_value=False)
+        with unnoticed, pytest.raises(OutcomeUnknownError, match="table 'apart' is made"):
             hasty.create_table("apart", ORDERS, ["customer", "id"], partitions=3, replicas=1)
     cluster.start_node(away)
     take(db, 0)
