@@ -37,6 +37,7 @@ def test_a_look_up_ends_in_time(tmp_path: Path) -> None:
 
         table, node, took = wait_for(used), nodes.processes[1].pid, []
         os.kill(node, signal.SIGSTOP)
+        os.waitpid(node, os.WUNTRACED)  # Its threads may answer until they have all stopped.
         try:
             for _ in range(3):
                 begun = time.monotonic()
