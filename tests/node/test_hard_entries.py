@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import textwrap
 from collections.abc import Generator
 from dataclasses import replace
 from decimal import Decimal
@@ -143,24 +144,36 @@ def test_a_wide_column_that_is_added_takes_no_memory_in_the_rows_that_are_there(
         assert (found.num_rows, found["v"].null_count, table.get(7)) == (1000, 1000, {"k": 7, "v": None})
 
 
-def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path) -> None:
+def peak_mib(directory: Path, statements: str) -> int:
+    """What Arrow takes at most for `statements` about `table`, which has wide rows, and was last written at `since`."""
     program = f"""if True:
         import marble, numpy as np, pyarrow as pa
         schema = pa.schema([("k", pa.int64()), ("v", pa.list_(pa.float32(), 1536))])
         for _ in range(2):  # The second start does it all again.
-            with marble.open({str(tmp_path)!r}) as db:
+            with marble.open({str(directory)!r}) as db:
                 table = db.create_table("t", schema, ["k"], keep_before=True, exist_ok=True)
                 since = table.write({{"k": 7, "v": [0.0] * 1536}})
-                table.delete(pa.table({{"k": np.arange(500_000)}}))
+                exec({textwrap.dedent(statements)!r})
                 assert table.count_rows() == 0
-                assert sum(each.num_rows for each in table.changes(since, timeout_s=0)) == 500_000
-                with db.transaction() as t:
-                    t.write(table, {{"k": 7, "v": [0.0] * 1536}})
-                    t.delete(table, pa.table({{"k": np.arange(200_000)}}))
         print(pa.default_memory_pool().max_memory() >> 20)"""
     done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) < 900  # MiB; the nulls are 2,930, and 1,170 in the transaction
+    return int(done.stdout)
+
+
+def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path) -> None:
+    statements = """
+        table.delete(pa.table({"k": np.arange(500_000)}))
+        assert sum(each.num_rows for each in table.changes(since, timeout_s=0)) == 500_000"""
+    assert peak_mib(tmp_path, statements) < 600  # The nulls are 2,930.
+
+
+def test_a_transaction_deletes_many_wide_rows_in_little_memory(tmp_path: Path) -> None:
+    statements = """
+        with db.transaction() as t:
+            t.write(table, {"k": 7, "v": [0.0] * 1536})
+            t.delete(table, pa.table({"k": np.arange(200_000)}))"""
+    assert peak_mib(tmp_path, statements) < 900  # The nulls are 1,170.
 
 
 def test_a_checkpoint_that_nobody_closes_ends_in_silence(tmp_path: Path) -> None:
