@@ -384,7 +384,7 @@ class TableMachine:
         while (row := len(results)) < len(heads):
             if ending:
                 self._end_moments(ending, heads[row][4], first + row - 1)
-            done = [] if ending else self._apply_run(entries, heads, row)
+            done = [] if ending or heads[row][1] not in SMALL_KINDS else self._apply_run(entries, heads, row)
             if not done:
                 _, kind, session, sequence, time_us, table = heads[row]
                 self._time_us = max(self._time_us, time_us)

@@ -497,8 +497,8 @@ def encode_command(operation: bytes) -> pa.Buffer:
 def encode_lease(request: LeaseRequest) -> pa.Buffer:
     """The payload of a LEASE. Raises UsageError if `check_request` does."""
     check_request(request)
-    action, *others = (getattr(request, name) for name in LEASE_SCHEMA.names)
-    return encode_payload(batch_of([[int(action)], *([value] for value in others)], LEASE_SCHEMA))
+    columns = [[int(request.action)], [request.name], [request.holder], [request.ttl_us], [request.owner]]
+    return encode_payload(batch_of(columns, LEASE_SCHEMA))
 
 
 def encode_range(lower: bytes, upper: bytes | None) -> pa.Buffer:
@@ -989,12 +989,12 @@ def decode_command(payload: pa.Buffer) -> bytes:
 
 def decode_lease(payload: pa.Buffer) -> LeaseRequest:
     """What a LEASE asks for."""
-    row = _decode_row(payload, LEASE_SCHEMA, "a lease")
+    number, *others = _decode_row(payload, LEASE_SCHEMA, "a lease").values()
     try:
-        row["action"] = LeaseAction(row["action"])
+        action = LeaseAction(number)
     except ValueError:
-        raise UsageError(f"a lease cannot be asked for {row['action']}") from None
-    return check_request(LeaseRequest(**row))
+        raise UsageError(f"a lease cannot be asked for {number}") from None
+    return check_request(LeaseRequest(action, *others))
 
 
 def _decode(
@@ -1006,9 +1006,12 @@ def _decode(
 ) -> pa.RecordBatch:
     """`others`: payloads with more such rows."""
     try:
-        batches = [decode_payload(each, schema) for each in (payload, *others)]
-        wrong = any(map(fault_of, batches))
-        batch = batches[0] if wrong or not others else pa.concat_batches(batches)
+        batch = decode_payload(payload, schema)
+        wrong = bool(fault_of(batch))
+        if others and not wrong:
+            more = [decode_payload(each, schema) for each in others]
+            wrong = any(map(fault_of, more))
+            batch = batch if wrong else pa.concat_batches([batch, *more])
     except ProtocolError:
         wrong = True
     if wrong:
@@ -1023,8 +1026,10 @@ def _decode(
 
 def _decode_row(payload: pa.Buffer, schema: pa.Schema, what: str) -> dict[str, Any]:
     batch = _decode(payload, schema, what)
-    row: dict[str, Any] = first_row(batch) or batch.to_pylist()[0]
+    flat = first_row(batch)
+    row: dict[str, Any] = flat or batch.to_pylist()[0]
     nulls = None in row.values() and any(row[field.name] is None for field in schema if not field.nullable)
-    if batch.num_rows != 1 or nulls or any(None in each for each in row.values() if type(each) is list):
+    nested_nulls = not flat and any(None in each for each in row.values() if type(each) is list)
+    if batch.num_rows != 1 or nulls or nested_nulls:
         raise UsageError(f"{what}: one row without nulls expected")
     return row

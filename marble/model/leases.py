@@ -30,6 +30,8 @@ TTL_US_MIN: Final = 1_000_000
 """Clocks of a cluster may differ by about as much."""
 TTL_US_MAX: Final = 7 * 86_400_000_000
 
+_CONTROL: Final = re.compile(CONTROL_CHARACTERS)
+
 LEASES: Final = TableInfo(
     0,
     "leases",
@@ -82,12 +84,12 @@ def check_request(request: LeaseRequest) -> LeaseRequest:
     if (
         not isinstance(name, str)
         or not 1 <= len(name.encode("utf-8", "replace")) <= NAME_BYTES_MAX
-        or re.search(CONTROL_CHARACTERS, name)
+        or _CONTROL.search(name)
     ):
         raise UsageError(
             f"a lease needs a name of 1 to {NAME_BYTES_MAX} bytes without control characters, not {ascii(name)[:80]}"
         )
-    if len(request.owner.encode("utf-8", "replace")) > OWNER_BYTES_MAX or re.search(CONTROL_CHARACTERS, request.owner):
+    if len(request.owner.encode("utf-8", "replace")) > OWNER_BYTES_MAX or _CONTROL.search(request.owner):
         raise UsageError(f"lease {name!a}: the owner has at most {OWNER_BYTES_MAX} bytes without control characters")
     if not TTL_US_MIN <= request.ttl_us <= TTL_US_MAX:
         raise UsageError(

@@ -69,7 +69,7 @@ class ClientPool:
         with self._lock:
             if self._closed:
                 raise UnavailableError("the connections are closed")
-            if (now := self._credentials()) != self._used:
+            if (now := self._credentials()) is not self._used and now != self._used:
                 self._used = now
                 self._drop(*self._clients)
             client = self._clients.get(address)
