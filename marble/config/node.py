@@ -137,7 +137,9 @@ class NodeConfig:
         for node, other in self.cluster.endpoints.items():
             if (node == self.id) != (other == endpoint):
                 raise UsageError(
-                    f"[node] {self.id} is to join at {endpoint}, but in node_endpoints node {node} is at {other}"
+                    f"[node] {self.id} is to join at {endpoint}, but in node_endpoints node {node} is at {other}: "
+                    "give it an id and an address of its own. To take the address of a lost node, name only the others "
+                    'there, by their ids: {1 = "host:port", ...}'
                 )
         object.__setattr__(self, "joining_endpoint", endpoint)
 

@@ -53,6 +53,8 @@ class KeyRouting:
         self._closed = closed
         self._timeout_s = timeout_s
         self._known: dict[int, KeyRanges] = {}
+        self._undone: set[tuple[int, KeyRanges]] = set()
+        """What callers bring along, and a restore has taken back."""
 
     def ranges(self, table: TableInfo) -> KeyRanges | None:
         """The latest that are known; None if `table` has none."""
@@ -60,12 +62,15 @@ class KeyRouting:
         if own is None:
             return None
         known = self._known.get(table.origin, own)
-        return max(known, own, key=lambda ranges: len(ranges.starts))
+        is_later = len(own.starts) > len(known.starts) and (table.origin, own) not in self._undone
+        return own if is_later else known
 
     def look_again(self, table: TableInfo) -> None:
         """Ask the catalog. Raises UsageError if the table is gone."""
-        found = self._present(table)
-        self._known[table.origin] = max(self._known.get(table.origin, found), found, key=lambda each: len(each.starts))
+        believed = self.ranges(table)
+        self._known[table.origin] = found = self._present(table)
+        if believed is not None and len(believed.starts) > len(found.starts):
+            self._undone.add((table.origin, believed))
 
     def _present(self, table: TableInfo) -> KeyRanges:
         present = self._find(table.name)

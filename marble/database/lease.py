@@ -25,7 +25,7 @@ import pyarrow as pa
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.conditions import ConditionKind
-from marble.model.leases import LEASES, LeaseAction, LeaseRequest, check_request
+from marble.model.leases import LEASES, LeaseAction, LeaseGoneError, LeaseRequest, check_request
 from marble.model.requests import TableCondition
 from marble.runtime import deadlines
 from marble.runtime.later import later
@@ -206,6 +206,8 @@ class Lease:
                 if not self._ask(LeaseAction.RENEW, left_s):
                     break
                 self._held_until, pause_s = asked + self._ttl_s, self._ttl_s / RENEWALS
+            except LeaseGoneError:
+                break
             except Exception as failure:
                 if self.lost.is_set():
                     return

@@ -62,7 +62,7 @@ from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
-from marble.model.leases import LEASES, LeaseRequest
+from marble.model.leases import LEASES, LeaseGoneError, LeaseRequest
 from marble.model.partition_tables import as_there, id_there
 from marble.model.partitioning import Partitioning
 from marble.model.refusals import table_dropped
@@ -617,7 +617,7 @@ class Partitions:
         for table in self._catalog.tables():
             if table.partitioning is not None and table.home == home:
                 return table
-        raise UsageError("the tables have been dropped whose partition kept the lease")
+        raise LeaseGoneError("the tables have been dropped whose partition kept the lease")
 
     def _pieces(self, change: TableChange) -> list[tuple[int | None, TableChange]]:
         """What each partition does of `change`, which has no rows; None: the table has no partitions."""

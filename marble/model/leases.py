@@ -41,6 +41,10 @@ LEASES: Final = TableInfo(
 """What conditions on leases look at, as if it were a table: it has a row for each that is held. No table has this number."""
 
 
+class LeaseGoneError(UsageError):
+    """The partition that kept a lease is no more."""
+
+
 class LeaseAction(enum.IntEnum):
     """What a LEASE entry does. The numbers are on disk and on the wire: never reuse one."""
 

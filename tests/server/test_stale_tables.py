@@ -147,3 +147,13 @@ def test_a_filter_leaves_the_columns_that_the_table_has(db: marble.Database, url
     odd = pc.bit_wise_and(pc.field("k"), 1) == 1
     assert old.scan(filter=odd).to_table().to_pylist() == [{"k": 1, "n": 7}]
     assert db.table("t").scan(filter=odd, at_index=written).to_table().to_pylist() == ROWS[:1]
+
+
+def test_a_lease_is_lost_with_its_partition_at_the_next_renewal(
+    db: marble.Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    table = db.create_table("t", SCHEMA, ["k"], partitions=2)
+    with db.lease("worker", table=table, partition=0, ttl_s=3) as lease:
+        db.drop_table("t")
+        assert lease.lost.wait(WAIT_S)
+    assert "whose partition kept the lease" not in caplog.text, "it was tried again"

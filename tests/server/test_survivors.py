@@ -70,6 +70,23 @@ def test_nodes_whose_partitions_need_them_are_not_removed(
     assert found == cut_off(places, gone)
 
 
+@pytest.mark.long
+def test_a_transition_does_not_end_without_a_node_that_is_needed_by_now(
+    make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = make_cluster(5, election_timeout_ms=2000)
+    removed, lost, _ = filled(cluster)[0]
+    cluster.stop_node(removed)
+    cluster.leader()
+    assert main(["members", url_of(cluster, *cluster.servers), f"--remove={removed}", "--transition=explicit"]) == 0
+    cluster.stop_node(lost)
+    eventually(lambda: not any(each.backend.node.is_there(lost) for each in cluster.servers.values()), "its end")
+    leave = ["members", url_of(cluster, *cluster.servers), "--leave"]
+    assert main(leave) == 2
+    assert "would never have a leader again" in capsys.readouterr().err
+    assert main([*leave, "--force"]) == 0
+
+
 def test_a_node_keeps_its_vote_while_the_others_that_answer_are_no_majority(
     make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
