@@ -446,7 +446,7 @@ class RemoteBackend:
         except UsageError as error:
             for key_there, what in NEWER_KEYS.items():
                 if f"unknown key {key_there!r}" in str(error):
-                    raise UsageError(f"the leader runs an older marble, which does not know {what}: {ADVICE}") from None
+                    raise _too_new(what) from None
             raise
 
     def create_partitioned(
@@ -1186,6 +1186,10 @@ def _is_alike(one: TableInfo, other: TableInfo) -> bool:
     return bool(one.key == other.key and one.schema == other.schema)
 
 
+def _too_new(what: str) -> UsageError:
+    return UsageError(f"a node runs an older marble (see `marble status`), which does not know {what}: {ADVICE}")
+
+
 def _is_unknown_action(error: UsageError) -> bool:
     return str(error).startswith("there is no action")
 
@@ -1197,7 +1201,7 @@ def known_to_leader(action: str) -> Iterator[None]:
         yield
     except UsageError as error:
         if _is_unknown_action(error):
-            raise UsageError(f"the leader runs an older marble, which does not know {action!r}: {ADVICE}") from None
+            raise _too_new(repr(action)) from None
         raise
 
 

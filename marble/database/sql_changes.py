@@ -28,6 +28,7 @@ from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind
+from marble.model.features import needs_upgrade
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 from marble.model.selection import filter_rows, take_rows
@@ -80,7 +81,11 @@ def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) ->
         begin_change()
         batch = key_batch(table.info, keys) if table.partitions else None
         if batch is not None and batch.num_rows > 1 and fits(batch, limit_of(backend)):
-            return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or in none.
+            try:
+                return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or none.
+            except UsageError as error:
+                if not needs_upgrade(error):
+                    raise
         return table.delete(keys)
     change = _Change(backend, table, statement.rows, (), asking)
     return change.of_found() if keys is None else change.of_all(key_batch(table.info, keys))
@@ -193,9 +198,14 @@ class _Change:
                     fewer.extend(_cut(parts, read // bytes_max + 2))
             return None if fewer else make(self._backend, plans, self._asking)
 
-        index = attempted(self._backend, change)
-        if not fewer:
-            return index
+        try:
+            index = attempted(self._backend, change)
+            if not fewer:
+                return index
+        except UsageError as error:
+            if len(parts) == 1 or not needs_upgrade(error):
+                raise
+            fewer.extend([part] for part in parts)  # As the older nodes' own clients do it.
         # Not within an attempt: the next one would change again what is done.
         self._apart()
         return last_of([self._change(each, bytes_max) for each in fewer])

@@ -78,6 +78,12 @@ GATED: Final = frozenset({*LEVEL_OF, EntryKind.CREATE_TABLE})
 """Kinds of which the leader has to say something before they are proposed: see `marble.replica.feature_gate.FeatureGate.admit`."""
 
 ADVICE: Final = "upgrade it to the marble of the other nodes"
+"""Ends each refusal of what a node is too old for, in all versions."""
+
+
+def needs_upgrade(error: Exception) -> bool:
+    """Whether it is such a refusal."""
+    return str(error).endswith(ADVICE)
 
 
 def named(level: int) -> str:

@@ -219,8 +219,12 @@ class Node:
             self._clocks,
         )
 
-    def _host(self, closing: threading.Event) -> HostedGroups:
+    @property
+    def _level_of(self) -> Callable[[int], int | None]:
         levels = _levels_of(self._transport)
+        return same_marble if levels is None else levels.level_of
+
+    def _host(self, closing: threading.Event) -> HostedGroups:
         return HostedGroups(
             self.options,
             self._files,
@@ -234,7 +238,7 @@ class Node:
             offer=lambda group, offer: self._engine.offer_own(group, offer),
             release=lambda nbytes: self._engine.release(nbytes),
             left=lambda group: self._engine.leave(group),
-            level_of=same_marble if levels is None else levels.level_of,
+            level_of=self._level_of,
             lender=self._lender,
         )
 
@@ -457,6 +461,11 @@ class Node:
     def misses(self, other: int) -> bool:
         """Whether node `other` is away. A transport that does not know says so of none."""
         return not self.is_there(other) and isinstance(self._transport, ConnectedTransport)
+
+    def older_than(self, level: int) -> list[int]:
+        """The other members that have said that they lack this `marble.model.features.FeatureLevel`."""
+        said = {other: self._level_of(other) for other in self.members().all}
+        return [other for other, known in said.items() if known is not None and known < level]
 
     def identify(self, endpoint: str) -> int:
         """Which node is at `endpoint`. Raises UnavailableError if nobody says so, ProtocolError if it is not what it was."""
