@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from types import TracebackType
@@ -14,6 +15,7 @@ from marble.aio.calls import Calls
 from marble.aio.database import Database
 from marble.aio.forgotten import AsyncOnly
 from marble.node import connecting
+from marble.runtime.deadlines import wanted_until
 
 P = ParamSpec("P")
 
@@ -46,11 +48,17 @@ class Opening(AsyncOnly):
         await self._database.close()
 
     async def _open(self) -> Database:
-        calls = Calls()
-        source = calls.submit(self._make)
+        calls, cancelled = Calls(), threading.Event()
+
+        def make() -> database.Database:
+            with wanted_until(cancelled):
+                return self._make()
+
+        source = calls.submit(make)
         try:
             return Database(await calls.wait(source), calls)
         except asyncio.CancelledError:
+            cancelled.set()
             if not source.cancel():
                 source.add_done_callback(_close)
             calls.abandon()

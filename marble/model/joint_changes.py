@@ -178,7 +178,7 @@ def carried_out(transaction: int, groups: Iterable[int]) -> Generator[Steps, Seq
         yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]
         if isinstance(error, OutcomeUnknownError):
             raise UnavailableError(
-                "nothing was done: a group that takes part did not answer in time; retry later"
+                f"nothing was done: a group that takes part did not answer ({error}); retry later"
             ) from error
         raise
     if not decided:

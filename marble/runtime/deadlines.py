@@ -34,6 +34,7 @@ class CalledOff(UnavailableError):
 
 class _Here(threading.local):
     deadline = math.inf
+    given_up: threading.Event | None = None
 
 
 _here = _Here()
@@ -60,6 +61,17 @@ def left_s(timeout_s: float) -> float:
 def within(timeout_s: float) -> assigned:
     """What this thread does in here has `timeout_s` seconds, or less if the call that it is a part of has."""
     return assigned(_here, "deadline", until(timeout_s))
+
+
+def wanted_until(given_up: threading.Event) -> assigned:
+    """What this thread does in here is for somebody who sets `given_up` when he waits no more."""
+    return assigned(_here, "given_up", given_up)
+
+
+def check_wanted() -> None:
+    """Raise CalledOff if nobody waits any more for what this thread does."""
+    if _here.given_up is not None and _here.given_up.is_set():
+        raise CalledOff("the caller was cancelled")
 
 
 class Timed(Protocol):

@@ -22,6 +22,7 @@ from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
 from marble.replica.survivors import Copy, copy_of, has_keys, remains_of
 from marble.server.membership import check_endpoints
+from marble.transport.wire.errors import TurnedAwayError
 from marble.types import Change, ChangeKind, Members
 
 AskStandings = Callable[[str], Mapping[str, Any]]
@@ -73,7 +74,7 @@ def check_change(
 def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
     """Why each node does not answer where it is, or is to be; "" of those that do.
 
-    Raises UsageError if somebody else is there, or if a node that is to come has lost the data directory that it had.
+    Raises UsageError if somebody else is there, or if a node that is to come refuses this one or has lost the data directory that it had.
     """
     known = node.endpoints
     found = {other: "" for other in known if other not in endpoints and node.is_there(other)}
@@ -86,10 +87,8 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
     for other, answer in asked.items():
         try:
             there = answer.result()
-        except UnavailableError as error:
-            found[other] = str(error)
-        except ProtocolError as error:
-            if other in endpoints:
+        except (UnavailableError, ProtocolError) as error:
+            if other in endpoints and isinstance(error, TurnedAwayError | ProtocolError):
                 raise UsageError(str(error)) from None
             found[other] = str(error)
         else:

@@ -15,10 +15,10 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from marble.client.client import RemoteBackend
 from marble.config import RaftClusterConfig
@@ -27,14 +27,15 @@ from marble.errors import (
     ForbiddenError,
     MarbleError,
     OutcomeUnknownError,
-    UnauthenticatedError,
     UnavailableError,
     UsageError,
 )
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime import forks
+from marble.runtime.deadlines import check_wanted
 from marble.runtime.disk_space import NoSpaceToStartError
 from marble.runtime.logs import fields
+from marble.server.running_cluster import running_members
 from marble.server.server import RaftServer
 from marble.transport.wire.json_values import encode_json
 
@@ -51,9 +52,6 @@ REMOVAL_LOOK_S: Final = 2.0
 
 REMOVED_STOP_S: Final = 10.0
 """How long a node may take to end that was removed."""
-
-MEMBERS_TIMEOUT_S: Final = 1.0
-"""How long another node may take to say who takes part."""
 
 ADD_ATTEMPTS: Final = 4
 """How often a new node asks to be added. The leader refuses one that it does not hear, and either may have stood still for a moment."""
@@ -152,7 +150,8 @@ class WorkerNode:
         config, endpoint = self._config, self._config.endpoints[node]
         joins = self._is_to_join(node, place)
         is_new = not (place / IDENTITY_FILE).exists()
-        if node == self._first and is_new and not joins and self._ask_members(node) is None:
+        may_begin = node == self._first and is_new and not joins
+        if may_begin and running_members(self._client, config.endpoints, node) is None:
             config = replace(config, node_endpoints={node: endpoint})
         server = self._make(node, place, endpoint if joins else None)
         server.initialize(config)
@@ -185,6 +184,7 @@ class WorkerNode:
     def _add(self, node: int) -> None:
         change = {"kind": "add-voter", "node": node, "endpoint": self._config.endpoints[node]}
         for attempt in range(1, ADD_ATTEMPTS + 1):
+            check_wanted()  # A voter that stops at once may take the majority with it.
             try:
                 self._client.order("change_membership", encode_json({"changes": [change], "transition": "auto"}))
                 return
@@ -219,7 +219,7 @@ class WorkerNode:
         if place.exists():
             return note.exists()
         if self._first in (None, node) and not self._began_without(node):
-            members = self._ask_members(node)
+            members = running_members(self._client, self._config.endpoints, node)
             if members is None or str(node) in members["endpoints"]:
                 return False
         note.touch()
@@ -233,29 +233,6 @@ class WorkerNode:
                 if first and node not in first:
                     return True
         return False
-
-    def _ask_members(self, asking: int) -> Mapping[str, Any] | None:
-        """What the first of the other nodes that answers says of who takes part. Raises their refusal: who refuses may be a cluster."""
-        refusal: MarbleError | None = None
-        for node, endpoint in self._config.endpoints.items():
-            if node == asking:
-                continue
-            try:
-                found = self._client.ask_one(
-                    endpoint, "members", encode_json({"consistency": "local"}), MEMBERS_TIMEOUT_S
-                )
-            except (UnauthenticatedError, ForbiddenError) as error:
-                refusal = type(error)(
-                    f"new node {asking} cannot ask node {node} who takes part; see security.token_file: {error}"
-                )
-            except MarbleError:
-                continue
-            else:
-                if found["voters"]:  # Else it waits to be added itself.
-                    return found
-        if refusal is not None:
-            raise refusal
-        return None
 
     def _leave(self, timeout_s: float) -> None:
         with self._changing:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from marble.commands.doctor.findings import FindingCollector
 from marble.commands.doctor.reach import PREFACE, Address, is_http2, listen_to, open_socket
 from marble.errors import UsageError
+from marble.transport.link.probes import answers_tls
 
 _NOT_YET_VALID: Final = 9
 _EXPIRED: Final = 10
@@ -74,17 +75,7 @@ class ClientCredentials:
 
 def speaks_tls(address: Address, timeout_s: float) -> bool:
     """Whether a TLS handshake succeeds, nothing checked."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    try:
-        with open_socket(address, timeout_s) as plain, context.wrap_socket(plain):
-            return True
-    except ssl.SSLError as error:
-        # A peer that insists on our certificate has shown that it speaks TLS.
-        return "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "")
-    except OSError:
-        return False
+    return answers_tls(lambda: open_socket(address, timeout_s))
 
 
 def check_tls(
@@ -111,10 +102,10 @@ def check_tls(
         _explain_alert(collector, error, credentials)
         return False
     except OSError as error:
-        if credentials.certificate is None:
-            _want_certificate(collector)
-        else:
-            collector.problem("tls", f"the connection broke in the handshake: {error}", "look in the log of the node")
+        _explain_end(collector, credentials, f"the connection broke in the handshake: {error}")
+        return False
+    if answer == b"":
+        _explain_end(collector, credentials, "the connection was closed after the handshake")
         return False
     if answer is None or not is_http2(answer):
         collector.problem(
@@ -186,6 +177,15 @@ def _explain_alert(collector: FindingCollector, error: ssl.SSLError, credentials
         collector.problem("tls-client", "the client's own certificate has expired", "renew the one given with --cert")
     else:
         collector.problem("tls", f"the TLS handshake fails: {reason}", "look in the log of the node for its side of it")
+
+
+def _explain_end(collector: FindingCollector, credentials: ClientCredentials, words: str) -> None:
+    """gRPC gives no reason when it refuses a client's certificate, or the lack of one."""
+    if credentials.certificate is None:
+        _want_certificate(collector)
+    else:
+        advice = "the certificate of --cert may have expired, or be of another CA: look in the log of the node"
+        collector.problem("tls", words, advice)
 
 
 def _want_certificate(collector: FindingCollector) -> None:

@@ -6,7 +6,6 @@ now and then whether it still does.
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -14,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow.flight as fl
 
-from marble.config import parse_endpoint
 from marble.errors import UnavailableError
 from marble.runtime import descriptors
+from marble.transport.link.probes import takes_connections
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.calls import GROUP_HEADER, INCARNATIONS_HEADER, CallOptions, connect
 
@@ -95,7 +94,7 @@ class ClientPool:
             return chosen
         # The one in use first: what is under way there goes on.
         for address in sorted(addresses, key=lambda address: address != chosen):
-            if _takes_connections(address):
+            if takes_connections(address, ANSWER_S):
                 self._chosen[endpoint] = (address, now)
                 return address
         return chosen
@@ -159,11 +158,3 @@ class _GroupClient(NamedTuple):
 
     def get_flight_info(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
         return self.shared.get_flight_info(descriptor, options.with_headers(self.headers))
-
-
-def _takes_connections(address: str) -> bool:
-    try:
-        socket.create_connection(parse_endpoint(address), ANSWER_S).close()
-    except OSError:
-        return False
-    return True

@@ -46,7 +46,14 @@ from marble.transport.port.port import FlightService
 from marble.transport.security.files import Credentials
 from marble.transport.security.reloading import WatchedSecurity
 from marble.transport.wire.codec import NO_PEER_OF, Codec, Envelope
-from marble.transport.wire.errors import STREAM_ERRORS, Unsupported, cause_of, to_flight_error
+from marble.transport.wire.errors import (
+    STREAM_ERRORS,
+    TurnedAwayError,
+    Unsupported,
+    cause_of,
+    to_flight_error,
+    turns_away,
+)
 
 COUNTED_BY_PEER: Final = (
     "transport_messages_sent",
@@ -337,7 +344,8 @@ class FlightTransport(Messaging):
         except STREAM_ERRORS as error:
             if cause_of(error) == f"{self.node_id} {NO_PEER_OF} {self.node_id}":
                 return self.node_id
-            raise UnavailableError(f"nobody at {endpoint} says who it is: {cause_of(error)}") from None
+            kind = TurnedAwayError if turns_away(error) else UnavailableError
+            raise kind(f"nobody at {endpoint} says who it is: {cause_of(error)}") from None
 
     def disconnect_from_peer(self, peer: Peer) -> None:
         link = self._find_link(peer)

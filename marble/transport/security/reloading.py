@@ -65,6 +65,7 @@ class WatchedSecurity:
     ) -> None:
         self._config = config
         self._node_id = node_id
+        self._who = f"node {node_id}" if node_id else "this worker"
         self._wall_s = wall_s
         self._current = read_security(config)
         self.validity: Mapping[str, Validity] = validity_of(self._current.tls)
@@ -142,7 +143,7 @@ class WatchedSecurity:
             except UsageError as error:
                 if str(error) != self._problem:
                     self._failed_reloads.add()
-                    _log.warning("node %d keeps the certificates and tokens it has: %s", self._node_id, error)
+                    _log.warning("%s keeps the certificates and tokens it has: %s", self._who, error)
                 self._problem = str(error)
                 self._failures.set(_FILES, f"the last good ones count: {error}")
                 return False
@@ -158,7 +159,7 @@ class WatchedSecurity:
                 return False
         self._changed(before, fresh)
         self._reloads.add()
-        _log.info("node %d has read its certificates and tokens again", self._node_id)
+        _log.info("%s has read its certificates and tokens again", self._who)
         return True
 
     def _compare_rights(self) -> None:
@@ -185,7 +186,7 @@ class WatchedSecurity:
             self._warned = 0, 0.0
         elif len(due) > count or now_s - at_s >= WARN_EVERY_S:
             self._warned = len(due), now_s
-            _log.warning("node %d: %s: %s", self._node_id, "; ".join(due), RENEW)
+            _log.warning("%s: %s: %s", self._who, "; ".join(due), RENEW)
 
     def _contents(self) -> list[bytes | None]:
         return [_content(path) for path in files_of(self._config)]

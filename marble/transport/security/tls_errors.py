@@ -11,6 +11,11 @@ from typing import Final
 
 _ADDRESS = re.compile(r"ipv[46]:(\S+?:\d+):")
 
+_CLOSED: Final = (
+    "it took the connection and closed it at once: it may want encryption (grpc+tls://), or a certificate that its CA has signed "
+    "(connect(..., tls_cert=..., tls_key=...), --cert and --key)"
+)
+
 _REASONS: Final = (
     (
         ("unable to get local issuer certificate", "self-signed certificate", "self signed certificate"),
@@ -36,10 +41,19 @@ _REASONS: Final = (
     ),
     (
         ("Socket closed", "recvmsg:Connection reset by peer"),
-        "it took the connection and closed it at once: it may want encryption (grpc+tls://), or a certificate that its CA has signed "
-        "(connect(..., tls_cert=..., tls_key=...), --cert and --key)",
+        _CLOSED,
     ),
 )
+
+
+def is_mismatch(cause: str) -> bool:
+    """Whether `explain` has said this of two ends whose encryption does not fit."""
+    return any(cause.endswith(words) for _, words in _REASONS if words != _CLOSED)
+
+
+def is_closed_at_once(cause: str) -> bool:
+    """Whether it has said this of a connection that ended without a reason."""
+    return cause.endswith(_CLOSED)
 
 
 def explain(text: str) -> str | None:

@@ -31,7 +31,7 @@ from marble.errors import (
     UsageError,
 )
 from marble.runtime import descriptors, threads
-from marble.transport.security.tls_errors import explain
+from marble.transport.security.tls_errors import explain, is_mismatch
 
 
 class Unsupported(pa.ArrowNotImplementedError):  # type: ignore[misc]  # pyarrow has no type hints
@@ -219,6 +219,15 @@ def cause_of(error: BaseException) -> str:
     # Anybody may have said it.
     text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in _LAST_ERROR.sub("", text))
     return text.rstrip(".") or type(error).__name__
+
+
+class TurnedAwayError(UnavailableError):
+    """A node is there, and the two do not take each other for peers."""
+
+
+def turns_away(error: BaseException) -> bool:
+    """Whether a call failed for who the two ends are: their cluster, secret or certificates."""
+    return is_mismatch(cause_of(error)) or isinstance(_told(error), UnauthenticatedError | ProtocolError)
 
 
 def is_refusal(error: BaseException) -> bool:
