@@ -417,7 +417,7 @@ class RemoteBackend:
 
     def _learn(self, status: dict[str, Any]) -> None:
         self._tracker.learn(status)
-        self._clients.pool.meet(status.get("incarnations", {}))
+        self._clients.pool.meet(status)
         self._gather_bytes_max = status.get("max_entry_size", 0) // 2
 
     # -- catalog and actions -------------------------------------------------------------------------------------------

@@ -69,6 +69,8 @@ class Replay:
             return table
         if self._known is None or self._known.id != table.id:
             self._known = with_history(self._database, table)
+        if self._reached > table.id:  # A restore has taken calls back.
+            self._reached, self._made, self._passed = 0, set(), []
         if not self._reached:
             alike = [each.id for each in self._known.definitions if each.schema.equals(self._columns)]
             self._reached = min(alike, default=table.origin)

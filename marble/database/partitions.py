@@ -223,6 +223,10 @@ class Partitions:
         known = self._catalog.find(table.name)
         if known is None or known.origin != table.origin:
             raise table_dropped(table.name)
+        if known.id < table.id:
+            raise UsageError(
+                f"a restore has taken an alteration of table {table.name!r} back: look it up by name again"
+            )
 
     def ready(self, table: TableInfo, patience_s: float = math.inf) -> None:
         """Wait until all partitions of a new table are there. Raises as `part`, if one takes longer than a call or `patience_s`."""

@@ -58,7 +58,7 @@ from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
 from marble.runtime.settling import is_completing
 from marble.transport.wire.codec import Envelope
-from marble.types import NO_NODE, Change, Members, Role, Transition
+from marble.types import NO_NODE, RESTORE_GAP, Change, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
 
@@ -785,6 +785,7 @@ class Node:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
         status["time_us"] = driver.time_us()
         status["incarnations"] = self.incarnations.texts(self.options.node_id, map(int, status["nodes"]))
+        status["restores"] = self.machine.applied_index // RESTORE_GAP
         if brief:
             return status
         status["table_bytes"] = sizes_of(driver.machine)

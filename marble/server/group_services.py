@@ -15,6 +15,7 @@ import pyarrow.flight as flight
 
 from marble.config import SqlConfig
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
+from marble.model.known_cluster import check_meant
 from marble.model.partitioning import partition_of
 from marble.model.refusals import table_dropped
 from marble.node.local import LocalBackend
@@ -25,7 +26,6 @@ from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
 from marble.transport.wire.calls import CallHeaders
 from marble.transport.wire.errors import to_flight_error
-from marble.types import RESTORE_GAP
 from marble.web.monitoring import Monitoring
 
 
@@ -132,17 +132,10 @@ class GroupServices:
             raise to_flight_error(error) from None
 
     def _check_known(self, headers: CallHeaders) -> None:
-        """Raise unless this node is the one that the caller knows. His sessions and his ids of tables would mean those of others."""
-        node, applied = self._backend.node, self._backend.machine.applied_index
-        own = node.options.node_id
-        # A restored cluster gives out no number again.
-        if headers.incarnation(own) in (None, node.incarnations.text) or applied >= RESTORE_GAP:
-            return
-        if not applied:
-            raise UnavailableError(f"the data directory of node {own} was replaced by an empty one: ask another node")
-        raise UsageError(
-            f"node {own} has begun anew with an empty directory, in another cluster than this connection was made to: connect again"
-        )
+        if headers.incarnations:
+            node, applied = self._backend.node, self._backend.machine.applied_index
+            known = ",".join(headers.incarnations)
+            check_meant(known, node.options.cluster_id, node.options.node_id, node.incarnations.text, applied)
 
     def _service(self, group: int) -> TablesService:
         machine = self._backend.node.machines.get(group)

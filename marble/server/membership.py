@@ -73,7 +73,7 @@ def check_endpoints(changes: Sequence[Change], endpoints: Mapping[int, str], kno
                 f"there is no node {change.node}, only {there}: if it is to be added, say where it is found, {change.node}=HOST:PORT"
             )
     for node, endpoint in endpoints.items():
-        for other, place in known.items():
+        for other, place in {**known, **endpoints}.items():
             shared = set(addresses_of(place)).intersection(addresses_of(endpoint))
             if other != node and shared and other not in removed:
                 raise UsageError(f"node {node} cannot be at {min(shared)}: node {other} is there")

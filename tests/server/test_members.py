@@ -24,6 +24,7 @@ from marble.database import Database
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.node.local import open as marble_open
 from marble.server import actions as actions_module
+from marble.server.membership import check_endpoints
 from marble.server.server import create_raft_server
 from marble.transport.wire.errors import from_flight_error
 from marble.types import Change, ChangeKind, Members, Role, Transition
@@ -530,3 +531,10 @@ def test_snapshot_says_which_nodes_did_and_which_did_not(
     out, err = capsys.readouterr()
     assert [line.split()[0] for line in out.splitlines()[1:]] == [endpoints[node] for node in endpoints if node != gone]
     assert err.count(endpoints[gone]) == 1
+
+
+def test_nodes_swap_addresses_in_one_step_and_share_none() -> None:
+    both, known = [Change(ChangeKind.ADD_VOTER, node) for node in (1, 2)], {1: "a:1", 2: "b:1"}
+    check_endpoints(both, {1: "b:1", 2: "a:1"}, known)
+    with pytest.raises(UsageError, match="node 1 cannot be at c:1"):
+        check_endpoints(both, {1: "c:1", 2: "c:1"}, known)

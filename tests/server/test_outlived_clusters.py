@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,8 +12,9 @@ import pytest
 from server.cluster import free_endpoints
 
 import marble
+from marble.client.endpoints import FRESH_S
 from marble.commands.backup import backup, restore
-from marble.errors import OutcomeUnknownError, UsageError
+from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 
 PRICES = pa.schema([("k", pa.int64()), ("price", pa.int64())])
 SALARIES = pa.schema([("user", pa.int64()), ("salary", pa.float64())])
@@ -20,9 +22,9 @@ PAID = [{"user": user, "salary": user + 0.5} for user in range(8)]
 
 
 @contextlib.contextmanager
-def running(place: Path, endpoint: str, name: str = "first") -> Iterator[None]:
-    server = marble.create_raft_server(data_dir=place, node_id=1)
-    server.initialize(marble.RaftClusterConfig(name, [endpoint]))
+def running(place: Path, endpoint: str, name: str = "first", node: int = 1) -> Iterator[None]:
+    server = marble.create_raft_server(data_dir=place, node_id=node)
+    server.initialize(marble.RaftClusterConfig(name, {node: endpoint}))
     server.start()
     with server:
         yield
@@ -86,3 +88,54 @@ def test_after_a_restore_it_goes_on_but_for_tables_that_the_backup_lacks(
             assert old.table("salaries").scan().to_table().to_pylist() == PAID
             kept.write({"k": 2, "price": 2})
             assert kept.count_rows() == 2
+
+
+def test_a_node_of_another_cluster_refuses_it_also_under_another_id(tmp_path: Path) -> None:
+    [endpoint] = free_endpoints(1)
+    with marble.connect(f"grpc://{endpoint}", timeout_s=3) as old:
+        with running(tmp_path / "old", endpoint):
+            prices = old.create_table("t", PRICES, ["k"])
+            prices.get(1)
+        with running(tmp_path / "new", endpoint, "other", 2), marble.connect(f"grpc://{endpoint}") as new:
+            salaries = new.create_table("t", SALARIES, ["user"])
+            salaries.write(PAID)
+            for use in (lambda: prices.get(1), lambda: prices.delete_range(between=(0, 9))):
+                with pytest.raises(MarbleError):
+                    use()
+            assert salaries.scan().to_table().to_pylist() == PAID
+
+
+@pytest.mark.parametrize("last", ["first", "third"], ids=["the old cluster", "a second restore"])
+def test_it_stays_with_the_restored_cluster(tmp_path: Path, last: str) -> None:
+    [endpoint] = free_endpoints(1)
+    url = f"grpc://{endpoint}"
+    with marble.connect(url, timeout_s=5) as db:
+        with running(tmp_path / "first", endpoint):
+            prices = db.create_table("t", PRICES, ["k"])
+            backup(url, tmp_path / "backup")
+        for name in ("second", "third"):
+            restore(tmp_path / "backup", tmp_path / name, cluster_id=name, nodes={1: endpoint})
+        with running(tmp_path / "second", endpoint, "second"):
+            time.sleep(FRESH_S)  # Who led a moment ago is not asked who he is.
+            prices.write({"k": 1, "price": 1})
+        with running(tmp_path / last, endpoint, last), pytest.raises(MarbleError):
+            prices.write({"k": 2, "price": 2})
+        with running(tmp_path / "second", endpoint, "second"):
+            assert prices.get(1) == {"k": 1, "price": 1}
+
+
+def test_an_alteration_that_a_restore_took_back_is_made_again(tmp_path: Path) -> None:
+    [endpoint] = free_endpoints(1)
+    url = f"grpc://{endpoint}"
+    with marble.connect(url) as db, marble.connect(url) as other:
+        with running(tmp_path / "old", endpoint):
+            prices = db.create_table("t", PRICES, ["k"], partitions=2)
+            backup(url, tmp_path / "backup")
+            prices.alter(add={"more": pa.int8()}, exist_ok=True)
+            unused = other.table("t")
+        restore(tmp_path / "backup", tmp_path / "new", cluster_id="second", nodes={1: endpoint})
+        with running(tmp_path / "new", endpoint, "second"):
+            with pytest.raises(UsageError, match="look it up by name again"):
+                unused.get(1)
+            prices.alter(add={"more": pa.int8()}, exist_ok=True)
+            assert other.table("t").schema.names == ["k", "price", "more"]

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import pyarrow.flight as fl
 
 from marble.errors import UnavailableError
+from marble.model.known_cluster import KnownCluster
 from marble.runtime import descriptors
 from marble.transport.link.probes import takes_connections
 from marble.transport.security.files import PLAIN, Credentials
@@ -24,9 +25,6 @@ LOOK_S: Final = 1.0
 
 ANSWER_S: Final = 0.5
 """How long an address may take to accept a connection before the next one is tried."""
-
-NODES_KNOWN_MAX: Final = 128
-"""Of so many nodes, those heard of last, a call says which they were. Headers are limited to 8 KiB."""
 
 
 class ClientPool:
@@ -48,16 +46,16 @@ class ClientPool:
         self._chosen: dict[str, tuple[str, float]] = {}
         self._called: dict[str, str] = {}
         self._closed = False
-        self._met: dict[str, str] = {}
+        self._cluster = KnownCluster()
         self.headers: tuple[tuple[bytes, bytes], ...] = ()
         """What `GroupClients` sends with each call."""
 
-    def meet(self, incarnations: Mapping[str, str]) -> None:
-        """A node has said, by their ids, which directories the nodes have. One that turns up with another will refuse all calls."""
-        if not incarnations.keys() <= self._met.keys():
-            with self._lock:
-                self._met = met = dict([*{**incarnations, **self._met}.items()][:NODES_KNOWN_MAX])
-                self.headers = ((INCARNATIONS_HEADER.encode(), ",".join(map("=".join, met.items())).encode()),)
+    def meet(self, status: Mapping[str, Any]) -> None:
+        """A node has told its status. Those of other clusters will refuse all calls."""
+        with self._lock:
+            self._cluster = self._cluster.after(status)
+            if text := self._cluster.text():
+                self.headers = ((INCARNATIONS_HEADER.encode(), text.encode()),)
 
     def get(self, endpoint: str) -> fl.FlightClient:
         """The client of the node at `endpoint`, which may be several addresses. Raises UnavailableError after `close`.

@@ -23,7 +23,7 @@ DEFINITION_HEADER: Final = "marble-definition"
 """gRPC header of a stream of rows: the id that the table had when their columns were learnt. It tells a column from a later one of the same
 name. Without it, names and types decide. Of a read: an id that the node must have heard of before it answers."""
 INCARNATIONS_HEADER: Final = "marble-incarnations"
-"""gRPC header of a call: ``ID=INCARNATION``, with commas between, of the nodes as its client first heard of them in a status."""
+"""gRPC header of a call: which cluster its client means, a `marble.model.known_cluster.KnownCluster.text`."""
 
 
 def connect(endpoint: str, credentials: Credentials = PLAIN) -> flight.FlightClient:
@@ -103,11 +103,6 @@ class CallHeaders(flight.ServerMiddleware):  # type: ignore[misc]
         self.definitions = tuple(definitions)
         self.groups = tuple(groups)
         self.incarnations = tuple(incarnations)
-
-    def incarnation(self, node: int) -> str | None:
-        """That under which the caller knows `node`, if he does."""
-        known = (each.partition("=") for text in self.incarnations for each in text.split(","))
-        return next((incarnation for its, _, incarnation in known if its == str(node)), None)
 
     def group(self) -> int:
         """The group that the call is for. Raises UsageError if that is none."""
