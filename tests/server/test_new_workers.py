@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socketserver
 import threading
-import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -16,9 +15,9 @@ from transport import pki
 
 import marble
 from marble.client.admin import ClusterAdmin
+from marble.client.client import RemoteBackend
 from marble.commands.cli import main
 from marble.config import parse_endpoint
-from marble.server import actions
 from marble.server.running_cluster import ANSWER_S
 from marble.server.worker_node import WorkerNode
 
@@ -62,8 +61,14 @@ def test_who_fails_at_tls_starts_no_cluster(workers: Workers, running: Any, new:
 
 
 def test_a_busy_node_is_waited_for(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
-    tell = actions.members_to_json
-    monkeypatch.setattr(actions, "members_to_json", lambda *given: time.sleep(1.2 * ANSWER_S) or tell(*given))
+    ask = RemoteBackend.ask_one
+
+    def ask_busy(client: RemoteBackend, endpoint: str, name: str, body: bytes, timeout_s: float | None = None) -> Any:
+        if timeout_s is not None and timeout_s <= ANSWER_S:
+            raise marble.UnavailableError("no answer in time")
+        return ask(client, endpoint, name, body, timeout_s)
+
+    monkeypatch.setattr(RemoteBackend, "ask_one", ask_busy)
     with workers.serve(1, 1) as db:
         db.create_table("t", SCHEMA, ["id"])
         with workers.serve(2, 2):

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from server.cluster import free_endpoints
+from server.cluster import eventually, free_endpoints
 
 import marble
-from marble.client.endpoints import FRESH_S
 from marble.commands.backup import backup, restore
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 
@@ -116,7 +114,8 @@ def test_it_stays_with_the_restored_cluster(tmp_path: Path, last: str) -> None:
         for name in ("second", "third"):
             restore(tmp_path / "backup", tmp_path / name, cluster_id=name, nodes={1: endpoint})
         with running(tmp_path / "second", endpoint, "second"):
-            time.sleep(FRESH_S)  # Who led a moment ago is not asked who he is.
+            # Who led a moment ago is not asked who he is.
+            eventually(lambda: not db._backend._tracker.is_fresh(endpoint), "the time that a real restore takes")
             prices.write({"k": 1, "price": 1})
         with running(tmp_path / last, endpoint, last), pytest.raises(MarbleError):
             prices.write({"k": 2, "price": 2})
