@@ -676,6 +676,10 @@ class RemoteBackend:
         """The answer of the node at `endpoint`, however long it takes within `timeout_s`, or this client's deadline."""
         return as_object(self._action(endpoint, name, body, timeout_s or self._options.timeout_s))
 
+    def reconnect(self, endpoint: str) -> None:
+        """Let the next call there have a new connection: gRPC repeats the failure of the last one for a while."""
+        self._clients.renew(endpoint)
+
     def ask_bytes(self, endpoint: str, name: str, body: bytes) -> bytes:
         """As `ask_one`, of an answer that is no JSON."""
         return self._action(endpoint, name, body, self._options.timeout_s)

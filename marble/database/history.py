@@ -69,8 +69,6 @@ class Replay:
             return table
         if self._known is None or self._known.id != table.id:
             self._known = with_history(self._database, table)
-        if self._reached > table.id:  # A restore has taken calls back.
-            self._reached, self._made, self._passed = 0, set(), []
         if not self._reached:
             alike = [each.id for each in self._known.definitions if each.schema.equals(self._columns)]
             self._reached = min(alike, default=table.origin)
@@ -78,7 +76,8 @@ class Replay:
 
     def take(self, table: TableInfo, wanted: Wanted) -> Wanted | None:
         """What is left of the next call for `table`, which is `complete`; None: nothing."""
-        ahead = [each for each in table.definitions if each.id >= self._reached][::-1]
+        # There are none if a restore has taken calls back, or another thread's has overtaken this one.
+        ahead = [each for each in table.definitions if each.id >= self._reached][::-1] or [table]
         steps = [(before, made) for before, made in itertools.pairwise(ahead) if made.id not in self._made]
         if (at := _first_to_do(steps, wanted)) is not None:
             self._passed += steps[:at]

@@ -19,7 +19,7 @@ class KnownCluster(NamedTuple):
     """What a client has heard first.
 
     - ``incarnations``: which directories the nodes have, by their ids.
-    - ``name``: the ``cluster_id``; empty if no node has told it together with ``restores``, as older ones do not.
+    - ``name``: the ``cluster_id``; empty if no node has told it together with ``restores``, as older ones and empty ones do not.
     - ``restores``: how many have led to this cluster.
     """
 
@@ -29,11 +29,11 @@ class KnownCluster(NamedTuple):
 
     def after(self, status: Mapping[str, Any]) -> KnownCluster:
         """With what a node that took this client says of itself."""
-        restores = status.get("restores", 0)
-        known = self if restores <= self.restores else KnownCluster(restores=restores)
-        nodes = {**known.incarnations, **status.get("incarnations", {}), **known.incarnations}
-        name = known.name or (status["cluster_id"] if "restores" in status else "")
-        return KnownCluster(dict([*nodes.items()][-NODES_KNOWN_MAX:]), name, known.restores)
+        restores = status.get("restores")
+        known = self if restores is None or restores <= self.restores else KnownCluster(restores=restores)
+        nodes = {**status.get("incarnations", {}), **known.incarnations}
+        name = known.name or ("" if restores is None else status["cluster_id"])
+        return KnownCluster(dict([*nodes.items()][:NODES_KNOWN_MAX]), name, known.restores)
 
     def text(self) -> str:
         """For a header."""

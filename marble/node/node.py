@@ -785,7 +785,8 @@ class Node:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
         status["time_us"] = driver.time_us()
         status["incarnations"] = self.incarnations.texts(self.options.node_id, map(int, status["nodes"]))
-        status["restores"] = self.machine.applied_index // RESTORE_GAP
+        applied = self.machine.applied_index
+        status["restores"] = applied // RESTORE_GAP if applied else None
         if brief:
             return status
         status["table_bytes"] = sizes_of(driver.machine)

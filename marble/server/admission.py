@@ -50,7 +50,7 @@ def check_change(
     _check_empty(node, leaving)
     if not changes:  # The end of a transition: more may have failed since it began.
         members = node.members(GROUP)
-        leaving = silent.keys() & {*members.outgoing} - {*members.voters, *members.learners_next}
+        leaving = (silent.keys() & members.outgoing) - {*members.voters, *members.learners_next}
     lost = _given_up(node, leaving, answers.keys() - silent.keys(), ask) if leaving else {}
     if lost and not force:
         names = [*lost]

@@ -26,32 +26,36 @@ BUSY_ANSWER_S: Final = 10.0
 
 def running_members(client: RemoteBackend, endpoints: Mapping[int, str], asking: int) -> Mapping[str, Any] | None:
     """What the first of the other nodes that answers says of who takes part. If none does, a refusal is raised."""
-    others = {node: endpoint for node, endpoint in endpoints.items() if node != asking}
+
+    def ask(node: int, timeout_s: float) -> Mapping[str, Any] | None:
+        found = client.ask_one(endpoints[node], "members", encode_json({"consistency": "local"}), timeout_s)
+        return found if found["voters"] else None
+
+    failures: dict[int, str] = {}
+    for node in endpoints:
+        try:
+            if node != asking and (found := ask(node, ANSWER_S)):
+                return found
+        except MarbleError as error:
+            failures[node] = str(error)
     refusal: MarbleError | None = None
-    for timeout_s in (ANSWER_S, BUSY_ANSWER_S):
-        for node, endpoint in others.items():
-            if timeout_s == BUSY_ANSWER_S and not _listens(endpoint):
-                continue
-            try:
-                found = client.ask_one(endpoint, "members", encode_json({"consistency": "local"}), timeout_s)
-            except MarbleError as error:
-                refusal = (
-                    _refusal(error, endpoint, f"new node {asking} cannot ask node {node} who takes part") or refusal
-                )
-            else:
-                if found["voters"]:
-                    return found
+    for node, failure in failures.items():
+        if not _listens(endpoints[node]):
+            continue
+        # A proxy before a node that does not run yet closes connections, too.
+        wants_tls = _speaks_tls(endpoints[node], BUSY_ANSWER_S if is_closed_at_once(failure) else ANSWER_S)
+        failed = f"new node {asking} cannot ask node {node} who takes part"
+        client.reconnect(endpoints[node])
+        try:
+            if found := ask(node, BUSY_ANSWER_S):
+                return found
+        except (UnauthenticatedError, ForbiddenError) as error:
+            refusal = type(error)(f"{failed}; see security.token_file: {error}")
+        except MarbleError as error:
+            if is_mismatch(str(error)) or (wants_tls and is_closed_at_once(str(error))):
+                refusal = UsageError(f"{failed}; see security.tls: {error}")
     if refusal is not None:
         raise refusal
-    return None
-
-
-def _refusal(error: MarbleError, endpoint: str, failed: str) -> MarbleError | None:
-    if isinstance(error, UnauthenticatedError | ForbiddenError):
-        return type(error)(f"{failed}; see security.token_file: {error}")
-    # A proxy before a node that does not run yet closes connections, too.
-    if is_mismatch(str(error)) or (is_closed_at_once(str(error)) and _speaks_tls(endpoint)):
-        return UsageError(f"{failed}; see security.tls: {error}")
     return None
 
 
@@ -59,6 +63,6 @@ def _listens(endpoint: str) -> bool:
     return any(takes_connections(address, ANSWER_S) for address in addresses_of(endpoint))
 
 
-def _speaks_tls(endpoint: str) -> bool:
+def _speaks_tls(endpoint: str, timeout_s: float) -> bool:
     places = map(parse_endpoint, addresses_of(endpoint))
-    return any(answers_tls(partial(socket.create_connection, place, BUSY_ANSWER_S)) for place in places)
+    return any(answers_tls(partial(socket.create_connection, place, timeout_s)) for place in places)

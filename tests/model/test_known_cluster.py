@@ -14,6 +14,7 @@ from marble.types import RESTORE_GAP
 
 FIRST = {"cluster_id": "a", "restores": 0, "incarnations": {"1": "a1"}}
 RESTORED = {"cluster_id": "b", "restores": 1, "incarnations": {"1": "b1"}}
+EMPTY = {"cluster_id": "typo", "restores": None, "incarnations": {"4": "x4"}}
 OLDER_MARBLE = {"cluster_id": "b", "incarnations": {"1": "b1"}}
 
 
@@ -21,6 +22,7 @@ OLDER_MARBLE = {"cluster_id": "b", "incarnations": {"1": "b1"}}
     ("heard", "node", "refusal"),
     [
         ([FIRST], ("a", 1, "a1", 5), None),
+        ([EMPTY], ("a", 1, "a1", 5), None),
         ([FIRST], ("a", 2, "a2", 0), None),
         ([FIRST], ("a", 1, "x1", 0), UnavailableError),
         ([FIRST], ("a", 1, "x1", 5), UsageError),
