@@ -19,6 +19,7 @@ import pyarrow as pa
 import pytest
 
 from marble.commands.reading.delimited import Layout, read_cells
+from marble.commands.reading.json_values import as_array
 from marble.commands.reading.reader import Hints, read_file
 from marble.errors import UsageError
 
@@ -378,6 +379,12 @@ def test_types_of_json(tmp_path: Path, values: list[object], type_: pa.DataType)
         assert column.to_pylist() == values
 
 
+def test_a_column_of_json_without_any_value_has_no_type(tmp_path: Path) -> None:
+    rows = [{"k": 1, "a": None, "b": [], "c": {"d": None}}]
+    table = read(tmp_path, json.dumps(rows))
+    assert (table.to_pylist(), table["a"].type) == (rows, pa.null())
+
+
 def test_json_that_is_wrong_is_told_with_its_place(tmp_path: Path) -> None:
     for data, says in (
         ('{"a": 1}\n{"a": "x"}\n', "row 2, column 'a': 'x' is of another kind than the values before.* --text 'a'"),
@@ -487,3 +494,8 @@ def test_a_said_type_keeps_numbers_or_takes_the_nearest_float(tmp_path: Path) ->
     assert read_as(tmp_path, pa.array([0.1, math.inf]), pa.float32()) == [pytest.approx(0.1), math.inf]
     for type_ in (pa.int8(), pa.float32(), pa.decimal128(38, 10)):
         assert read_as(tmp_path, pa.array([100, None], pa.decimal32(9, -2)), type_) == [100, None]
+
+
+def test_moments_with_and_without_a_zone_are_read_as_each_alone() -> None:
+    texts, type_ = ["2020-01-01", "2020-01-01T10:00:00+02:00", None], pa.timestamp("s")
+    assert as_array(texts, type_) == pa.array([1577836800, 1577865600, None], type_)

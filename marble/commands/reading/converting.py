@@ -124,7 +124,11 @@ def _without_zeros(texts: pa.Array) -> pa.Array:
 
 def _moments(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     """Dates and timestamps. A moment without a zone is one of UTC where the column has zones."""
-    zoned = pc.any(pc.match_substring_regex(texts, rf":\d{{2}}.*{_ZONE}$")).as_py()
+    has_zone = pc.match_substring_regex(texts, rf":\d{{2}}.*{_ZONE}$")
+    zoned = pc.any(has_zone).as_py()
+    if zoned and not pc.all(has_zone).as_py():  # Arrow reads one kind at a time.
+        kinds = pc.if_else(has_zone, texts, None), pc.if_else(has_zone, None, texts)
+        return pc.coalesce(*(_moments(each, type_) for each in kinds))
     unit = type_.unit if pt.is_timestamp(type_) else "s"
     found = _timestamps(_without_zeros(texts), pa.timestamp(unit, "UTC" if zoned else None))
     if pt.is_timestamp(type_):

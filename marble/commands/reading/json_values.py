@@ -40,6 +40,8 @@ def as_array(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
     if pt.is_interval(type_):
         return _intervals(values, type_)
     kinds = set(map(type, values)) - {NoneType}
+    if not kinds:
+        return pa.nulls(len(values), type_)
     if kinds & {dict, list} and not is_text(type_):
         raise pa.ArrowInvalid(f"a list or an object is no {type_}")
     if (kinds == {int} and pt.is_integer(type_)) or (kinds == {bool} and pt.is_boolean(type_)):
