@@ -18,6 +18,7 @@ Each file is one object of JSON, of which the last member is the XXH3-64 of the 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import threading
@@ -186,7 +187,8 @@ class PeerIncarnations:
         self._broken = False
         self._told: dict[int, int] = {}
         self._refused = metrics.counter("transport_incarnations_refused")
-        self._met, self._restored = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [])
+        kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [], {})
+        self._met, self._restored, self._levels = kept
 
     @property
     def text(self) -> str:
@@ -202,8 +204,14 @@ class PeerIncarnations:
         """Whether `node` was ever met."""
         return node in self._met
 
-    def meet(self, node: int, incarnation: int) -> None:
+    def level_of(self, node: int) -> int | None:
+        """The `level` with which it was last met: one that is away for long is not to hold up what it knows."""
+        return self._levels.get(node)
+
+    def meet(self, node: int, incarnation: int, level: int = 0) -> None:
         """Let `node` pass if it is new or comes with the directory that it had; who is new is kept before this returns.
+
+        `level`: the `marble.model.features.FeatureLevel` that it tells.
 
         Raises
         ------
@@ -222,9 +230,12 @@ class PeerIncarnations:
                 node in self._restored and state >> STATE_BITS == RESTORED and state != self.incarnation >> RANDOM_BITS
             )
             if known is None and not differs:
-                self._keep(node, incarnation)
+                self._keep(node, incarnation, level)
                 return
             if known == incarnation:
+                if self._levels.get(node, 0) != level:
+                    with contextlib.suppress(ProtocolError):  # A full disk keeps out nobody who is known.
+                        self._keep(node, incarnation, level)
                 return
             news = self._told.get(node) != incarnation
             self._told[node] = incarnation
@@ -245,17 +256,17 @@ class PeerIncarnations:
             _log.error("%s; it was %s and is %s", message, _format(known), _format(incarnation))
         raise ProtocolError(message)
 
-    def _keep(self, node: int, incarnation: int) -> None:
+    def _keep(self, node: int, incarnation: int, level: int) -> None:
         if len(self._met) >= ACQUAINTANCES_MAX:
             raise ProtocolError(f"node {node} is one more than the {ACQUAINTANCES_MAX} nodes that can be told apart")
         # What a failed sync has lost, the next one would not find.
         failure = "it failed before" if self._broken else ""
-        met = {**self._met, node: incarnation}
+        met, levels = {**self._met, node: incarnation}, {**self._levels, node: level}
         kept = {str(each): _format(number) for each, number in sorted(met.items())}
         if not failure:
             try:
-                _replace(self._files, INCARNATIONS_FILE, {"met": kept, "restored": self._restored})
-                self._met = met
+                _replace(self._files, INCARNATIONS_FILE, {"met": kept, "restored": self._restored, "levels": levels})
+                self._met, self._levels = met, levels
             except OSError as error:
                 if error.errno in NO_SPACE:  # The file is replaced whole, so that it can be tried again.
                     raise ProtocolError(f"node {node} cannot be let in by a node whose disk is full") from None
@@ -270,19 +281,20 @@ def read_incarnations(files: Files) -> dict[int, int]:
     return _read_kept(files)[0]
 
 
-def _read_kept(files: Files) -> tuple[dict[int, int], list[int]]:
-    """That, and the nodes that were restored together with this one."""
+def _read_kept(files: Files) -> tuple[dict[int, int], list[int], dict[int, int]]:
+    """That, the nodes that were restored together with this one, and the nodes' levels."""
     where = files.describe(INCARNATIONS_FILE)
     what = "record of the other nodes' data directories"
     found = unseal(files.read(INCARNATIONS_FILE), what, where)
     try:
         met = {int(node): _parse(number) for node, number in found["met"].items()}
         restored = [int(node) for node in found.get("restored", ())]
-    except (ValueError, KeyError, TypeError, AttributeError):
+        levels = {int(node): int(level) for node, level in found.get("levels", {}).items()}
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError):
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not all(1 <= node <= NODE_ID_MAX and number for node, number in met.items()):
         raise CorruptionError(f"the {what} cannot be read", where, 0)
-    return {node: number for node, number in met.items() if number is not None}, restored
+    return {node: number for node, number in met.items() if number is not None}, restored, levels
 
 
 def _replace(files: Files, path: str, content: dict[str, Any]) -> None:

@@ -467,6 +467,8 @@ class Actions:
 
     def _members(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         if _consistency(body, "members") == "linearizable":
+            if not self._replica.members.all:  # Else new workers would wait for each other's leaders.
+                raise UnavailableError(f"node {self._node.options.node_id} waits to be added to a cluster")
             self._confirm()
         return json_values.encode_json(members_to_json(self._replica.members, self._node.endpoints))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from server.cluster import SCHEMA, WAIT_S, free_endpoints
+from server.cluster import SCHEMA, WAIT_S, free_endpoints, refused
 from transport import pki
 
 import marble
@@ -124,3 +124,10 @@ def test_the_doctor_knows_that_a_real_node_wants_a_certificate(
     with workers.serve(1, 1, {"client_certificates": True}):
         assert main(["doctor", f"grpc+tls://{workers.places[0]}", "--ca", str(workers.directory / "1/ca.pem")])
     assert "wants a certificate of its clients" in capsys.readouterr().out
+
+
+def test_a_node_that_waits_to_be_added_says_so_in_place_of_waiting_for_a_leader(make_cluster: Any) -> None:
+    cluster = make_cluster(1)
+    cluster.join_node(2)
+    with refused(marble.UnavailableError, "node 2 waits to be added"):
+        cluster.act(2, "members")

@@ -15,7 +15,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 import pyarrow as pa
 
@@ -75,6 +75,14 @@ class PeerIncarnations(Protocol):
     def meet(self, node: int, incarnation: int) -> None:
         """Keep for good that `node` has this directory. Raises ProtocolError if it is known with another one."""
         ...
+
+
+@runtime_checkable
+class PeerLevels(Protocol):
+    """`PeerIncarnations` that also keep, over restarts, which level each node has told last."""
+
+    def meet(self, node: int, incarnation: int, level: int = 0) -> None: ...
+    def level_of(self, node: int) -> int | None: ...
 
 
 class NoIncarnations:
@@ -222,9 +230,19 @@ class Handshake:
             with self._lock:
                 self._strangers -= 1
 
+    def level_of(self, node: int) -> int | None:
+        """As in `levels`, or from before this node's start."""
+        if node not in self.levels and isinstance(self.incarnations, PeerLevels):
+            return self.incarnations.level_of(node)
+        return self.levels.get(node)
+
     def _keep(self, hello: Hello) -> None:
-        self.incarnations.meet(hello.sender, hello.incarnation)
-        level, needed = hello.features >> LEVEL_SHIFT, self.needed()
+        level = hello.features >> LEVEL_SHIFT
+        if isinstance(self.incarnations, PeerLevels):
+            self.incarnations.meet(hello.sender, hello.incarnation, level)
+        else:
+            self.incarnations.meet(hello.sender, hello.incarnation)
+        needed = self.needed()
         known = self.levels.get(hello.sender)
         self.levels[hello.sender] = level
         if level < needed:

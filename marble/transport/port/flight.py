@@ -272,7 +272,7 @@ class FlightTransport(Messaging):
 
         None: it has said nothing yet, or was too old when it left and may be upgraded by now.
         """
-        level = self._handshake.levels.get(peer)
+        level = self._handshake.level_of(peer)
         return level if level == LATEST_LEVEL or self.connected(peer) else None
 
     def require_level(self, needed: Callable[[], int]) -> None:
