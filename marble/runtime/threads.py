@@ -151,8 +151,8 @@ class Event(threading.Event):
     """One that nobody leaves locked."""
 
     def __init__(self) -> None:
-        # All that the base has. Its own condition would take as long again to make, twice for each lease.
-        self._cond, self._flag = Condition(threading.Lock()), False
+        super().__init__()
+        self._cond = Condition(threading.Lock())
 
 
 class Outcome(Future[Any]):
