@@ -26,36 +26,35 @@ BUSY_ANSWER_S: Final = 10.0
 
 def running_members(client: RemoteBackend, endpoints: Mapping[int, str], asking: int) -> Mapping[str, Any] | None:
     """What the first of the other nodes that answers says of who takes part. If none does, a refusal is raised."""
+    refusals: list[MarbleError] = []
+    unclear: dict[int, str] = {}
 
-    def ask(node: int, timeout_s: float) -> Mapping[str, Any] | None:
-        found = client.ask_one(endpoints[node], "members", encode_json({"consistency": "local"}), timeout_s)
-        return found if found["voters"] else None
-
-    failures: dict[int, str] = {}
-    for node in endpoints:
-        try:
-            if node != asking and (found := ask(node, ANSWER_S)):
-                return found
-        except MarbleError as error:
-            failures[node] = str(error)
-    refusal: MarbleError | None = None
-    for node, failure in failures.items():
-        if not _listens(endpoints[node]):
-            continue
-        # A proxy before a node that does not run yet closes connections, too.
-        wants_tls = _speaks_tls(endpoints[node], BUSY_ANSWER_S if is_closed_at_once(failure) else ANSWER_S)
+    def ask(node: int, timeout_s: float, wants_tls: bool = False) -> Mapping[str, Any] | None:
         failed = f"new node {asking} cannot ask node {node} who takes part"
-        client.reconnect(endpoints[node])
         try:
-            if found := ask(node, BUSY_ANSWER_S):
-                return found
+            found = client.ask_one(endpoints[node], "members", encode_json({"consistency": "local"}), timeout_s)
+            return found if found["voters"] else None
         except (UnauthenticatedError, ForbiddenError) as error:
-            refusal = type(error)(f"{failed}; see security.token_file: {error}")
+            refusals.append(type(error)(f"{failed}; see security.token_file: {error}"))
         except MarbleError as error:
             if is_mismatch(str(error)) or (wants_tls and is_closed_at_once(str(error))):
-                refusal = UsageError(f"{failed}; see security.tls: {error}")
-    if refusal is not None:
-        raise refusal
+                refusals.append(UsageError(f"{failed}; see security.tls: {error}"))
+            else:
+                unclear[node] = str(error)
+        return None
+
+    for node in endpoints:
+        if node != asking and (found := ask(node, ANSWER_S)):
+            return found
+    for node, failure in [*unclear.items()]:
+        if _listens(endpoints[node]):
+            # A proxy before a node that does not run yet closes connections, too.
+            wants_tls = _speaks_tls(endpoints[node], BUSY_ANSWER_S if is_closed_at_once(failure) else ANSWER_S)
+            client.reconnect(endpoints[node])
+            if found := ask(node, BUSY_ANSWER_S, wants_tls):
+                return found
+    if refusals:
+        raise refusals[0]
     return None
 
 

@@ -131,3 +131,14 @@ def test_a_node_that_waits_to_be_added_says_so_in_place_of_waiting_for_a_leader(
     cluster.join_node(2)
     with refused(marble.UnavailableError, "node 2 waits to be added"):
         cluster.act(2, "members")
+
+
+def test_a_refusal_counts_also_if_its_node_is_gone_afterwards(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise marble.UnauthenticatedError("the token is wrong")
+
+    monkeypatch.setattr(RemoteBackend, "ask_one", refuse)
+    with pytest.raises(marble.UnauthenticatedError, match="new node 1 cannot ask"), workers.serve(1, 1):
+        pass
