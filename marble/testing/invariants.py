@@ -67,6 +67,7 @@ def after_input(ledger: Ledger, raft: Raft, cores: Mapping[int, Raft]) -> None:
     if raft.persisted_index != seen.persisted:
         persisted_is_durable(ledger, raft)
         seen.persisted = raft.persisted_index
+    sleeps_on_what_is_committed(raft)
     if term < seen.term:
         raise Violation(f"node {raft.id} went back from term {seen.term} to {term}")
     if raft.transferee != seen.transferee:
@@ -116,6 +117,12 @@ def a_transfer_ends(ledger: Ledger, raft: Raft, election_ticks: int) -> None:
             seen.transfer_ticks <= 2 * election_ticks,
             f"node {raft.id} has been handing the lead to node {raft.transferee} for {seen.transfer_ticks} ticks",
         )
+
+
+def sleeps_on_what_is_committed(raft: Raft) -> None:
+    """Who sleeps counts no time, and so would never send again, or miss, what was lost."""
+    if raft.quiesced and raft.commit_index < raft.last_index:
+        raise Violation(f"node {raft.id} sleeps with entries up to {raft.last_index}, and {raft.commit_index} committed")
 
 
 def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:

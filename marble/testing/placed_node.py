@@ -39,6 +39,7 @@ from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.testing.fast_path import SimulatedReplicator, refuse_word
+from marble.testing.invariants import sleeps_on_what_is_committed
 from marble.testing.ledger import Violation
 from marble.testing.loop import SECOND, Loop
 from marble.testing.network import LOST_US
@@ -245,6 +246,7 @@ class PlacedProcess:
             drivers = run_turn(self.groups, self.log)
             for driver in drivers:
                 self.hosted.requests[driver.group].publish()
+                sleeps_on_what_is_committed(driver.raft)
                 # All clocks agree here. What is dated earlier ends too soon, be it a row or a lease.
                 if driver.raft.role is Role.LEADER and (behind_us := self.node.wall_us() - driver.time_us()):
                     raise Violation(f"node {self.node.id} dates entries of group {driver.group} {behind_us} µs back")
