@@ -205,10 +205,13 @@ def test_silent_strangers_keep_nobody_out(node: Node) -> None:
         each.close()
 
 
+@pytest.mark.parametrize("node", ["tcp", "auto", "ucx", "off"], indirect=True)
 def test_a_message_has_a_largest_size(node: Node) -> None:
     with pytest.raises(STREAM_ERRORS) as refused:
         echo(f"127.0.0.1:{node.port}", bytes(8 * LIMIT))
-    assert "at most; send smaller batches" in str(from_flight_error(refused.value))
+    told = from_flight_error(refused.value)
+    assert isinstance(told, UsageError)
+    assert "at most; send smaller batches" in str(told)
 
 
 # Over UCX in a process of its own: see test_ucx.py.

@@ -54,6 +54,9 @@ _EXHAUSTED: Final = "Server Threadpool Exhausted"
 _NO_DESCRIPTOR: Final = "socket: Too many open files"
 """What gRPC says if this process lacks one."""
 
+_TOO_LARGE: Final = re.compile(r"SERVER: Received message larger than max \((\d+) vs\. (\d+)\)")
+"""What gRPC answers where a plain socket has a refusal of marble's: any call may take either."""
+
 _PREFIX: Final = re.compile(r"^Flight \w+ \w+ error, with message: ")
 _CONTEXT: Final = re.compile(r" (?:gRPC client debug|Client) context: ")
 _LAST_ERROR: Final = re.compile(r"^failed to connect to all addresses; last error: \w+: ")
@@ -184,6 +187,8 @@ def from_flight_error(error: BaseException, *, changes: bool = False, peer: str 
     who = f"{peer}: " if peer else ""
     if isinstance(error, pa.ArrowInvalid) and _EXHAUSTED in str(error):
         return UnavailableError(f"{who}{_NO_THREAD}")
+    if sizes := _TOO_LARGE.search(str(error)):
+        return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} at most; send smaller batches")
     if _REFUSED_ON_THE_WAY.search(str(error)) and not isinstance(error, fl.FlightUnauthenticatedError):
         return ForbiddenError(f"{who}refused: {cause_of(error)}")
     if isinstance(error, fl.FlightUnavailableError | fl.FlightTimedOutError | fl.FlightCancelledError):
