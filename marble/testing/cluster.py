@@ -36,7 +36,7 @@ from marble.testing.plan import Plan, TableFiles, plan_for
 from marble.testing.report import Report
 from marble.testing.stock import StockTraffic
 from marble.transport.wire.codec import Envelope
-from marble.types import Role
+from marble.types import Members, Role
 
 STEPS: Final = 10_000
 """How many events the faulty part of a history has, unless somebody says otherwise."""
@@ -67,6 +67,7 @@ class Simulation:
                 group,
                 clock_us=lambda node: self.nodes[node].clock.monotonic_us(),
                 latest_us=lambda node: self.nodes[node].clock.latest_us(),
+                founders=Members(tuple(range(1, plan.nodes + 1))),
             )
             self.context.cores[group] = {}
             if plan.tables is not None:

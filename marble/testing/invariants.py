@@ -122,7 +122,9 @@ def a_transfer_ends(ledger: Ledger, raft: Raft, election_ticks: int) -> None:
 def sleeps_on_what_is_committed(raft: Raft) -> None:
     """Who sleeps counts no time, and so would never send again, or miss, what was lost."""
     if raft.quiesced and raft.commit_index < raft.last_index:
-        raise Violation(f"node {raft.id} sleeps with entries up to {raft.last_index}, and {raft.commit_index} committed")
+        raise Violation(
+            f"node {raft.id} sleeps with entries up to {raft.last_index}, and {raft.commit_index} committed"
+        )
 
 
 def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:
@@ -185,7 +187,8 @@ def log_time_follows_a_majority(ledger: Ledger, raft: Raft, times_us: Sequence[i
 
     That may be a majority of those who took part before: members that have just come have told nothing yet.
     """
-    recent = [raft.members, *(members for _, members in ledger.memberships[-2:])]
+    applied = [ledger.founders, *(members for _, members in ledger.memberships[-2:])]
+    recent = [raft.members, *applied[-2:]]
     groups = [group for members in recent for group in (members.voters, members.outgoing) if group]
     reached = max(sorted(map(ledger.latest_us, group), reverse=True)[len(group) // 2] for group in groups)
     ahead_us = max(times_us) - reached - SLACK_US

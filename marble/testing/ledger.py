@@ -129,6 +129,8 @@ class Ledger:
         Reads the monotonic clock of a node; `marble.testing.clocks.SimulatedClock.latest_us` of its wall clock.
     votes
         (node, term) -> whom it granted its vote.
+    founders
+        Who took part at first.
     memberships
         Who took part from which applied entry on, ascending.
     executed
@@ -152,6 +154,7 @@ class Ledger:
     reads: dict[tuple[int, int], int] = field(default_factory=dict)
     expected_logs: dict[int, ExpectedLog] = field(default_factory=dict)
     """Node -> its disk."""
+    founders: Members = field(default_factory=Members, kw_only=True)
     seen: dict[int, LastSeen] = field(default_factory=dict)
     reads_answered: int = 0
     last_leader: tuple[int, int] = (0, NO_NODE)

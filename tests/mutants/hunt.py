@@ -53,13 +53,19 @@ class Planter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         )
 
 
-def hunt(mutant: dict[str, Any]) -> int:
-    """Play histories until one breaks. Returns the seed that noticed the bug, or 0."""
+def play(mutant: dict[str, Any], seed: int) -> None:
+    """One history of the kind that is to show this bug."""
     from marble.testing.cluster import simulate
 
-    for seed in range(1, mutant.get("seeds", SEEDS) + 1):
+    simulate(mutant.get("plan", "swarm"), seed, STEPS, nodes=mutant.get("nodes", 0))
+
+
+def hunt(mutant: dict[str, Any]) -> int:
+    """Play histories until one breaks. Returns the seed that noticed the bug, or 0."""
+    importlib.import_module("marble.testing.cluster")  # A module that cannot be imported has noticed nothing.
+    for seed in sorted(range(1, mutant.get("seeds", SEEDS) + 1), key=lambda seed: seed != mutant.get("first")):
         try:
-            simulate(mutant.get("plan", "swarm"), seed, STEPS, nodes=mutant.get("nodes", 0))
+            play(mutant, seed)
         except Exception as error:
             print(f"{mutant['name']}: noticed by seed {seed}: {type(error).__name__}: {error}")
             return seed

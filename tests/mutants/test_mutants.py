@@ -8,12 +8,13 @@ from __future__ import annotations
 import importlib.util
 import os
 import random
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from mutants.hunt import mutants
+from mutants.hunt import mutants, play
 
 HUNT = Path(__file__).with_name("hunt.py")
 ALL = os.environ.get("MARBLE_TEST_MUTANTS") == "all"
@@ -33,7 +34,9 @@ def test_a_planted_bug_is_noticed(place: int) -> None:
         [sys.executable, "-P", str(HUNT), name], capture_output=True, text=True, timeout=280, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "noticed by seed" in done.stdout
+    noticed = re.search(r"noticed by seed (\d+)", done.stdout)
+    assert noticed
+    play(mutants()[name], int(noticed[1]))  # Without the bug it must hold.
 
 
 def test_there_are_enough_of_them() -> None:

@@ -78,6 +78,11 @@ def test_time_stays_with_the_majority_while_voters_change() -> None:
     assert simulate(SWARM, 1604208271, 10_000).acknowledged > 10
 
 
+def test_time_goes_on_by_the_first_voters_after_the_first_change() -> None:
+    """In this history one of the two who stay has not told this leader its clock."""
+    assert simulate("catching-up", 12, 5000).acknowledged > 10
+
+
 FAULTS = {
     "blackouts", "clock jumps", "cuts", "cut packets", "elections out of turn", "failed disk operations", "flapping cuts",
     "full disks", "kills", "late packets", "lost answers", "lost packets", "lost requests", "one-way cuts", "pauses",
