@@ -5,6 +5,7 @@
 #include "hex.hpp"
 #include "state_kinds.hpp"
 
+#include <algorithm>
 #include <bit>
 #include <cstdint>
 #include <cstring>
@@ -28,6 +29,7 @@ constexpr int64_t kAlignment = 64;
 constexpr int64_t kPrefixBytes = 8;  // continuation marker and metadata length of an encapsulated IPC message
 // Bytes in front of the body of a record batch frame: always the same, see WriteBatchFront.
 constexpr int64_t kBatchFrontBytes = 768;
+constexpr int64_t kRowsAt = 88, kSealAt = 656;  // in them
 // No frame's metadata is larger, a schema's included: bounds what is read before the seal is known.
 constexpr int64_t kMetadataBytesMax = 4096;
 constexpr std::string_view kSealKey = "marble.seal";
@@ -143,6 +145,7 @@ inline void WriteBatchFront(uint8_t* frame, int64_t rows, int64_t payload_bytes,
   constexpr int64_t kMessage = 24, kBatch = 64, kNodes = 92, kPlaces = 260, kCustomMetadata = 600, kKeyValue = 616;
   constexpr int64_t kKey = 628, kValue = 644;
   static_assert(kNodes + 4 + kColumns * 16 == kPlaces - 4 && kPlaces + 4 + kBuffers * 16 == kCustomMetadata);
+  static_assert(kRowsAt == kPrefixBytes + kBatch + 16 && kSealAt == kPrefixBytes + kValue + 4);
   static_assert(kKey + 4 + kSealKey.size() + 1 == kValue);
   static_assert(Padded(kPrefixBytes + kValue + 4 + kSealBytes + 1) == kBatchFrontBytes);
   static_assert(std::endian::native == std::endian::little, "Arrow IPC frames are written little-endian");
@@ -277,27 +280,6 @@ inline int64_t CheckFrame(const uint8_t* frame, int64_t available, uint64_t segm
   return FrameChecksum(frame, length, at + kSealBytes - kDigits) == seal->checksum ? 0 : -1;
 }
 
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> DecodeFrame(const std::shared_ptr<arrow::Buffer>& frame,
-                                                                      int64_t metadata_bytes) {
-  ARROW_ASSIGN_OR_RAISE(auto message,
-                        arrow::ipc::ReadMessage(arrow::SliceBuffer(frame, 0, metadata_bytes),
-                                                arrow::SliceBuffer(frame, metadata_bytes)));
-  if (message->type() != arrow::ipc::MessageType::RECORD_BATCH) return arrow::Status::Invalid("not a record batch");
-  if (message->body_length() != frame->size() - metadata_bytes) return arrow::Status::Invalid("body of another length");
-  auto options = arrow::ipc::IpcReadOptions::Defaults();
-  options.use_threads = false;
-  ARROW_ASSIGN_OR_RAISE(auto batch, arrow::ipc::ReadRecordBatch(*message, EntrySchema(), nullptr, options));
-  ARROW_RETURN_NOT_OK(batch->Validate());
-  return batch;
-}
-
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyAndDecode(const uint8_t* frame, int64_t length,
-                                                                        int64_t metadata_bytes) {
-  ARROW_ASSIGN_OR_RAISE(auto buffer, arrow::AllocateBuffer(length));
-  std::memcpy(buffer->mutable_data(), frame, static_cast<size_t>(length));
-  return DecodeFrame(std::shared_ptr<arrow::Buffer>(std::move(buffer)), metadata_bytes);
-}
-
 // Those of a batch whose offsets nobody has checked.
 struct EntryColumns : Entries {
   // nullptr if `batch` may be read as rows of ENTRY_SCHEMA, otherwise why not.
@@ -319,6 +301,50 @@ struct EntryColumns : Entries {
     return nullptr;
   }
 };
+
+// The rows of a frame that is laid out to the byte as EncodeFrame does it; null for any other.
+inline EntriesRef OpenOwnFrame(const std::shared_ptr<arrow::Buffer>& frame) {
+  const int64_t body_bytes = frame->size() - kBatchFrontBytes;
+  if (body_bytes <= 0) return nullptr;
+  int64_t rows;
+  std::memcpy(&rows, frame->data() + kRowsAt, sizeof(rows));
+  if (rows <= 0 || rows > body_bytes) return nullptr;
+  const EntryPlaces places(rows);
+  if (places.end() > body_bytes) return nullptr;
+  auto entries = std::make_shared<OwnedEntries>(rows, arrow::SliceBuffer(frame, kBatchFrontBytes));
+  if (entries->offsets[0] != 0 || !std::is_sorted(entries->offsets, entries->offsets + rows + 1)) return nullptr;
+  if (places.end() + Padded(entries->payload_bytes()) != body_bytes) return nullptr;
+  uint8_t front[kBatchFrontBytes];
+  WriteBatchFront(front, rows, entries->payload_bytes(), places.starts, body_bytes);
+  return std::memcmp(front, frame->data(), kSealAt) == 0 ? entries : nullptr;
+}
+
+// The rows of a sound frame in aligned memory, which they share. Arrow's reader takes longer than all else that is done with a small one.
+inline arrow::Result<EntriesRef> OpenFrame(const std::shared_ptr<arrow::Buffer>& frame) {
+  if (frame->size() < kPrefixBytes || frame->address() % kAlignment != 0) return arrow::Status::Invalid("too short, or not aligned");
+  if (auto own = OpenOwnFrame(frame)) return own;
+  int32_t prefix[2];
+  std::memcpy(prefix, frame->data(), sizeof(prefix));
+  const int64_t metadata_bytes = kPrefixBytes + prefix[1];
+  if (prefix[1] <= 0 || metadata_bytes > frame->size()) return arrow::Status::Invalid("metadata of another length");
+  ARROW_ASSIGN_OR_RAISE(auto message,
+                        arrow::ipc::ReadMessage(arrow::SliceBuffer(frame, 0, metadata_bytes),
+                                                arrow::SliceBuffer(frame, metadata_bytes)));
+  if (message == nullptr || message->type() != arrow::ipc::MessageType::RECORD_BATCH) return arrow::Status::Invalid("not a record batch");
+  if (message->body_length() != frame->size() - metadata_bytes) return arrow::Status::Invalid("body of another length");
+  auto options = arrow::ipc::IpcReadOptions::Defaults();
+  options.use_threads = false;
+  ARROW_ASSIGN_OR_RAISE(auto batch, arrow::ipc::ReadRecordBatch(*message, EntrySchema(), nullptr, options));
+  ARROW_RETURN_NOT_OK(batch->Validate());
+  if (const char* problem = EntryColumns().Open(*batch)) return arrow::Status::Invalid(problem);
+  return std::make_shared<OwnedEntries>(std::move(batch));
+}
+
+inline arrow::Status CopyFrame(const uint8_t* frame, int64_t length, std::shared_ptr<arrow::Buffer>* out) {
+  ARROW_ASSIGN_OR_RAISE(*out, arrow::AllocateBuffer(length));
+  std::memcpy((*out)->mutable_data(), frame, static_cast<size_t>(length));
+  return arrow::Status::OK();
+}
 
 // Whether rows of `kind` say something of their group and are no entries.
 constexpr bool IsState(uint8_t kind) noexcept { return kind == kHardState || kind == kSnapshot; }
@@ -346,7 +372,7 @@ inline void FindRuns(const EntryColumns& columns, std::vector<FrameRun>* runs) {
 }
 
 // nullptr if all rows are entries of `group`, indexes follow each other from 1 or later, and terms are set and do not fall.
-inline const char* CheckEntries(const EntryColumns& columns, uint32_t group, int64_t row, int64_t end) noexcept {
+inline const char* CheckEntries(const Entries& columns, uint32_t group, int64_t row, int64_t end) noexcept {
   for (int64_t i = row; i < end; ++i) {
     if (columns.group[i] != group) return "an entry belongs to another group";
     if (IsState(columns.kind[i]) || columns.kind[i] == 0) return "an entry has a kind that entries cannot have";

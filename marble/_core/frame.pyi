@@ -100,10 +100,13 @@ def check(data: Buffer, offset: int, segment: int, position: int, bytes_max: int
     than there are, that it takes to tell. `bytes_max` bounds that number and the length of a frame.
     """
 
+def copy(data: Buffer, offset: int, seal: Seal) -> pa.Buffer:
+    """The frame that `check` found at `offset`, in memory of its own, aligned to 64 bytes."""
+
 def decode(data: Buffer, offset: int, seal: Seal) -> pa.RecordBatch:
     """The rows of the record batch frame that `check` found at `offset`, in memory of their own, aligned to 64 bytes.
 
-    Raises CorruptionError or InvariantError if the sound frame does not hold a batch of `marble.model.schema.ENTRY_SCHEMA`.
+    Raises CorruptionError if the sound frame does not hold a batch of `marble.model.schema.ENTRY_SCHEMA`.
     """
 
 def check_entries(batch: pa.RecordBatch, group: int) -> tuple[int, int, int, int, int]:
@@ -131,3 +134,25 @@ def clip(batch: pa.RecordBatch, row: int, end: int, bytes_max: int) -> tuple[int
 
     Returns ``(e, payload bytes of [row, e))``.
     """
+
+@final
+class EntryGatherer:
+    """Makes one batch of the entries of `group` from `first` on, out of many frames: at least one, else `bytes_max` of payloads at most."""
+
+    def __init__(self, group: int, first: int, bytes_max: int) -> None: ...
+    @property
+    def end(self) -> int:
+        """The index of the entry that is to come next."""
+
+    @property
+    def full(self) -> bool:
+        """Whether no more is to be added."""
+
+    def add(self, source: pa.RecordBatch | pa.Buffer, row: int, count: int) -> None:
+        """Take what fits of `count` rows from `row` on, of a batch or of a sound frame in aligned memory.
+
+        Raises InvariantError if they are not the next entries, and as `decode`. Nothing is taken then.
+        """
+
+    def batch(self) -> pa.RecordBatch:
+        """All that were taken. Those of a single source are not copied."""

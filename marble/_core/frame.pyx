@@ -11,8 +11,8 @@ The flatbuffer carries the metadata key ``marble.seal``: ``marble-seal:`` and si
 length, segment, position, synced, chain, checksum. The checksum is XXH3-64 of the whole frame with its own digits as '0'.
 
 Ownership: `encode` copies rows once, into one buffer of which both the frame and the batch it returns are slices.
-`decode` copies the frame into memory of its own (64-byte aligned, so that payloads decode in place) unless told to share.
-Thread safety: pure functions; the GIL is released while rows are copied and bytes are hashed.
+`copy` and `decode` put the frame into memory of its own (64-byte aligned, so that payloads decode in place).
+Thread safety: pure functions, and a gatherer for one thread; the GIL is released while rows are copied and bytes are hashed.
 
 Invariants:
 
@@ -29,12 +29,12 @@ from cpython.pystate cimport PyThreadState
 from cpython.ref cimport Py_XDECREF
 from libc.stdint cimport INT64_MAX, int32_t, int64_t, uint8_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
-from libcpp.memory cimport shared_ptr
+from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
 from libcpp.vector cimport vector
 from pyarrow.includes.libarrow cimport CRecordBatch
 
-from marble._core.entry_columns cimport Entries
+from marble._core.entry_columns cimport Entries, OwnedEntries
 from marble._core.gil cimport release_gil, take_gil
 
 from marble.errors import CorruptionError, InvariantError
@@ -43,6 +43,7 @@ from marble.errors import CorruptionError, InvariantError
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow" nogil:
     cdef cppclass CStatus "arrow::Status":
         cbool ok()
+        cbool IsOutOfMemory()
         string ToString()
     cdef cppclass CBuffer "arrow::Buffer":
         pass
@@ -53,11 +54,17 @@ cdef extern from "arrow/python/pyarrow.h" namespace "arrow" nogil:
     cdef cppclass CResultBuffer "arrow::Result<std::shared_ptr<arrow::Buffer>>":
         cbool ok()
         shared_ptr[CBuffer] ValueOrDie()
+    cdef cppclass CResultEntries "arrow::Result<marble::EntriesRef>":
+        cbool ok()
+        CStatus status()
+        shared_ptr[OwnedEntries] ValueOrDie()
 
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
     int import_pyarrow() except -1
     CResultBatch unwrap_batch(PyObject* batch)
+    cbool is_buffer(PyObject* buffer)
+    CResultBuffer unwrap_buffer(PyObject* buffer)
     PyObject* wrap_batch(const shared_ptr[CRecordBatch]& batch) except NULL
     PyObject* wrap_buffer(const shared_ptr[CBuffer]& buffer) except NULL
 
@@ -92,9 +99,14 @@ cdef extern from "frame.hpp" namespace "marble" nogil:
                         shared_ptr[CBuffer]* out, shared_ptr[CRecordBatch]* out_batch)
     int64_t CheckFrame(const uint8_t* frame, int64_t available, uint64_t segment, uint64_t position, int64_t bytes_max,
                        CSeal* seal) noexcept
-    CResultBatch CopyAndDecode(const uint8_t* frame, int64_t length, int64_t metadata_bytes)
+    CStatus CopyFrame(const uint8_t* frame, int64_t length, shared_ptr[CBuffer]* out)
+    CResultEntries OpenFrame(const shared_ptr[CBuffer]& frame)
     void FindRuns(const EntryColumns& columns, vector[CRun]* runs)
-    const char* CheckEntries(const EntryColumns& columns, uint32_t group, int64_t row, int64_t end) noexcept
+    const char* CheckEntries(const Entries& columns, uint32_t group, int64_t row, int64_t end) noexcept
+
+
+cdef extern from "entry_batch.hpp" namespace "marble" nogil:
+    CResultEntries JoinEntries(const vector[Entries]& parts)
 
 
 cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
@@ -142,6 +154,15 @@ cdef shared_ptr[CRecordBatch] unwrap(batch) except *:
 cdef int raise_status(const CStatus& status) except -1:
     if not status.ok():
         raise InvariantError(f"a frame cannot be made: {status.ToString().decode(errors='replace')}")
+    return 0
+
+
+cdef int raise_unless_read(const CStatus& status) except -1:
+    """A lack of memory must not pass for damage."""
+    if status.IsOutOfMemory():
+        raise MemoryError(status.ToString().decode(errors="replace"))
+    if not status.ok():
+        raise InvariantError(f"entries cannot be read: {status.ToString().decode(errors='replace')}")
     return 0
 
 
@@ -207,8 +228,9 @@ def check(data, int64_t offset, uint64_t segment, uint64_t position, int64_t byt
     cdef int64_t available = held.view.len - offset
     if offset < 0 or available < 0:
         raise IndexError(f"offset {offset} of {held.view.len} bytes")
-    with nogil:
-        verdict = CheckFrame(<const uint8_t*>held.view.buf + offset, available, segment, position, bytes_max, &found)
+    cdef PyThreadState* released = release_gil(min(available, bytes_max))
+    verdict = CheckFrame(<const uint8_t*>held.view.buf + offset, available, segment, position, bytes_max, &found)
+    take_gil(released)
     if verdict > 0:
         return verdict
     if verdict < 0:
@@ -220,19 +242,25 @@ def check(data, int64_t offset, uint64_t segment, uint64_t position, int64_t byt
     return seal
 
 
-def decode(data, int64_t offset, Seal seal not None):
+def copy(data, int64_t offset, Seal seal not None):
     cdef _View held = _View(data)
     cdef int64_t length = <int64_t>seal.length
-    cdef const uint8_t* frame = <const uint8_t*>held.view.buf + offset
+    cdef shared_ptr[CBuffer] out
     if offset < 0 or length > held.view.len - offset or not 0 < seal.metadata_bytes <= length:
         raise IndexError(f"a frame of {length} bytes at {offset} of {held.view.len}")
-    cdef CResultBatch result = CopyAndDecode(frame, length, seal.metadata_bytes)
+    raise_unless_read(CopyFrame(<const uint8_t*>held.view.buf + offset, length, &out))
+    return adopt(wrap_buffer(out))
+
+
+def decode(data, int64_t offset, Seal seal not None):
+    return adopt(wrap_batch(open_frame(copy(data, offset, seal)).get().Batch()))
+
+
+cdef shared_ptr[OwnedEntries] open_frame(buffer) except *:
+    cdef CResultEntries result = OpenFrame(unwrap_buffer(<PyObject*>buffer).ValueOrDie())
     if not result.ok():
         raise CorruptionError(f"a sound frame holds no batch: {result.status().ToString().decode(errors='replace')}")
-    cdef shared_ptr[CRecordBatch] batch = result.ValueOrDie()
-    cdef EntryColumns columns
-    open_columns(batch, &columns)
-    return adopt(wrap_batch(batch))
+    return result.ValueOrDie()
 
 
 cdef int open_columns(const shared_ptr[CRecordBatch]& batch, EntryColumns* columns) except -1:
@@ -271,8 +299,9 @@ def runs(batch):
     cdef CRun run
     cdef const char* problem
     open_columns(rows, &columns)
-    with nogil:
-        FindRuns(columns, &found)
+    cdef PyThreadState* released = release_gil(columns.rows * 16)
+    FindRuns(columns, &found)
+    take_gil(released)
     result = []
     for run in found:
         if run.state:
@@ -295,25 +324,84 @@ def terms_and_sizes(batch, int64_t row, int64_t end):
     cdef bytes terms = PyBytes_FromStringAndSize(<const char*>(columns.term + row), (end - row) * 8)
     cdef bytes sizes = PyBytes_FromStringAndSize(NULL, (end - row) * 8)
     cdef uint64_t* out = <uint64_t*><char*>sizes
-    with nogil:
-        for i in range(row, end):
-            out[i - row] = <uint64_t>(columns.offsets[i + 1] - columns.offsets[i])
+    cdef PyThreadState* released = release_gil((end - row) * 8)
+    for i in range(row, end):
+        out[i - row] = <uint64_t>(columns.offsets[i + 1] - columns.offsets[i])
+    take_gil(released)
     return terms, sizes
 
 
 def clip(batch, int64_t row, int64_t end, int64_t bytes_max):
     cdef shared_ptr[CRecordBatch] rows = unwrap(batch)
     cdef EntryColumns columns
-    cdef int64_t low, high, middle, limit
     open_columns(rows, &columns)
     if not 0 <= row < end <= columns.rows:
         raise IndexError(f"rows {row} to {end} of {columns.rows}")
-    limit = columns.offsets[row] + min(max(bytes_max, 0), INT64_MAX - columns.offsets[row])
-    low, high = row + 1, end
+    end = clipped_end(columns, row, end, bytes_max)
+    return end, <int64_t>(columns.offsets[end] - columns.offsets[row])
+
+
+cdef int64_t clipped_end(const Entries& columns, int64_t row, int64_t end, int64_t bytes_max) noexcept:
+    cdef int64_t limit = columns.offsets[row] + min(max(bytes_max, 0), INT64_MAX - columns.offsets[row])
+    cdef int64_t low = row + 1, high = end, middle
     while low < high:
         middle = (low + high + 1) // 2
         if columns.offsets[middle] <= limit:
             low = middle
         else:
             high = middle - 1
-    return low, <int64_t>(columns.offsets[low] - columns.offsets[row])
+    return low
+
+
+@cython.final
+cdef class EntryGatherer:
+    cdef readonly uint64_t end
+    cdef readonly bint full
+    cdef uint32_t group
+    cdef int64_t nbytes, bytes_max
+    cdef vector[shared_ptr[OwnedEntries]] sources
+    cdef vector[Entries] parts
+
+    def __init__(self, uint32_t group, uint64_t first, int64_t bytes_max):
+        self.group, self.end, self.bytes_max = group, first, bytes_max
+
+    def add(self, source, int64_t row, int64_t count):
+        cdef shared_ptr[OwnedEntries] owned = open_frame(source) if is_buffer(<PyObject*>source) else open_batch(source)
+        cdef Entries* rows = owned.get()
+        if row < 0 or not 0 < count <= rows.rows - row:
+            raise InvariantError("fewer entries")
+        cdef int64_t stop = clipped_end(rows[0], row, row + count, self.bytes_max - self.nbytes)
+        cdef const char* problem = CheckEntries(rows[0], self.group, row, stop)
+        if problem != NULL:
+            raise InvariantError(f"entries of group {self.group}: {problem.decode()}")
+        if rows.index[row] != self.end:
+            raise InvariantError("entries of other indexes")
+        cdef int64_t nbytes = self.nbytes + rows.offsets[stop] - rows.offsets[row]
+        self.full = nbytes >= self.bytes_max or stop < row + count
+        if nbytes <= self.bytes_max or self.parts.empty():
+            self.sources.push_back(owned)
+            self.parts.push_back(rows.Slice(row, stop - row))
+            self.nbytes = nbytes
+            self.end += stop - row
+
+    def batch(self):
+        cdef OwnedEntries* only
+        cdef shared_ptr[CRecordBatch] rows
+        if self.parts.size() == 1:
+            only = self.sources[0].get()
+            rows = only.Batch()
+            if self.parts[0].rows < only.rows:
+                rows = rows.get().Slice(self.parts[0].index - only.index, self.parts[0].rows)
+            return adopt(wrap_batch(rows))
+        cdef PyThreadState* released = release_gil(self.nbytes)
+        cdef CResultEntries joined = JoinEntries(self.parts)
+        take_gil(released)
+        raise_unless_read(joined.status())
+        return adopt(wrap_batch(joined.ValueOrDie().get().Batch()))
+
+
+cdef shared_ptr[OwnedEntries] open_batch(batch) except *:
+    cdef shared_ptr[CRecordBatch] rows = unwrap(batch)
+    cdef EntryColumns columns
+    open_columns(rows, &columns)
+    return make_shared[OwnedEntries](rows)

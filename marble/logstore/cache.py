@@ -10,8 +10,6 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.logstore.frame_appender import rows_of
-
 FRAME_BYTES: Final = 5 * 1024
 """What a frame takes beside its bytes, as Arrow keeps it: a small write is a tenth of that."""
 
@@ -35,14 +33,12 @@ class FrameCache:
     def __len__(self) -> int:
         return len(self._frames)
 
-    def recall(self, segment: int, offset: int) -> pa.RecordBatch | None:
-        """The rows of the frame at `offset` of `segment`, if they are still here."""
+    def recall(self, segment: int, offset: int) -> pa.RecordBatch | pa.Buffer | None:
+        """The rows of the frame at `offset` of `segment`, or its bytes, if they are still here."""
         found = self._frames.get((segment, offset))
         if found is None:
             return None
         self._frames.move_to_end((segment, offset))
-        if isinstance(found[0], pa.Buffer):
-            found = self._frames[segment, offset] = rows_of(found[0]), found[1]
         return found[0]
 
     def remember(self, segment: int, offset: int, batch: pa.RecordBatch | pa.Buffer, length: int) -> None:

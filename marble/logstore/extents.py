@@ -11,12 +11,15 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 
 from marble.errors import check
 from marble.types import HardState
+
+FRAME_COST: Final = 64 * 1024
+"""To find and check a frame takes about as long as to read so many bytes."""
 
 
 @dataclass(slots=True)
@@ -280,6 +283,19 @@ class Extents:
         self._offsets.append(place.offset)
         self._lengths.append(place.length)
         self._rows.append(place.row)
+
+    def clip(self, first: int, end: int, cost_max: int) -> tuple[int, int]:
+        """See `marble.logstore.log.Log.clip`."""
+        settled_end = min(end, self.pending[0].first if self.pending else self.last_index + 1)
+        cost = 0
+        for at in range(max(bisect_right(self._firsts, first) - 1, 0), len(self._firsts)):
+            index = max(first, self._firsts[at])
+            if index >= settled_end:
+                break
+            if cost >= cost_max:
+                return index, cost
+            cost += self._lengths[at] + FRAME_COST
+        return end, cost
 
     def find(self, index: int, end: int) -> EntryLocation | pa.RecordBatch:
         """Where entry `index` is, with the entries behind it in the same place and before `end`.

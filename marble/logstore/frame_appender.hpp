@@ -35,7 +35,9 @@ struct WrittenFrame {
 };
 
 inline Status RowsOfFrame(const std::shared_ptr<Buffer>& bytes, std::shared_ptr<RecordBatch>* rows) {
-  return DecodeFrame(bytes, kBatchFrontBytes).Value(rows);
+  ARROW_ASSIGN_OR_RAISE(const auto entries, OpenFrame(bytes));
+  *rows = entries->Batch();
+  return Status::OK();
 }
 
 // Where a segment ends, and the file that it is.

@@ -26,7 +26,7 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from marble._core import entry_batch, frame
+from marble._core import frame
 from marble.errors import CorruptionError, InvariantError, UsageError, check
 from marble.logstore.appended_frames import AppendedFrame, AppendedFrames
 from marble.logstore.cache import FrameCache
@@ -565,7 +565,7 @@ class Log:
                 group = self._rewrites.pop()
                 extents = self._extents.get(group) or Extents()
                 places = places_of(extents)
-            reader = EntryReader(self._files, group, WINDOW_BYTES)
+            reader = EntryReader(self._files, WINDOW_BYTES)
             if places and (read := read_for_rewrite(reader, group, extents, places, self.frame_bytes_max)):
                 found.append(read)
                 bytes_left -= read.plan.nbytes
@@ -666,24 +666,21 @@ class Log:
         InvariantError
             An index is not in the log, or a sync failed.
         """
-        bytes_left = min(bytes_max, _READ_BYTES_MAX)
-        reader = EntryReader(self._files, group, bytes_max)
-        parts: list[pa.RecordBatch] = []
-        index = first
-        while index < end and (bytes_left > 0 or not parts):
+        check(first < end, f"a read of the empty range {first} to {end}")
+        entries = frame.EntryGatherer(group, first, min(bytes_max, _READ_BYTES_MAX))
+        reader = EntryReader(self._files, bytes_max)
+        while (index := entries.end) < end and not entries.full:
             with self._lock:
                 self._check_usable()
                 found = self._find(group, index, end)
-                rows: pa.RecordBatch | None = None
-                if not isinstance(found, EntryLocation):
-                    rows = found
-                else:
-                    cached = self._cache.recall(found.segment, found.offset)
-                    rows = None if cached is None else cached.slice(found.row, found.end - index)
-            if rows is None:
-                assert isinstance(found, EntryLocation)
+                cached = self._cache.recall(found.segment, found.offset) if isinstance(found, EntryLocation) else None
+            if not isinstance(found, EntryLocation):
+                entries.add(found, 0, found.num_rows)
+            elif cached is not None:
+                entries.add(cached, found.row, found.end - index)
+            else:
                 try:
-                    rows, batch = reader.load(found)
+                    loaded = reader.load(found, entries)
                 except (CorruptionError, OSError) as error:
                     with self._lock:
                         # Whoever reads what another thread purges, and perhaps writes over, asks for what is not there.
@@ -694,17 +691,17 @@ class Log:
                         raise
                     raise InvariantError(f"the log could not be read ({error}): mend the disk") from error
                 with self._lock:
-                    self._cache.remember(found.segment, found.offset, batch, found.length)
-            stop, nbytes = frame.clip(rows, 0, rows.num_rows, bytes_left)
-            if nbytes > bytes_left and parts:
-                break
-            parts.append(rows if stop == rows.num_rows else rows.slice(0, stop))
-            bytes_left -= nbytes
-            index += stop
-            if stop < rows.num_rows:
-                break
-        check(parts, f"a read of the empty range {first} to {end}")
-        return parts[0] if len(parts) == 1 else entry_batch.concat(parts)
+                    self._cache.remember(found.segment, found.offset, loaded, found.length)
+        return entries.batch()
+
+    def clip(self, group: int, first: int, end: int, cost_max: int) -> tuple[int, int]:
+        """How far a `read` of ``[first, end)`` has come when it has cost `cost_max`, and what it has cost by then.
+
+        A frame costs its bytes and `marble.logstore.extents.FRAME_COST`; entries that are in none yet cost nothing.
+        """
+        with self._lock:
+            extents = self._extents.get(group)
+            return (end, 0) if extents is None else extents.clip(first, end, cost_max)
 
     def replay(self, group: int, first: int, end: int) -> Iterator[pa.RecordBatch]:
         """All entries ``[first, end)`` of `group` in order, some MiB at a time. Raises as `read` does."""

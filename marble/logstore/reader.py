@@ -11,7 +11,7 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core import frame
-from marble.errors import CorruptionError, InvariantError, check
+from marble.errors import CorruptionError, InvariantError
 from marble.logstore.extents import EntryLocation
 from marble.logstore.segment import WINDOW_BYTES, SegmentReader, segment_path
 from marble.runtime.env import Files
@@ -29,23 +29,20 @@ class EntryReader:
     ----------
     files
         The node's files.
-    group
-        Number of the Raft group.
     bytes_max
         How many bytes will be wanted in all: bounds what is read ahead.
     """
 
-    def __init__(self, files: Files, group: int, bytes_max: int) -> None:
+    def __init__(self, files: Files, bytes_max: int) -> None:
         self._files = files
-        self._group = group
         self._window_bytes_max = min(max(bytes_max, _WINDOW_BYTES_MIN), WINDOW_BYTES)
         self._segment = 0
         self._run = range(0)
         """Where the frames lie that were read last, each near the one before."""
         self._window: SegmentReader | None = None
 
-    def load(self, place: EntryLocation) -> tuple[pa.RecordBatch, pa.RecordBatch]:
-        """The entries at `place`, and all rows of the frame in which they are.
+    def load(self, place: EntryLocation, entries: frame.EntryGatherer) -> pa.Buffer:
+        """Add those at `place` to `entries`. Returns their frame.
 
         Raises
         ------
@@ -71,15 +68,13 @@ class EntryReader:
                 "the log was damaged after it had been opened", self._files.describe(path), place.offset
             )
         data, at = window.view(place.offset, place.length)
+        loaded = frame.copy(data, at, seal)
         try:
-            batch = frame.decode(data, at, seal)
-            rows = batch.slice(place.row, place.end - place.first)
-            check(frame.check_entries(rows, self._group)[0] == place.first, "entries of other indexes")
-            check(rows.num_rows == place.end - place.first, "fewer entries")
+            entries.add(loaded, place.row, place.end - place.first)
         except (CorruptionError, InvariantError) as error:
             what = f"a frame does not hold the entries that it had held ({error})"
             raise CorruptionError(what, self._files.describe(path), place.offset) from None
-        return rows, batch
+        return loaded
 
     @property
     def _window_bytes(self) -> int:

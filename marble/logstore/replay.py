@@ -191,7 +191,7 @@ class _Group:
         self._truncate(place.first)
         span = EntrySpan.from_buffers(place.first, *frame.terms_and_sizes(batch, place.row, end))
         self.terms.append(span)
-        rows = batch.slice(place.row, end - place.row)
+        rows = batch if end - place.row == batch.num_rows else batch.slice(place.row, end - place.row)
         extents.recover(place, term_runs(rows, place.first, span.first_term, span.last_term))
         self.changes += entry_batch.changes(rows)
 

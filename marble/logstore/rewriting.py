@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core import entry_batch, frame
+from marble._core import frame
 from marble.logstore.extents import EntryLocation, Extents, Pending, term_runs
 from marble.logstore.frame_plan import Item, Plan, plan_frames
 from marble.logstore.reader import EntryReader
+from marble.types import INDEX_MAX
 
 
 def frame_bytes(entries: int, payload_bytes: int) -> int:
@@ -62,7 +63,10 @@ def read_for_rewrite(
     reader: EntryReader, group: int, extents: Extents, places: Sequence[EntryLocation], frame_bytes_max: int
 ) -> Rewrite | None:
     """None if one frame does not hold them. Raises as `EntryReader.load`."""
-    rows = entry_batch.concat([reader.load(place)[0] for place in places])
+    entries = frame.EntryGatherer(group, places[0].first, INDEX_MAX)
+    for place in places:
+        reader.load(place, entries)
+    rows = entries.batch()
     first, _, _, nbytes, _ = frame.check_entries(rows, group)
     item = Item(extents, Pending(first, first + rows.num_rows, rows, first), nbytes)
     plan, *more = plan_frames({}, [], [item], frame_bytes_max)

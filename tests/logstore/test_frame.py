@@ -248,3 +248,44 @@ def test_ranges_outside_a_batch_are_refused() -> None:
         frame.encode([], [], 1, 0, 0, 0)
     with pytest.raises(TypeError):
         frame.runs("not a batch")  # type: ignore[arg-type]
+
+
+@given(st.lists(st.sampled_from([0, 64, 1024]), min_size=1, max_size=20), st.data())
+@settings(max_examples=200, deadline=None)
+def test_entries_are_gathered_from_frames_and_batches_up_to_a_size(sizes: list[int], data: st.DataObject) -> None:
+    whole = replaced(entries(5, [1] * len(sizes)), "payload", [bytes([at]) * size for at, size in enumerate(sizes)])
+    bytes_max = data.draw(st.sampled_from([1, 65, 1100, 2**63 - 1]))
+    gathered = frame.EntryGatherer(1, 5, bytes_max)
+    while (row := gathered.end - 5) < len(sizes) and not gathered.full:
+        end = data.draw(st.integers(row + 1, len(sizes)))
+        sources = frame.encode([(2, 1, 0, 0)], [(whole, row, len(sizes))], 1, 0, 0, 0)
+        gathered.add(sources[data.draw(st.integers(0, 1))], 1, end - row)
+    assert gathered.batch().equals(whole.slice(0, twin.clip(sizes, 0, len(sizes), bytes_max)[0]))
+
+
+@pytest.mark.parametrize(
+    ("group", "first", "row", "count"),
+    [(2, 5, 1, 2), (1, 6, 1, 2), (1, 5, 0, 1), (1, 5, 1, 3), (1, 5, -1, 1), (1, 5, 1, 0), (1, 5, 1, 2**63 - 1)],
+)
+def test_only_the_next_entries_are_gathered(group: int, first: int, row: int, count: int) -> None:
+    gathered = frame.EntryGatherer(group, first, LIMIT)
+    with pytest.raises(InvariantError):
+        gathered.add(frame.encode([(1, 1, 0, 5)], [(entries(5, [1, 1]), 0, 2)], 1, 0, 0, 0)[0], row, count)
+    assert gathered.end == first
+
+
+def test_a_frame_with_any_other_byte_is_read_as_arrow_reads_it_or_not_at_all() -> None:
+    data = frame.encode([], [(entries(5, [1, 1, 2]), 0, 3)], 3, 768, 0, 0)[0].to_pybytes()
+    seal, refused = sound(data), 0
+    for at in range(len(data)):
+        for bits in (1, 64, 128):
+            other = data[:at] + bytes([data[at] ^ bits]) + data[at + 1 :]
+            try:
+                rows = frame.decode(other, 0, seal)
+            except CorruptionError:
+                refused += 1
+                continue
+            rows.validate(full=True)
+            if at < twin.SEAL_AT or at >= twin.FRONT_BYTES:
+                assert rows.equals(pa.ipc.read_record_batch(other, ENTRY_SCHEMA))
+    assert 0 < refused < 3 * twin.FRONT_BYTES

@@ -10,6 +10,7 @@ from logstore.support import SEGMENT, SMALL, contents, disk, entries, reopened
 
 from marble._core import entry_batch
 from marble.errors import CorruptionError, InvariantError, UsageError
+from marble.logstore.extents import FRAME_COST
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.runtime.env import SystemFiles
@@ -166,6 +167,25 @@ def test_read_from_disk_is_as_from_memory_and_aligned() -> None:
     assert all(entry_batch.payload(whole, row).address % 64 == 0 for row in range(40))
     assert sum(batch.num_rows for batch in log.replay(7, 5, 20)) == 15
     log.close()
+
+
+def test_a_read_costs_its_frames_and_their_bytes() -> None:
+    log = Log.open(disk())
+    for first, size in ((1, 64), (3, 64), (5, MIB), (7, 64)):
+        log.append(1, None, entries(first, [1, 1], size=size))
+        log.sync()
+    log.append(1, None, entries(9, [1, 1]))
+    end, small = log.clip(1, 2, 11, 1)
+    assert end == 3
+    assert FRAME_COST < small < FRAME_COST + 2048
+    assert log.clip(1, 2, 11, 0) == (2, 0)
+    assert log.clip(1, 1, 11, small + 1) == (5, 2 * small)
+    assert log.clip(1, 1, 4, MIB) == (4, 2 * small)
+    assert log.clip(1, 1, 11, MIB)[0] == 7
+    assert log.clip(1, 7, 11, 1) == (11, small)
+    assert log.clip(1, 9, 11, 0) == (11, 0)
+    log.sync()
+    assert log.clip(1, 11, 12, 0) == log.clip(2, 11, 12, 0) == (12, 0), "the core has entries before the log"
 
 
 def test_cache_is_bounded_and_spares_the_disk() -> None:
