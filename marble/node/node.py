@@ -40,6 +40,7 @@ from marble.node.peer_places import PeerPlaces
 from marble.node.pending_requests import PendingRequests
 from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of
 from marble.raft.core import Raft
+from marble.replica.catch_up import CatchUpBudget
 from marble.replica.checkpoint import Checkpoints
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
@@ -217,6 +218,7 @@ class Node:
             LogLength(self._log, 2 * options.log_bytes_kept, options.changes_bytes_kept),
             None if options.memory is None else MemtableMemory(options.memory.memtable_bytes),
             self._clocks,
+            CatchUpBudget(self._log),
         )
 
     @property

@@ -46,6 +46,7 @@ from marble.node.partition_loads import SAMPLE_S, PartitionLoads
 from marble.node.partition_watch import PartitionWatch, health_as_json
 from marble.node.range_splits import RangeSplits, SplitHost
 from marble.raft.core import Raft
+from marble.raft.progress import Progress
 from marble.runtime.env import Files
 from marble.types import NO_NODE, Change, ChangeKind, EntryKind, Members, Role
 
@@ -633,7 +634,7 @@ class PartitionGroups:
             match_index = self._matched[group, node] = progress.match_index
             # While writes go on, a slower node never has all. They wait for it from here on, so it must be seen to get on.
             gets_on = match_index > self._matched_before.get((group, node), match_index)
-            if match_index == raft.last_index or (gets_on and _lacks_little(raft, match_index)):
+            if match_index == raft.last_index or (gets_on and _lacks_little(raft, progress)):
                 self._host.use(group).transfer_leadership(node)
                 return
 
@@ -743,8 +744,10 @@ def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
     return CAMPAIGN_TICKS * (nodes * ((1 << attempt) - 1) + place * (1 << attempt))
 
 
-def _lacks_little(raft: Raft, match_index: int) -> bool:
-    first, end = match_index + 1, raft.last_index + 1
+def _lacks_little(raft: Raft, progress: Progress) -> bool:
+    if progress.next_index <= raft.commit_index and not progress.lent:
+        return False  # That has yet to be read, when other groups have had their turn.
+    first, end = progress.match_index + 1, raft.last_index + 1
     return first >= max(raft.log.first_index, end - LAG_MAX) and raft.log.bytes(first, end) <= LAG_BYTES_MAX
 
 

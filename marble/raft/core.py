@@ -30,6 +30,7 @@ from marble.raft import candidate, follower, leader, lending, terms
 from marble.raft.config import MemoryStorage, RaftConfig, Storage
 from marble.raft.membership import Membership, change
 from marble.raft.messages import Message, MessageKind, Ready, RoleChanged
+from marble.raft.progress import Budget
 from marble.raft.state import State
 from marble.raft.status import RaftStatus
 from marble.types import NO_NODE, Change, Members, Position, Role, SnapshotMeta, Transition
@@ -415,6 +416,10 @@ class Raft(RaftStatus):
         state = self._state
         state.wake()
         state.doubts_quorum = state.role is Role.LEADER
+
+    def limit_catch_up(self, budget: Budget) -> None:
+        """Send peers that lack committed entries no more at a time than `budget` says: those have to be read first."""
+        self._state.budget = budget
 
     def report_unreachable(self, peer: int) -> None:
         """A message to `peer` could not be sent."""

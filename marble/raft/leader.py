@@ -347,7 +347,10 @@ def _send_append(state: State, peer: int, if_empty: bool = True) -> bool:
     if first < state.log.first_index:
         return _send_snapshot(state, peer, progress)
     waits = progress.state is ProgressState.REPLICATE and progress.inflights.full
-    entries = state.log.span(first, first if waits else state.log.clip(first, state.config.append_bytes_max))
+    end = first if waits else state.log.clip(first, state.config.append_bytes_max)
+    if first <= state.log.commit_index and first < end and state.budget is not None:
+        end = state.budget(first, end, not progress.inflights.count)
+    entries = state.log.span(first, end)
     if not entries and not if_empty:
         return False
     state.send(

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from collections.abc import Callable
+
+Budget = Callable[[int, int, bool], int]
+"""Up to where a peer that lags is sent the entries ``[first, end)`` now. At least one if it is ``idle``: nothing is under way to it."""
 
 
 class ProgressState(enum.Enum):

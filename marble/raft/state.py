@@ -18,7 +18,7 @@ from marble.raft.log import RaftLog
 from marble.raft.membership import Membership
 from marble.raft.messages import MembershipProposed, Message, MessageKind
 from marble.raft.outbox import Outbox
-from marble.raft.progress import Inflights, Progress
+from marble.raft.progress import Budget, Inflights, Progress
 from marble.raft.reads import Reads
 from marble.types import NO_NODE, HardState, Members, Role, SnapshotMeta
 
@@ -84,6 +84,7 @@ class State:
         # Answers to the (pre-)vote under way. Only the first answer of a node counts.
         self.votes: dict[int, bool] = {}
         self.progress: dict[int, Progress] = {}
+        self.budget: Budget | None = None
         # Where in the log the no-op of this leadership stands; 0 unless leading.
         self.noop_index = 0
         # No further change of the membership before this is applied: the last one, or this leader's own no-op (a change

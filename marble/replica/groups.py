@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar
 
 import pyarrow as pa
@@ -25,6 +26,7 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.terms import VOTE_REQUESTS
+from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, Log, MachineJob
@@ -86,6 +88,8 @@ class Groups:
         Bounds what their memtables take. None: each is bounded for itself.
     clocks
         Those that the drivers share. None: beats tell none.
+    catch_up
+        Bounds what a turn reads for peers that lag. None: only flow control does.
     """
 
     def __init__(
@@ -98,6 +102,7 @@ class Groups:
         length: LogLength | None = None,
         memory: MemtableMemory | None = None,
         clocks: NodeClocks | None = None,
+        catch_up: CatchUpBudget | None = None,
     ) -> None:
         self.memory = memory
         self.clocks = clocks
@@ -107,6 +112,7 @@ class Groups:
         self._election_ticks = election_ticks
         self._life = life
         self._length = length
+        self._catch_up = catch_up
         self._drivers: dict[int, Driver] = {}
         self.calls: set[int] = set()
         """Groups that are not here, in which another node wants this one's vote."""
@@ -137,6 +143,8 @@ class Groups:
         """Take `driver` in. Raises UsageError if there is one of that group."""
         if driver.group in self._drivers:
             raise UsageError(f"group {driver.group} is there already")
+        if self._catch_up is not None:
+            driver.raft.limit_catch_up(partial(self._catch_up.spend, driver.group))
         last = next(reversed(self._drivers), -1)
         self._drivers[driver.group] = driver
         if driver.group < last:
@@ -469,6 +477,8 @@ class Groups:
         self._touched.clear()
         for driver in touched:
             self._note_sleep(driver)
+        if self._catch_up is not None:
+            self._catch_up.renew()
         return touched
 
     def _note_sleep(self, driver: Driver) -> None:

@@ -28,6 +28,7 @@ from marble.node.node import GROUP
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import CROWD, PartitionGroups
 from marble.raft.core import Raft
+from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.futures import Committed, Offer
 from marble.replica.groups import Groups, run_turn
@@ -104,7 +105,7 @@ class PlacedProcess:
         node.life += 1
         length, memory = LogLength(self.log, LOG_BYTES_MAX), MemtableMemory(MEMORY_BYTES_MAX)
         clocks = NodeClocks(node.id, node.wall_us, lambda: loop.now)
-        self.groups = Groups(node.id, self._send, 2, 10, node.life, length, memory, clocks)
+        self.groups = Groups(node.id, self._send, 2, 10, node.life, length, memory, clocks, CatchUpBudget(self.log))
         self.offering: set[int] = set()
         self.borrowers: dict[int, SimulatedReplicator] = {}
         self.handover: Handover | None = None

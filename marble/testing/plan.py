@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, Final
 
 from marble.errors import UsageError
+from marble.replica.catch_up import TURN_COST_MAX
 
 MILLISECOND: Final = 1000
 
@@ -171,6 +172,7 @@ class Plan:
     snapshot_distance: int = 40
     """Tiny, so that snapshots are taken, sent and purged behind all the time."""
     snapshot_tail: int = 15
+    catch_up_cost_max: int = TURN_COST_MAX
     lease_reads: bool = False
     clock_drift_allowed: float = 0.01
     quiesce_ticks: int = 0
@@ -331,6 +333,18 @@ PLANS: Final[dict[str, Plan]] = {
             process=ProcessFaults(0.12, 0.06, 2_000_000, 0.01, elections=0.05),
             tables=TableFiles(read_errors=0.02, retention=8),
             snapshot_distance=20,
+        ),
+        # Who was away gets the log, of which a turn reads three frames for all groups.
+        replace(
+            _CALM,
+            name="laggards",
+            groups=3,
+            network=NetworkFaults(cuts=0.3, cut_us=4_000_000),
+            process=ProcessFaults(0.1, 0.05, 3_000_000, elections=0.05),
+            operations=Operations(changes=0.1, transfers=0.2),
+            tables=TableFiles(),
+            snapshot_tail=200,
+            catch_up_cost_max=192 * 1024,
         ),
         # Numbers that entries add to and set bounds to, so that no client reads them before.
         replace(

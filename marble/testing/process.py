@@ -24,6 +24,7 @@ from marble.lsm import payload
 from marble.model.features import GATED, LEVEL_OF, FeatureLevel
 from marble.model.machine import FeatureMachine
 from marble.raft.core import Raft
+from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed, PendingFutures, promise
@@ -118,6 +119,7 @@ class SimulatedProcess:
             LogLength(log, LOG_BYTES_MAX),
             MemtableMemory(MEMORY_BYTES_MAX),
             self._clocks if plan.clock_beats else None,
+            CatchUpBudget(log, plan.catch_up_cost_max),
         )
         self._unsynced: list[Write] = []
         self._purge = False

@@ -20,6 +20,7 @@ from marble.lsm.machine import TableMachine
 from marble.raft.config import RaftConfig
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
+from marble.replica.catch_up import TURN_COST_MAX, CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.groups import Groups, run_turn
@@ -70,7 +71,8 @@ class Peer:
         self.log = Log.open(self.files, LogOptions(segment_bytes_max=4096))
         length = None if self.ring.log_bytes is None else LogLength(self.log, self.ring.log_bytes)
         memory = None if self.ring.memory_bytes is None else MemtableMemory(self.ring.memory_bytes)
-        self.groups = Groups(self.id, self._send, 2, ELECTION_TICKS, self.life, length, memory)
+        catch_up = CatchUpBudget(self.log, self.ring.turn_cost_max)
+        self.groups = Groups(self.id, self._send, 2, ELECTION_TICKS, self.life, length, memory, None, catch_up)
         self.machines: dict[int, TableMachine] = {}
         self.stores: dict[int, SnapshotStore] = {}
         for group in self._numbers:
@@ -147,9 +149,10 @@ class Ring:
         machine: Callable[[SimulatedFiles, int], TableMachine] = lambda files, group: TableMachine(),
         log_bytes: int | None = None,
         memory_bytes: int | None = None,
+        turn_cost_max: int = TURN_COST_MAX,
         **config: object,
     ) -> None:
-        self.log_bytes, self.memory_bytes = log_bytes, memory_bytes
+        self.log_bytes, self.memory_bytes, self.turn_cost_max = log_bytes, memory_bytes, turn_cost_max
         self.wire: deque = deque()
         self.down: set[int] = set()
         self.drop: Callable[[int, int, Envelope], bool] = lambda sender, to, envelope: False

@@ -84,3 +84,30 @@ def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_if_
     assert (other, NO_NODE) in states
     assert ((other, planned) in states) == (planned_is == "slow"), "writes wait for it"
     assert calm.leader(group).node.id == (planned if planned_is == "slow" else other)
+
+
+def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read() -> None:
+    calm = cluster(1)
+    process = next(iter(calm.nodes.values())).process
+    group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
+    planned, other = place.voters[:2]
+    deliver, leader = calm._deliver, calm.nodes[other].process
+    raft = leader.hosted.core(group)
+    raft.limit_catch_up(lambda first, end, idle: first + idle)
+
+    def hinder(to: int, envelopes: list[Envelope]) -> None:
+        if to != planned:
+            deliver(to, envelopes)
+        else:
+            passing = [each for each in envelopes if each.group != group or each.batch is None or calm.loop.now > back]
+            calm.loop.after(50_000, deliver, to, passing)
+
+    back, calm._deliver = calm.loop.now + 10 * SECOND, hinder
+    calm.loop.after(0, calm.leader(group).hosted.use(group).transfer_leadership, other)
+    for _ in range(25):
+        calm.loop.after(SECOND, leader.write, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+    while raft.transferee != planned:
+        assert calm.loop.now < back + 10 * SECOND
+        calm.loop.step()
+    assert calm.loop.now > back
+    assert raft.last_index - raft.progress[planned].match_index <= 1
