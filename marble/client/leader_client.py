@@ -34,7 +34,13 @@ from marble.runtime.uninterrupted import acquired
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp, sequence_start
 from marble.transport.wire.calls import call_options
-from marble.transport.wire.errors import STREAM_ERRORS, TOO_LONG_ON_THE_WAY, from_flight_error, is_of_proxy
+from marble.transport.wire.errors import (
+    SEND_SMALLER,
+    STREAM_ERRORS,
+    TOO_LONG_ON_THE_WAY,
+    from_flight_error,
+    is_of_proxy,
+)
 from marble.transport.wire.json_values import check_number, decode_json
 
 T = TypeVar("T")
@@ -197,7 +203,8 @@ class LeaderClient:
                 if again and too_long:
                     raise why from None
             except MarbleError as error:
-                if unresolved and (client is None or isinstance(error, ForbiddenError | UnauthenticatedError)):
+                unread = isinstance(error, ForbiddenError | UnauthenticatedError) or str(error).endswith(SEND_SMALLER)
+                if unresolved and (client is None or unread):
                     raise OutcomeUnknownError(
                         f"{name} was sent, has no answer, and cannot be repeated: {error}"
                     ) from error

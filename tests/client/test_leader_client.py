@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pyarrow as pa
@@ -26,6 +27,7 @@ from marble.errors import (
 from marble.model.machine import Result
 from marble.model.sessions import SESSION_ANSWERS_MAX, Sessions
 from marble.transport.wire.acks import Stamp
+from marble.transport.wire.errors import SEND_SMALLER
 
 WAIT_S = 30.0
 
@@ -62,6 +64,8 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
     [
         (None, UnauthenticatedError, OutcomeUnknownError),
         (None, ForbiddenError, OutcomeUnknownError),
+        (None, lambda _: UsageError(f"a message of 9 bytes: 8 {SEND_SMALLER}"), OutcomeUnknownError),
+        (None, UsageError, UsageError),
         (UsageError, None, OutcomeUnknownError),
         (None, ConditionError, ConditionError),
     ],
@@ -69,7 +73,7 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
 def test_a_repeat_that_is_turned_away_says_nothing_of_the_first_attempt(
     monkeypatch: pytest.MonkeyPatch,
     locating: type[MarbleError] | None,
-    sending: type[MarbleError] | None,
+    sending: Callable[[str], MarbleError] | None,
     told: type[MarbleError],
 ) -> None:
     monkeypatch.setattr(leader_client, "open_session", lambda client, deadline: 7)

@@ -47,6 +47,9 @@ MESSAGE_BYTES_MAX: Final = 2400
 
 TOO_LONG_ON_THE_WAY: Final = "a proxy on the way takes no request as long as this (nginx: client_max_body_size 0)"
 
+SEND_SMALLER: Final = "at most; send smaller batches"
+"""How a port ends its refusal of a message that it has not read."""
+
 _NO_THREAD: Final = f"the node can start no more threads: {threads.ADVICE}"
 _EXHAUSTED: Final = "Server Threadpool Exhausted"
 """What gRPC answers then, in place of the handler."""
@@ -188,7 +191,7 @@ def from_flight_error(error: BaseException, *, changes: bool = False, peer: str 
     if isinstance(error, pa.ArrowInvalid) and _EXHAUSTED in str(error):
         return UnavailableError(f"{who}{_NO_THREAD}")
     if sizes := _TOO_LARGE.search(str(error)):
-        return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} at most; send smaller batches")
+        return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} {SEND_SMALLER}")
     if _REFUSED_ON_THE_WAY.search(str(error)) and not isinstance(error, fl.FlightUnauthenticatedError):
         return ForbiddenError(f"{who}refused: {cause_of(error)}")
     if isinstance(error, fl.FlightUnavailableError | fl.FlightTimedOutError | fl.FlightCancelledError):
