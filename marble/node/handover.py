@@ -103,11 +103,12 @@ class Handover:
             for node in raft.members.voters
             if node in self._there(raft) and raft.progress[node].match_index + LAG_MAX >= raft.last_index
         ]
-        return min(
-            able,
-            key=lambda node: (raft.progress[node].match_index < raft.last_index, self._given[node], node),
-            default=NO_NODE,
-        )
+
+        def rank(node: int) -> tuple[int, ...]:
+            peer = raft.progress[node]
+            return peer.catches_up(raft.commit_index), peer.match_index < raft.last_index, self._given[node], node
+
+        return min(able, key=rank, default=NO_NODE)
 
     def _there(self, raft: Raft) -> set[int]:
         """The other voters that can be reached; none if they and this node are no majority."""

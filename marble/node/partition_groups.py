@@ -745,8 +745,8 @@ def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
 
 
 def _lacks_little(raft: Raft, progress: Progress) -> bool:
-    if progress.next_index <= raft.commit_index and not progress.lent:
-        return False  # That has yet to be read, when other groups have had their turn.
+    if progress.catches_up(raft.commit_index):
+        return False
     first, end = progress.match_index + 1, raft.last_index + 1
     return first >= max(raft.log.first_index, end - LAG_MAX) and raft.log.bytes(first, end) <= LAG_BYTES_MAX
 

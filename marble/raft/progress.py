@@ -133,6 +133,10 @@ class Progress:
         """Whether no append may go to the peer now."""
         return self.paused or self.lent or self.state is ProgressState.SNAPSHOT
 
+    def catches_up(self, commit: int) -> bool:
+        """Whether entries up to `commit` have yet to be sent. That may wait for other groups: see `Budget`."""
+        return self.next_index <= commit and not self.lent
+
     def _reset(self, state: ProgressState) -> None:
         self.state = state
         self.paused = self.lent = self.fed = False

@@ -36,7 +36,7 @@ class CatchUpBudget:
 
     def spend(self, group: int, first: int, end: int, idle: bool) -> int:
         """The `marble.raft.progress.Budget` of `group`."""
-        cost_max = max(self._left, self._turn_cost_max // LEAST_SHARE) if idle else self._left
+        cost_max = max(self._left, self._turn_cost_max // LEAST_SHARE, 1) if idle else self._left
         end, cost = self._log.clip(group, first, end, cost_max)
         self._left -= cost
         return end

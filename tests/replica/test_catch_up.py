@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
-from node.ring import Ring, expected
+from node.ring import Ring, expected, write
 
 from marble.logstore.extents import FRAME_COST
+from marble.node.handover import Handover
 from marble.replica.catch_up import TURN_COST_MAX
 from marble.replica.snapshot_policy import SnapshotPolicy
 
@@ -56,3 +59,14 @@ def test_it_goes_on_when_a_part_is_lost(lost: int) -> None:
     ring.tick(10)
     assert next(parts) > lost
     assert [ring[3].rows(group) for group in GROUPS] == [expected(WRITES)] * len(GROUPS)
+
+
+def test_who_stops_hands_nothing_to_a_node_that_catches_up() -> None:
+    ring, _ = returning(TURN_FRAMES * FRAME_COST)
+    cores = {driver.group: driver.raft for driver in ring[1].groups}
+    for group in GROUPS:
+        cores[group].report_unreachable(3)  # As a transport has said meanwhile.
+        ring[1].propose(write(0), group)  # Node 2 lacks something, too.
+    host = SimpleNamespace(core=cores.get, use=cores.get, leads=lambda group: True)
+    Handover(host, lambda: GROUPS, lambda node: True).step()
+    assert [raft.transferee for raft in cores.values()] == [2] * len(GROUPS)
