@@ -23,7 +23,6 @@ The engine thread owns it.
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import Future
@@ -39,6 +38,7 @@ from marble.lsm.partition_steps import next_step
 from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP, group_of, partition_of
 from marble.model.placement import moves
 from marble.model.schema import TableInfo
+from marble.node.ended_files import EndedFiles
 from marble.node.float_promises import FloatPromises
 from marble.node.joint_changes import JointTransactions
 from marble.node.options import DECIDE_TIMEOUT_S, NodeOptions
@@ -240,6 +240,7 @@ class PartitionGroups:
         self._crowd, self._misses = crowd, misses
         self._options = options
         self._files = files
+        self._ended_files = EndedFiles(files, round(SPENT_S * 1000 / options.tick_ms))
         self._found = {group for group in found if group >= FIRST_GROUP}
         """Groups that have something on the disk and were not looked at in this run."""
         self._called: dict[int, int] = {}
@@ -387,6 +388,7 @@ class PartitionGroups:
             self._remove_ended()
         while self._spent and self._spent[0][0] <= self._ticks:
             self._spent.popleft()[1].let_go()
+        self._ended_files.tick()
         if not self._places:
             return
         for proposal in self._host.take_asked():
@@ -664,12 +666,12 @@ class PartitionGroups:
             return False
         self._retire(group)
         self._left.add(group)
-        remove_files(self._files, group, "tables")  # If it comes back, it gets them as it does any lost file.
+        self._ended_files.remove([group], "tables")  # If it comes back, it gets them as it does any lost file.
         return True
 
     def _retire(self, group: int) -> None:
         """`group` runs here no more."""
-        self._spent.append((self._ticks + round(SPENT_S * 1000 / self._options.tick_ms), self._running.pop(group)))
+        self._spent.append((self._ticks + self._ended_files.wait_ticks, self._running.pop(group)))
         self._blank.pop(group, None)
 
     def _change(self, group: int, changes: Sequence[Change]) -> None:
@@ -719,6 +721,7 @@ class PartitionGroups:
     def _remove_ended(self) -> None:
         """Remove what is left of groups whose tables are gone, for good, when it has been there for a while."""
         newest = self._host.core(0).snapshot
+        gone = []
         for group, (index, since) in list(self._ended.items()):
             if group in self._running and self._host.close_group(group, dropped=True):
                 self._retire(group)
@@ -730,9 +733,11 @@ class PartitionGroups:
                     self._host.request_snapshot()
                 continue
             self._host.forget_group(group)
-            remove_files(self._files, group, *DIRECTORIES)
+            gone.append(group)
             self._found.discard(group)
             del self._ended[group]
+        if gone:
+            self._ended_files.remove(gone, *DIRECTORIES)
 
 
 def attempt_ticks(attempt: int, place: int, nodes: int) -> int:
@@ -749,12 +754,3 @@ def _lacks_little(raft: Raft, progress: Progress) -> bool:
         return False
     first, end = progress.match_index + 1, raft.last_index + 1
     return first >= max(raft.log.first_index, end - LAG_MAX) and raft.log.bytes(first, end) <= LAG_BYTES_MAX
-
-
-def remove_files(files: Files, group: int, *directories: str) -> None:
-    """Remove the files of a group in these directories."""
-    for directory in directories:
-        if files.exists(directory):
-            for name in files.list(directory):
-                if re.match(rf"{group:08x}-", name):
-                    files.remove(f"{directory}/{name}")
