@@ -342,6 +342,10 @@ def test_a_flight_port_with_tls_and_a_certificate_that_ends_soon(tmp_path: Path,
         found = only_problem(examine([f"127.0.0.1:{server.port}"], credentials, timeout_s=PATIENT_S))
         named = ClientCredentials(ca=credentials.ca, server_name="localhost")
         assert examine([f"127.0.0.1:{server.port}"], named, timeout_s=PATIENT_S).healthy
+        for own, wrong in ((f"127.0.0.1:{server.port}", ["tls-name"]), (free_endpoints(1)[0], [])):
+            server._answer = json.dumps(json.loads(answer) | {"nodes": {"1": own}}).encode()
+            by_name = examine([f"localhost:{server.port}"], credentials, timeout_s=PATIENT_S)
+            assert [each.check for each in problems(by_name) if each.where == own] == wrong, "how its peers call it"
     assert found.check == "tls-name"
     assert report.healthy
     assert [each.check for each in report.findings if each.level is Level.WARNING] == ["tls-time"]

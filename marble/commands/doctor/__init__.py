@@ -79,11 +79,13 @@ def examine(
     findings: list[Finding] = []
     probes: dict[str, Probe] = {}
     seen: set[int] = set()
+    own_names: dict[str, None] = {}
     while waiting:
         endpoint = next(iter(waiting))
         expected = waiting.pop(endpoint)
         if expected in seen:
-            continue  # It was visited under another of its names.
+            own_names[endpoint] = None  # It was visited under another one.
+            continue
         collector = FindingCollector(endpoint)
         probe = probes[endpoint] = _probe(collector, endpoint, credentials, tls, timeout_s)
         if probe.status is not None:
@@ -95,7 +97,18 @@ def examine(
             if others and cluster_id in (None, probe.status.get("cluster_id")):
                 _remember(waiting, probes, probe.status)
         findings += collector.findings
+    for endpoint in own_names if tls else ():
+        findings += _check_own_name(endpoint, credentials, timeout_s)
     return Report((*findings, *check_cluster(list(probes.values()))))
+
+
+def _check_own_name(endpoint: str, credentials: ClientCredentials, timeout_s: float) -> list[Finding]:
+    """What is wrong with a node's certificate for the address by which the others call it. That need not be reached from here."""
+    collector = FindingCollector(endpoint)
+    host, port = parse_endpoint(endpoint)
+    for address in connect(collector, find_addresses(collector, host, port, timeout_s), timeout_s)[:1]:
+        check_tls(collector, address, host, credentials, timeout_s)
+    return [each for each in collector.findings if each.check == "tls-name"]
 
 
 def _remember(waiting: dict[str, int | None], probes: dict[str, Probe], status: Any) -> None:
