@@ -23,6 +23,9 @@ from marble.database.values import as_column, is_text, pieces, storable, with_le
 from marble.errors import UsageError
 from marble.model.schema import check_table
 
+REPEATABLE: Final = ("min", "max", "last")
+"""Merge operators that give the same when rows come again."""
+
 TELL_S: Final = 0.2
 """How often a terminal hears of it."""
 
@@ -51,7 +54,7 @@ def load(
         )
     if table is not None and key is not None and tuple(key) != table.key:
         raise UsageError(f"table {name!r} has the key {','.join(table.key)}, not {','.join(key)}: leave --key out")
-    if table is not None and table.info.options.merge:
+    if table is not None and any(operator not in REPEATABLE for _, operator in table.info.options.merge):
         raise UsageError(f"table {name!r} adds rows up, so that a load run again would count twice: use Table.write")
     if table is not None:
         _check_types(table, hints)
