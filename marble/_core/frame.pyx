@@ -248,7 +248,10 @@ def copy(data, int64_t offset, Seal seal not None):
     cdef shared_ptr[CBuffer] out
     if offset < 0 or length > held.view.len - offset or not 0 < seal.metadata_bytes <= length:
         raise IndexError(f"a frame of {length} bytes at {offset} of {held.view.len}")
-    raise_unless_read(CopyFrame(<const uint8_t*>held.view.buf + offset, length, &out))
+    cdef PyThreadState* released = release_gil(length)
+    cdef CStatus copied = CopyFrame(<const uint8_t*>held.view.buf + offset, length, &out)
+    take_gil(released)
+    raise_unless_read(copied)
     return adopt(wrap_buffer(out))
 
 
