@@ -81,6 +81,8 @@ class Log:
         self._sealed = scan.sealed
         self._sealed_bytes = sum(scan.sealed.values())
         self._first_segment = scan.first_segment
+        self._unpurged_bytes = 0
+        """How long the sealed segments were when a purge left some for later; 0 if the last one did not."""
         self._space = DiskSpace()
         written = files.waiting(self._space) if isinstance(files, SystemFiles) else files
         self.room = SegmentPreallocator(written, options.segment_bytes_max, options.rest_bytes)
@@ -587,12 +589,19 @@ class Log:
                             each.note_durable(tail.segment, offset, length)
                     self._writer.mark()
 
-    def purge(self) -> int:
+    @property
+    def purges_on(self) -> bool:
+        """Whether the last `purge` has left something for the next one."""
+        return self._unpurged_bytes > 0
+
+    def purge(self, partly: bool = False) -> int:
         """Delete the first segments, up to one that holds something that is still needed, and return how many bytes
         of the log went.
 
         Needed is what the disk says is needed: what `start_after` or a truncation has made superfluous stays until a
         sync has covered that. The segment that is being written stays.
+
+        `partly`: syncs wait meanwhile, so it ends when the log is shorter by ``purge_bytes``: than now, and than the part before left it.
 
         Raises
         ------
@@ -608,27 +617,32 @@ class Log:
                 self._check_writable()
                 if not self._writer.is_open:
                     return 0
-            freed = self._delete_unneeded()
+                enough = (self._unpurged_bytes or self._sealed_bytes) - self._options.purge_bytes if partly else 0
+            freed = self._delete_unneeded(enough)
             # Only now: the disk may have been full.
-            if self._rewrites:
+            if self._rewrites and not self.purges_on:
                 try:
                     rewrites = self._read_rewrites()
                 except OSError as error:
                     raise InvariantError(f"the log could not be read ({error}): mend the disk") from error
                 self._write_rewrites(rewrites)
-                freed += self._delete_unneeded()
+                freed += self._delete_unneeded(enough)
         if self.room.resting:
             self.roll(self._rest_segment_bytes)
         return freed
 
-    def _delete_unneeded(self) -> int:
-        freed = 0
+    def _delete_unneeded(self, enough: int) -> int:
+        """Up to where the sealed segments have `enough` bytes or fewer."""
+        freed = self._unpurged_bytes = 0
         with self._lock:
             end = self._writer.tail.segment
             for extents in self._extents.values():
                 end = min(end, extents.on_disk.oldest_segment or end)
         with self._failing("purged"):
             for segment in range(self._first_segment, end):
+                if self._sealed_bytes <= enough:
+                    self._unpurged_bytes = self._sealed_bytes
+                    break
                 self.room.retire(segment, self._sealed[segment])
                 with self._lock:
                     self._cache.forget(segment)

@@ -21,17 +21,19 @@ class LogOptions:
     - ``cache_bytes_max``: frames kept in memory after they were written or read.
     - ``frame_bytes_max``: no frame that is written is longer, so no entry either.
     - ``rest_bytes``: a log to which less is written in `marble.logstore.preallocation.REST_S` keeps no spare segments.
+    - ``purge_bytes``: freed between two syncs. The kernel takes half a second for a gigabyte.
     """
 
     segment_bytes_max: int = 64 * _MIB
     cache_bytes_max: int = 64 * _MIB
     frame_bytes_max: int = 64 * _MIB
     rest_bytes: int = REST_BYTES
+    purge_bytes: int = 128 * _MIB
 
     def __post_init__(self) -> None:
         if not _MIB <= self.frame_bytes_max <= FRAME_BYTES_LIMIT:
             raise UsageError(f"frame_bytes_max {self.frame_bytes_max} is not within 1 MiB to 1 GiB")
-        for name, least in (("segment_bytes_max", 4096), ("cache_bytes_max", 0), ("rest_bytes", 0)):
+        for name, least in (("segment_bytes_max", 4096), ("cache_bytes_max", 0), ("rest_bytes", 0), ("purge_bytes", 1)):
             if getattr(self, name) < least:
                 raise UsageError(f"{name} {getattr(self, name)} is below {least}")
 

@@ -99,7 +99,7 @@ class SyncJob:
         if self._all:
             self._log.sync_commits()
         if self._purge:
-            self._log.purge()
+            self._log.purge(partly=True)
 
 
 class Engine:
@@ -592,6 +592,7 @@ class Engine:
         if self._syncing_ticks >= self._hanging_ticks:
             self._note_disk(hangs=False)
         self._syncing_ticks = 0
+        self._purge |= self._log.purges_on
         self._groups.persisted(job.writes)
 
     def _applied(self, job: MachineJob) -> None:

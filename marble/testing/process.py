@@ -467,7 +467,7 @@ class SimulatedProcess:
             self._log.sync()
         if self._purging:
             self._context.injected["purges"] += 1
-            self._log.purge()
+            self._log.purge(partly=True)
 
     def _synced(self, writes: list[Write], early: bool) -> None:
         if not early:
@@ -477,6 +477,7 @@ class SimulatedProcess:
 
     def _report_sync(self, writes: list[Write]) -> None:
         self._syncing = False
+        self._purge |= self._log.purges_on
         self._groups.persisted(writes)
         for write in writes:
             self._check(self.replicas[write.driver.group])

@@ -50,6 +50,29 @@ def test_purge_frees_the_segments_that_nobody_needs() -> None:
         reader.purge()
 
 
+@pytest.mark.parametrize("meanwhile", [0, 30])
+def test_a_purge_in_parts_shortens_the_log_however_much_is_written(meanwhile: int) -> None:
+    files, log = filled(60, LogOptions(segment_bytes_max=14_000, purge_bytes=20_000))
+    last = 60
+    log.start_after(1, last, 1)
+    log.sync()
+    assert 20_000 <= log.purge(partly=True) < 34_000
+    assert log.purges_on
+    while log.purges_on:
+        assert groups_of(files)[2].hard_state == HardState(7, 3, 0)
+        before = len(segment_numbers(files))
+        for _ in range(meanwhile):
+            last += 1
+            log.append(1, HardState(1, 1, last), entries(last, [1], size=2000))
+            log.start_after(1, last, 1)
+            log.append(3, HardState(last, 0, 0), None)
+            log.sync()
+        log.purge(partly=True)
+        assert len(segment_numbers(files)) < before
+    assert len(segment_numbers(files)) == 1
+    log.close()
+
+
 def test_segment_stays_while_any_group_needs_it() -> None:
     files, log = filled(3)
     log.append(5, None, entries(1, [1], group=5))

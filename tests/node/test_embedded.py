@@ -16,10 +16,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 from broken_log import broken_log
+from server.cluster import eventually
 
 import marble
 from marble.database import Table
 from marble.errors import CorruptionError, InvariantError, MarbleError, UnavailableError, UsageError
+from marble.logstore.options import LogOptions
 from marble.replica.identity import LOCK_FILE, seal
 
 SCHEMA = pa.schema([pa.field("id", pa.int64()), pa.field("name", pa.string())])
@@ -149,6 +151,18 @@ def test_a_log_with_a_limit_is_purged_behind_snapshots(tmp_path: Path) -> None:
         before = table.scan().to_table()
     with marble.open(tmp_path, max_log_size=limit) as db:
         assert db.table("t").scan().to_table().equals(before)
+
+
+def test_a_purge_in_parts_goes_on_without_further_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.node.node.LogOptions", lambda *usual: LogOptions(4096, rest_bytes=0, purge_bytes=1))
+    with marble.open(tmp_path, changes_bytes_max=0) as db:
+        table = db.create_table("t", SCHEMA, key=["id"])
+        for _ in range(50):
+            table.write(rows(0, 500))
+        assert len([*tmp_path.glob("log/*.arrows")]) > 30
+        for group in db._backend.node.machines:
+            db._backend.node.snapshot(group).result(DEADLINE_S)
+        eventually(lambda: len([*tmp_path.glob("log/*.arrows")]) < 3, "one segment goes after the other")
 
 
 def test_a_full_log_refuses_writes_and_stays_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
