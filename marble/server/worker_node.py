@@ -126,7 +126,7 @@ class WorkerNode:
         with self._changing:
             for node in () if self._stopping.is_set() else self._here:
                 place = self._directory / f"node-{node}"
-                if _removal(place).exists():
+                if _was_removed(place, self._config):
                     continue
                 self._claim = _lock(place.with_suffix(".lock"))
                 if self._claim < 0:
@@ -198,7 +198,9 @@ class WorkerNode:
                     raise
 
     def _note_removal(self, node: int) -> None:
-        _removal(self._directory / f"node-{node}").touch()
+        place = self._directory / f"node-{node}"
+        with _removal(place).open("wb", buffering=0) as note, contextlib.suppress(OSError):  # An empty one counts, too.
+            note.write((place / IDENTITY_FILE).read_bytes())
         _log.warning(
             "node %d was removed from the cluster, and no worker runs it any more", node, extra=fields(node=node)
         )
@@ -279,6 +281,17 @@ def _removal(place: Path) -> Path:
     return place.with_suffix(".removed")
 
 
+def _was_removed(place: Path, config: RaftClusterConfig) -> bool:
+    """Whether there is such a note. It has the directory's identity, since a restored cluster may use the number again."""
+    try:
+        noted, present = _removal(place).read_bytes(), place / IDENTITY_FILE
+        if json.loads(noted)["cluster_id"] != config.cluster_id:
+            return False
+        return not present.exists() or present.read_bytes() == noted
+    except (OSError, ValueError, KeyError, TypeError):
+        return _removal(place).exists()
+
+
 def nodes_here(config: RaftClusterConfig) -> list[int]:
     """The nodes whose address is one of this machine's. Raises UsageError if there are none."""
     found = [node for node, place in config.endpoints.items() if any(map(_is_here, addresses_of(place)))]
@@ -296,7 +309,7 @@ def check_own(node: int, here: Sequence[int], config: RaftClusterConfig, directo
         raise UsageError(f"node is {node!r}, but the cluster's nodes are {list(config.endpoints)}")
     if node not in here:
         raise UsageError(f"node {node} is at {config.endpoints[node]}, which is no address of this machine")
-    if _removal(directory / f"node-{node}").exists():
+    if _was_removed(directory / f"node-{node}", config):
         raise UsageError(
             f"node {node} was removed from the cluster: give this worker a node with a number that none has had"
         )

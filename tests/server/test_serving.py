@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -256,6 +257,15 @@ def test_a_worker_whose_node_is_removed_takes_another_and_nobody_runs_that_one(t
         one.close()
         eventually(lambda: node_of(other) == 1, "the node that is left in the worker that is left")
         assert other.table("t").count_rows() == 2
+    shutil.rmtree(tmp_path / "node-2")
+    with pytest.raises(UsageError, match="node 2 was removed"):
+        marble.serve(both, tmp_path, node=2)
+    for name in ("shrinks", "restored"):
+        source, target = tmp_path / "node-1", tmp_path / "node-2"
+        assert main(["restore", str(source), str(target), "--cluster-id", name, "--node", f"2={places[1]}"]) == 0
+        with marble.serve(marble.RaftClusterConfig(name, {2: places[1]}, **TIMES), tmp_path, node=2) as anew:
+            assert anew.table("t").count_rows() == 2
+        shutil.rmtree(target)
 
 
 def test_who_leads_partitions_is_told_without_asking_others(workers: list[marble.Database]) -> None:
