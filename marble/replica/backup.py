@@ -218,6 +218,7 @@ def found_again(
             check_partitions(tables, groups)
         holders = {} if refounding is None else refounding.voters()
         ends = _ends(log, snapshots, (0, *holders))
+        top = max((index for _, index, _ in ends), default=0)
         for group in sorted(groups):
             infos = snapshots.get(group, [])
             if group < FIRST_GROUP:
@@ -246,7 +247,7 @@ def found_again(
                 term = info.term if state is None and info is not None else state.last_term  # type: ignore[union-attr]
                 closed = refounding is not None and refounding.begins_closed(group)
                 beginning = None if info is None else (info.index, rows())
-                index = renew(new, group, beginning, entries(), term, own, found_at, begins_closed=closed)
+                index = renew(new, group, beginning, entries(), term, own, found_at, begins_closed=closed, highest=top)
                 fresh.start_after(group, index, term)
                 fresh.append(group, HardState(term, vote=0, commit=index), None)
                 continue

@@ -43,10 +43,12 @@ def renew(
     places: Mapping[int, str],
     *,
     begins_closed: bool,
+    highest: int,
 ) -> int:
     """Write a snapshot of what `entries` made of `state`, which is of the entry that it names; returns the index that it gets.
 
-    The files that `state` refers to are there. `begins_closed` is that of `TableMachine`.
+    The files that `state` refers to are there. `begins_closed` is that of `TableMachine`. `highest`: the last index of any group. It tells
+    of earlier restores, as that of a group does not which was lost and begins anew.
     """
     machine = TableMachine(files=TableFiles(files, group))
     machine.begins_closed = begins_closed
@@ -54,7 +56,8 @@ def renew(
         machine.restore(*state)
     for batch in entries:
         machine.apply(batch)
-    index = machine.applied_index + RESTORE_GAP
+    restores = max(highest, machine.applied_index) // RESTORE_GAP + 1
+    index = restores * RESTORE_GAP + machine.applied_index % RESTORE_GAP
     machine.jump(index, ID_GAP if group == 0 else 0)
     store = SnapshotStore(files, group)
     store.write(SnapshotMeta(index, term, members), places, machine.capture().batches())

@@ -248,6 +248,19 @@ def test_directories_of_several_nodes_agree_and_differ_in_whose_they_are(directo
         marble.open(tmp_path / "3")
 
 
+def test_a_partition_that_began_after_a_restore_counts_on_above_all_others(tmp_path: Path) -> None:
+    """One that was lost begins so, too, and has given out numbers as high as theirs."""
+    schema = pa.schema([("id", pa.int64())])
+    marble.open(tmp_path / "0").close()
+    restore(tmp_path / "0", tmp_path / "1")
+    with marble.open(tmp_path / "1") as db:
+        assert db.create_table("t", schema, ["id"], partitions=2).write({"id": 1}) < RESTORE_GAP
+    restore(tmp_path / "1", tmp_path / "2")
+    with marble.open(tmp_path / "2") as db:
+        assert db.table("t").write({"id": 2}) // RESTORE_GAP == 2
+        assert db.table("t").count_rows() == 2
+
+
 def test_no_entry_of_the_old_cluster_changes_the_members_of_the_new_one(tmp_path: Path) -> None:
     files = SystemFiles(tmp_path / "old")
     files.make_directory("")
