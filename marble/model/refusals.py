@@ -11,6 +11,8 @@ from marble.errors import UsageError
 
 TABLE_DROPPED: Final = "that was meant has been dropped"
 
+ANOTHER_CLUSTER: Final = "begins another cluster than the node that refuses it"
+
 DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
 
 

@@ -29,6 +29,7 @@ from marble.model.features import GATED
 from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.engine import Engine
+from marble.node.first_election import FirstElection
 from marble.node.handover import Handover
 from marble.node.held_views import HeldViews
 from marble.node.hosted_groups import HostedGroups
@@ -166,13 +167,14 @@ class Node:
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
         self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
         self._resources = contextlib.ExitStack()
+        self._first_election = FirstElection()
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
             stack.enter_context(files.lock(LOCK_FILE))
             voters = () if options.join else tuple(sorted(options.endpoints))
             identity = bind(files, options.cluster_id, options.node_id, voters, self._random)
             genesis = Members(identity.voters)
-            self.incarnations = PeerIncarnations(files, identity.incarnation, self.metrics)
+            self.incarnations = PeerIncarnations(files, identity.incarnation, self.metrics, identity.voters)
             """For the transport: which directories this node and the others have."""
             self._log = Log.open(files, log_options)
             stack.callback(self._log.close)
@@ -635,6 +637,8 @@ class Node:
 
     def receive(self, envelopes: list[Envelope]) -> None:
         """Take a peer's messages; called by the transport's threads. Full inbox: they are dropped and counted."""
+        if not self.machine.applied_index:
+            envelopes = self._first_election.admit(envelopes, self._refusals())
         self._engine.receive(envelopes)
 
     def unreachable(self, peer: int) -> None:

@@ -8,8 +8,7 @@ Rule 3: one voter answers with one directory only. A node that lost its director
 acknowledged, and an empty one looks new to itself. Therefore each directory is given an *incarnation* when it is bound, a
 random number that no other has, and each node keeps the one under which it first met each other node, and refuses any
 other. Who lost a directory is removed from the cluster and added again, under a new id (`NodeOptions.join`).
-Rule 4: the first voters of a restored cluster begin with the same entries, or the same index and term would mean other ones at each
-(Raft §5.3). Their incarnations say with which, and they refuse one another unless it is the same.
+Rule 4: a node is not met if its log may have begun apart from this one, as its incarnation shows (`marble.model.founding`).
 
 A copy that is put back is the same incarnation: that an older state of a directory came back goes unnoticed here.
 
@@ -27,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from marble._core.checksum import xxh3_64
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
+from marble.model.founding import Founding, marked
 from marble.model.refusals import directory_replaced
 from marble.runtime.disk_space import NO_SPACE
 from marble.runtime.env import Files, Random, SystemRandom
@@ -46,11 +46,6 @@ CLUSTER_FORMAT: Final = 2
 """Of a backup that holds partitions of several nodes. No node starts on it, and a marble that knows no such backups refuses it."""
 ACQUAINTANCES_MAX: Final = 4096
 """More ids than a cluster uses up; bounds what a stranger who invents some can make a node keep."""
-
-RESTORED: Final = 0xB0CE
-RANDOM_BITS: Final = 28
-STATE_BITS: Final = 20
-"""The incarnation of a restored directory is that mark, then bits that name the state, then random ones. Older versions mark none."""
 
 _log = logging.getLogger("marble.transport")
 
@@ -151,10 +146,9 @@ def make_identity(
 
     `restored` names the state that it was restored to, if it was.
     """
-    incarnation = (random or SystemRandom()).randrange(1, 1 << 64)
-    if restored and len(voters) > 1:
-        state = RESTORED << STATE_BITS | xxh3_64(restored) % (1 << STATE_BITS)
-        incarnation = state << RANDOM_BITS | incarnation % (1 << RANDOM_BITS)
+    state = xxh3_64(restored) if restored and len(voters) > 1 else None
+    incarnation = marked((random or SystemRandom()).randrange(1, 1 << 64), voters, state)
+    if state is not None:
         _replace(files, INCARNATIONS_FILE, {"met": {}, "restored": list(voters)})
     identity = Identity(tuple(voters), incarnation)
     mine = {"format": FORMAT_VERSION, "cluster_id": cluster_id, "node_id": node_id}
@@ -173,6 +167,8 @@ class PeerIncarnations:
         Its own.
     metrics
         Where refusals are counted: ``transport_incarnations_refused``.
+    voters
+        The first ones.
 
     Raises
     ------
@@ -180,7 +176,7 @@ class PeerIncarnations:
         What was kept cannot be read.
     """
 
-    def __init__(self, files: Files, incarnation: int, metrics: Metrics) -> None:
+    def __init__(self, files: Files, incarnation: int, metrics: Metrics, voters: Sequence[int] = ()) -> None:
         self.incarnation = incarnation
         self._files = files
         self._lock = threading.Lock()
@@ -189,6 +185,7 @@ class PeerIncarnations:
         self._refused = metrics.counter("transport_incarnations_refused")
         kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [], {})
         self._met, self._restored, self._levels = kept
+        self._founding = Founding(incarnation, voters, self._restored)
 
     @property
     def text(self) -> str:
@@ -216,7 +213,7 @@ class PeerIncarnations:
         Raises
         ------
         ProtocolError
-            `node` comes with another directory than it had, or does not say with which; or was restored to another state; or the disk is
+            `node` comes with another directory than it had, or does not say with which; or is of another cluster; or the disk is
             full.
         InvariantError
             The disk failed; this node must stop.
@@ -225,11 +222,8 @@ class PeerIncarnations:
             raise ProtocolError(f"node {node} does not say which data directory it has")
         with self._lock:
             known = self._met.get(node)
-            state = incarnation >> RANDOM_BITS
-            differs = (
-                node in self._restored and state >> STATE_BITS == RESTORED and state != self.incarnation >> RANDOM_BITS
-            )
-            if known is None and not differs:
+            objection = self._founding.objection(node, incarnation, self._met) if known is None else None
+            if known is None and objection is None:
                 self._keep(node, incarnation, level)
                 return
             if known == incarnation:
@@ -238,16 +232,14 @@ class PeerIncarnations:
                         self._keep(node, incarnation, level)
                 return
             news = self._told.get(node) != incarnation
+            if len(self._told) >= ACQUAINTANCES_MAX:
+                self._told.clear()
             self._told[node] = incarnation
         self._refused.add()
         if known is None:
-            message = (
-                f"node {node} was restored from another backup than the node that refuses it: restore all from the same "
-                "one (`marble restore --backup NAME`), into new directories"
-            )
             if news:
-                _log.error("%s", message)
-            raise ProtocolError(message)
+                _log.error("%s", objection)
+            raise ProtocolError(objection)
         message = (
             f"{directory_replaced(node)}, and with it went votes and entries that it answered for: "
             f"remove node {node} from the cluster and add it under a new id (`marble members`)"

@@ -188,7 +188,7 @@ _ALL: Final = (
     _counter(
         "transport_incarnations_refused",
         "hellos",
-        "hellos, calling or answering, of nodes whose data directory was replaced",
+        "hellos, calling or answering, of nodes whose data directory was replaced, or began in another cluster",
     ),
     _counter("transport_protocol_errors", "calls", "calls closed because of what they carried"),
     _counter("transport_calls_refused", "calls", "calls of other clusters or nodes, or above the limits"),

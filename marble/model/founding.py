@@ -1,0 +1,74 @@
+"""How a data directory began, as its incarnation tells the other nodes.
+
+Invariant: logs that began apart never meet. The same index and term would mean other entries at each (Raft §5.3).
+
+An incarnation is a mark, bits that say more, and random ones. That of a node that joins, or of an older version, is all random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from marble.model.refusals import ANOTHER_CLUSTER
+
+RANDOM_BITS: Final = 28
+
+RESTORED: Final = 0xB0CE
+STATE_BITS: Final = 20
+"""Behind that mark they name the state that several nodes were restored to."""
+
+FOUNDER: Final = 0xF0D5E0 >> 1
+VOTER_BITS: Final = 13
+"""Behind that mark each first voter sets one, by the remainder of its id. A prime, so that ids such as 10, 20, 30 differ."""
+
+
+def marked(random: int, voters: Collection[int], state: int | None = None) -> int:
+    """The incarnation of a directory with these first voters. `state`: a hash of what they were restored to together."""
+    if not voters:
+        return random
+    mark = FOUNDER << VOTER_BITS | _bits(voters) if state is None else RESTORED << STATE_BITS | state % 2**STATE_BITS
+    return mark << RANDOM_BITS | random % 2**RANDOM_BITS
+
+
+@dataclass(frozen=True, slots=True)
+class Founding:
+    """Of one directory: its incarnation, its first voters, and those that were restored with it, itself included."""
+
+    incarnation: int
+    voters: Collection[int]
+    restored: Collection[int]
+
+    def objection(self, node: int, incarnation: int, met: Collection[int]) -> str | None:
+        """Why `node`, which is none of those that were `met`, may have a log that began apart from this one.
+
+        A node that began otherwise does no harm while it needs a vote of this cluster: it stays empty until it is sent the entries.
+        """
+        mark = incarnation >> RANDOM_BITS
+        if node in self.restored:
+            if mark == self.incarnation >> RANDOM_BITS:
+                return None
+            if mark >> STATE_BITS == RESTORED:
+                return (
+                    f"node {node} was restored from another backup than the node that refuses it: restore all from the same "
+                    "one (`marble restore --backup NAME`), into new directories"
+                )
+            strangers = len({*self.restored} - {*met}) - 1
+            if 2 * strangers > len(self.restored):
+                return (
+                    f"node {node} {ANOTHER_CLUSTER}, which was restored: restore it from the same backup, by the same marble "
+                    f"(`marble restore --as {node}`), and see that data_dir names that directory"
+                )
+        elif self.voters and node not in self.voters and mark >> VOTER_BITS == FOUNDER:
+            theirs = mark % 2**VOTER_BITS
+            if 2 * (theirs & ~_bits([*self.voters, *met])).bit_count() > theirs.bit_count():
+                return (
+                    f"node {node} {ANOTHER_CLUSTER}, under the same name: start the nodes that are new with empty directories and "
+                    "join = true, and add them by `marble members`"
+                )
+        return None
+
+
+def _bits(nodes: Iterable[int]) -> int:
+    return sum({1 << node % VOTER_BITS for node in nodes})

@@ -1,0 +1,27 @@
+"""New nodes that a running one has turned away elect nobody: they would be a second cluster at its addresses, and take writes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from marble.model.refusals import ANOTHER_CLUSTER
+from marble.raft.messages import MessageKind
+from marble.raft.terms import VOTE_REQUESTS
+from marble.transport.wire.codec import Envelope
+
+_OF_ELECTIONS: Final = VOTE_REQUESTS | {MessageKind.REQUEST_PRE_VOTE_RESPONSE, MessageKind.REQUEST_VOTE_RESPONSE}
+
+
+class FirstElection:
+    """Of a node that has applied nothing yet. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._objecting: set[int] = set()
+        """Until they send a message: one that restarts has not changed its mind."""
+
+    def admit(self, envelopes: list[Envelope], refusals: Mapping[str, str]) -> list[Envelope]:
+        """Those that the node is to hear. `refusals`: why peers do not talk to it now, by their ids."""
+        self._objecting |= {int(peer) for peer, reason in refusals.items() if ANOTHER_CLUSTER in reason}
+        self._objecting -= {each.message.sender for each in envelopes}
+        return [each for each in envelopes if not self._objecting or each.message.kind not in _OF_ELECTIONS]

@@ -1,0 +1,68 @@
+"""A cluster of one whose configuration is made longer: the new nodes are a majority of it, and must not write over the old one."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
+
+import marble
+from marble.client.admin import ClusterAdmin
+from marble.errors import UnavailableError
+
+
+@pytest.fixture
+def grown(make_cluster: Callable[..., Cluster]) -> Cluster:
+    cluster = make_cluster(1)
+    cluster.servers[1].database.create_table("t", SCHEMA, ["id"]).write(rows(0, 3))
+    cluster.config = replace(cluster.config, node_endpoints=[cluster.config.endpoints[1], *free_endpoints(2)])
+    return cluster
+
+
+def await_refusal(cluster: Cluster, node: int) -> None:
+    status = cluster.servers[node].get_cluster_status
+    reason = eventually(lambda: status()["refusals"].get("1"), f"the refusal of node {node}")
+    assert reason.startswith(f"node {node} begins another cluster")
+    assert reason.endswith("join = true, and add them by `marble members`")
+
+
+def ids_at(cluster: Cluster, node: int) -> list[int]:
+    return cluster.servers[node].database.table("t").scan().to_table()["id"].to_pylist()
+
+
+def test_new_nodes_elect_nobody_and_can_be_added_as_they_are_told(grown: Cluster) -> None:
+    for node in (2, 3):
+        grown.start_node(node)
+        await_refusal(grown, node)
+    heard = grown.servers[2].backend.node._first_election
+    eventually(lambda: heard._objecting, "node 3 to ask for a vote")
+    grown.stop_node(1)
+    with pytest.raises(UnavailableError):
+        grown.servers[2].backend.node.wait_for_leader(3)
+    grown.start_node(1)
+    for node in (2, 3):
+        grown.stop_node(node)
+    for node in (2, 3):
+        shutil.rmtree(grown.directory / str(node))
+        grown.joined[node] = grown.config.endpoints[node]
+        grown.start_node(node)
+        with ClusterAdmin(f"grpc://{grown.config.endpoints[1]}") as admin:
+            admin.change_membership([marble.Change(marble.ChangeKind.ADD_LEARNER, node)], {node: grown.joined[node]})
+        eventually(lambda node=node: node in grown.servers[node].get_members().all, "the new member")
+        assert ids_at(grown, node) == [0, 1, 2]
+
+
+def test_nodes_that_began_while_the_old_one_was_away_stay_apart(grown: Cluster) -> None:
+    grown.stop_node(1)
+    for node in (2, 3):
+        grown.start_node(node)
+    other = grown.servers[grown.leader()].database.create_table("t", SCHEMA, ["id"])
+    grown.start_node(1)
+    for node in (2, 3):
+        await_refusal(grown, node)
+    other.write(rows(100, 101))
+    grown.servers[1].database.table("t").write(rows(3, 4))
+    assert [ids_at(grown, node) for node in (1, 2, 3)] == [[0, 1, 2, 3], [100], [100]]
