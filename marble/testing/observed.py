@@ -47,6 +47,10 @@ class ObservedLog:
         self.purge = log.purge
         self.room = log.room
 
+    @property
+    def purges_on(self) -> bool:
+        return self._log.purges_on
+
     def append(self, group: int, hard_state: HardState | None, entries: pa.RecordBatch | None) -> None:
         """Observe and pass on."""
         self._log.append(group, hard_state, entries)
