@@ -718,7 +718,9 @@ class RemoteBackend:
         body = encode_json({"name": table, "moment": time_us})
         try:
             # A moment is never further ahead than one attempt lasts.
-            self._call(lambda node, left: self._action(node, "announce_moment", body, min(left, FIRST_ATTEMPT_S)))
+            self._call(
+                lambda node, left: self._action(node, "announce_moment", body, min(left, FIRST_ATTEMPT_S)), watched=True
+            )
         except UsageError as error:
             if _is_unknown_action(error):
                 return False
@@ -769,7 +771,7 @@ class RemoteBackend:
                 raise ProtocolError(f"{endpoint} did not answer one row for each key")
             return batch, decode_index(chunk.app_metadata)
 
-        return self._call(read, self._replicas(consistency))
+        return self._call(read, self._replicas(consistency), watched=True)
 
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
@@ -849,7 +851,7 @@ class RemoteBackend:
             nodes = tuple(dict.fromkeys([request.holder, *self._tracker.candidates()]))
         backoff = Backoff(deadline, self._closed)
         while True:
-            endpoint, reader = self._call(begin, nodes)
+            endpoint, reader = self._call(begin, nodes, watched=True)
             try:
                 # Finding them may take longer than one attempt of a call.
                 first = next(self._batches(reader, endpoint), None)
@@ -967,7 +969,7 @@ class RemoteBackend:
                 raise UnavailableError(str(error)) from None
             return endpoint, reader
 
-        return self._call(begin)
+        return self._call(begin, watched=True)
 
     def _replicas(self, consistency: str) -> tuple[str, ...] | None:
         """Whom to ask: about one replica's own state only those whom the user named."""
@@ -1087,11 +1089,15 @@ class RemoteBackend:
         """One action at one node; what Flight raises comes out as a MarbleError."""
         return act(self._client(endpoint), name, body, timeout_s, peer=endpoint)
 
-    def _call(self, attempt: Callable[[str, float], T], only: Sequence[str] | None = None) -> T:
+    def _call(self, attempt: Callable[[str, float], T], only: Sequence[str] | None = None, watched: bool = False) -> T:
         """Run `attempt`, which may be repeated, at one node after the other until one answers or the time is up.
 
-        It gets an endpoint (of `only`, if given) and how many seconds it may take.
+        It gets an endpoint (of `only`, if given) and how many seconds it may take. `watched`: it leaves a silent node by itself.
         """
+
+        def at(endpoint: str) -> T:
+            return attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(ATTEMPT_TIMEOUT_S)))
+
         deadline = until(self._options.timeout_s)
         backoff = Backoff(deadline, self._closed)
         while True:
@@ -1106,9 +1112,7 @@ class RemoteBackend:
                 share_s = max(RETRY_WAIT_MIN_S, (deadline - time.monotonic()) / (len(candidates) - number))
                 try:
                     with within(min(share_s, ATTEMPT_TIMEOUT_S)):
-                        if not tracker.node_is_fresh(endpoint) and len(candidates) > 1:
-                            self._watchdog.ping(endpoint, tracker.patience_s(endpoint))
-                        answer = attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(share_s)))
+                        answer = self._watchdog.ask(endpoint, at, watched) if candidates[1:] else at(endpoint)
                     tracker.helped(endpoint)
                     return answer
                 except (MarbleError, *STREAM_ERRORS) as failure:

@@ -26,6 +26,9 @@ SILENT_TIMEOUT_MAX_S: Final = 2.0
 FRESH_S: Final = 1.0
 """Who answered so long ago is taken to be there."""
 
+PATIENT_S: Final = 20.0
+"""For so long after a call was cut short to ask whether its node is there, none is: slow answers would all be computed twice."""
+
 SEARCHES_MAX: Final = 8
 """So many partitions of a client look for their leaders at a time. Hundreds would keep each other too busy to hear the answers, take that
 for silence, and look further."""
@@ -47,6 +50,8 @@ class Presence:
         self.named: tuple[str, ...] = ()
         self.silent: dict[str, int] = {}
         self.heard: dict[str, float] = {}
+        self.cut: dict[str, float] = {}
+        """When a call to each was last cut short."""
         self.farewell_s = FAREWELL_S
         """What is left of that time."""
         self._asked: set[str] = set()
@@ -176,6 +181,14 @@ class EndpointTracker:
     def node_is_fresh(self, endpoint: str) -> bool:
         """The same, also if that was about another partition."""
         return self._clock() - self.presence.heard.get(endpoint, -FRESH_S) < FRESH_S
+
+    def cut_short(self, endpoint: str) -> None:
+        """A call was ended to ask whether it is there."""
+        self.presence.cut[endpoint] = self._clock()
+
+    def may_cut(self, endpoint: str) -> bool:
+        """Whether that was long enough ago."""
+        return self._clock() - self.presence.cut.get(endpoint, -math.inf) >= PATIENT_S
 
     def patience_s(self, endpoint: str) -> float:
         """How long it may take to say that it is there."""

@@ -20,14 +20,14 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import pyarrow.flight as fl
 
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
-from marble.runtime.deadlines import until
+from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
 from marble.transport.http2._client import Beginning
@@ -35,13 +35,18 @@ from marble.transport.link.pool import GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
 from marble.transport.stream.writes import WriteStream
-from marble.transport.wire.errors import is_refusal
+from marble.transport.wire.errors import STREAM_ERRORS, is_refusal
+
+T = TypeVar("T")
 
 REFRESH_S: Final = 10.0
 """How often a client with streams open asks which nodes there are. Those that it knows may all be removed in time."""
 
 WAIT_MAX_S: Final = 1.0
 """How late the deadline of a stream may be noticed."""
+
+CUT_FROM_S: Final = 2 * (PROBE_AFTER_S + PROBE_TIMEOUT_S)
+"""A call with less time is not cut short: too little would be left for its repeat."""
 
 SHARE_MAX: Final = 0.05
 """Of a processor's time, for looks: each partition has a watchdog, and of a thousand some are due at any moment."""
@@ -153,6 +158,26 @@ class StreamWatchdog:
         finally:
             with self._lock:
                 del self._waits[reader]
+
+    def ask(self, endpoint: str, call: Callable[[str], T], watched: bool) -> T:
+        """What `call` gives, which may be repeated, unless the node does not say that it is there.
+
+        Only streams can be cancelled, and are `watched`. Other calls first get a short deadline.
+        """
+        tracker = self._tracker
+        if tracker.node_is_fresh(endpoint):
+            if watched or not tracker.may_cut(endpoint) or left_s(math.inf) < CUT_FROM_S:
+                return call(endpoint)
+            late = time.monotonic() + PROBE_AFTER_S - RETRY_WAIT_MIN_S
+            try:
+                with within(PROBE_AFTER_S):
+                    return call(endpoint)
+            except (UnavailableError, *STREAM_ERRORS):
+                if time.monotonic() < late:
+                    raise
+            tracker.cut_short(endpoint)
+        self.ping(endpoint, tracker.patience_s(endpoint))
+        return call(endpoint)
 
     def ping(self, endpoint: str, timeout_s: float) -> None:
         """Raise UnavailableError unless the node says that it is there."""

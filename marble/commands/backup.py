@@ -98,11 +98,22 @@ def backup(
 def _back_up_running(cluster: _Cluster, parent: SystemFiles, name: str, told: Progress) -> Verified:
     if not cluster.partitions():
         try:
-            return back_up_node(cluster.node(), parent, name, told)
+            return _back_up_any(cluster.node(), parent, name, told)
         except UsageError:
             if not cluster.partitions():  # Else the first ones were made just now.
                 raise
     return back_up_cluster(cluster, parent, name, told)
+
+
+def _back_up_any(node: _Remote, parent: SystemFiles, name: str, told: Progress) -> Verified:
+    """Of one node, and of the next if that goes meanwhile."""
+    while True:
+        try:
+            return back_up_node(node, parent, name, told)
+        except UnavailableError:
+            if (following := node.successor()) is None:
+                raise
+            node = following
 
 
 @contextlib.contextmanager
@@ -267,6 +278,11 @@ class _Remote:
     def begin(self) -> Mapping[str, object]:
         return self._listed(self._begin())
 
+    def successor(self) -> _Remote | None:
+        """The same without the node that has begun, if one has, and there are others."""
+        others = [each for each in self._endpoints if each != self.name]
+        return _Remote(self._backend, others) if self._token and others else None
+
     def _listed(self, answer: Mapping[str, Any]) -> Mapping[str, object]:
         token, listed = answer.get("token"), answer.get("files")
         if not isinstance(token, str) or not isinstance(listed, dict):
@@ -277,6 +293,7 @@ class _Remote:
     def _begin(self) -> dict[str, Any]:
         for endpoint in self._endpoints[:-1]:
             with contextlib.suppress(UnavailableError):
+                self._backend.ask_one(endpoint, "ping", b"", PING_TIMEOUT_S)
                 answer = self._backend.ask_one(endpoint, "begin_backup", b"")
                 self.name = endpoint
                 return answer
@@ -289,7 +306,7 @@ class _Remote:
     def end(self) -> None:
         # A node that is not there any more has dropped it, or will when it starts.
         with contextlib.suppress(UnavailableError):
-            self._backend.ask_one(self.name, "end_backup", encode_json({"token": self._token}))
+            self._backend.ask_one(self.name, "end_backup", encode_json({"token": self._token}), PING_TIMEOUT_S)
 
 
 def _check_there(backend: RemoteBackend, endpoints: Sequence[str]) -> None:

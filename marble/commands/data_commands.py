@@ -260,17 +260,14 @@ def _query(options: argparse.Namespace) -> int:
 @signals_raise()
 def _export(options: argparse.Namespace) -> int:
     from marble.commands.files import check_output, write_file
-    from marble.model.batches import read_whole
 
     check_output(options.output)
     with open_place(options.url) as db:
         scan = db.table(options.table).scan(at=options.at)
-
-        def write(_: bool) -> int:
-            batches = scan._begin()  # Only these know their columns: the table may have been altered just now.
-            return write_file(options.output, batches.schema, iter(batches), plain=options.plain)
-
-        rows = read_whole(write)
+        # Only the batches know their columns: the table may have been altered just now.
+        rows = scan._read(
+            scan._request, lambda read: write_file(options.output, read.schema, iter(read), plain=options.plain)
+        )
     print(f"{options.output}: {rows:,} rows")
     return 0
 

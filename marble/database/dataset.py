@@ -13,7 +13,7 @@ import functools
 import io
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -23,12 +23,15 @@ import pyarrow.types as pt
 from marble._core.expression import columns_in
 from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import OTHER_COLUMNS, alike
+from marble.database.table import Scan
 from marble.database.values import cast_rows, is_binary, is_number, is_text
 from marble.errors import UsageError
-from marble.model.batches import Batches, Unbroken, first_rows, read_whole
+from marble.model.batches import Batches, Unbroken, first_rows
 from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
+
+T = TypeVar("T")
 
 BATCH_ROWS_MAX: Final = 131_072
 """Rows of a batch unless a tool asks for fewer: pyarrow's own default."""
@@ -183,8 +186,8 @@ class TableScanner:
         self.dataset_schema = dataset.schema
         self.projected_schema = pa.schema([dataset.schema.field(name) for name in self._names])
 
-    def _batches(self) -> Iterator[pa.RecordBatch]:
-        for whole in self._scan:
+    def _batches(self, rows: Readable) -> Iterator[pa.RecordBatch]:
+        for whole in rows:
             batch = whole if whole.schema.equals(self.projected_schema) else self._projected(whole)
             if batch.num_rows <= self._batch_size:
                 yield batch
@@ -203,19 +206,22 @@ class TableScanner:
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:
         """The rows, batch by batch."""
-        return Unbroken(self._batches())
+        return Unbroken(self._batches(self._scan))
 
     def to_reader(self) -> pa.RecordBatchReader:
         """The same for whoever reads in C."""
-        return Batches(self.projected_schema, self._batches()).to_reader()
+        return Batches(self.projected_schema, self._batches(self._scan)).to_reader()
 
     def to_table(self) -> pa.Table:
         """All rows."""
-        return read_whole(lambda _: pa.Table.from_batches(self._batches(), self.projected_schema))
+        return _whole(self._scan, lambda rows: pa.Table.from_batches(self._batches(rows), self.projected_schema))
 
     def head(self, num_rows: int) -> pa.Table:
         """The first rows."""
-        return read_whole(lambda _: pa.Table.from_batches(first_rows(self._batches(), num_rows), self.projected_schema))
+        return _whole(
+            self._scan,
+            lambda rows: pa.Table.from_batches(first_rows(self._batches(rows), num_rows), self.projected_schema),
+        )
 
     def take(self, indices: object) -> pa.Table:
         """The rows with these numbers, counted by key."""
@@ -223,7 +229,7 @@ class TableScanner:
 
     def count_rows(self) -> int:
         """How many there are."""
-        return read_whole(lambda _: sum(batch.num_rows for batch in self._count()))
+        return _whole(self._count(), lambda rows: sum(batch.num_rows for batch in rows))
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return self.to_reader().__arrow_c_stream__(requested_schema)
@@ -257,6 +263,13 @@ class _Encoded:
             encode,
             lambda nbytes: read_ahead(lambda: next(batches, None), encode, ahead_max=ahead_within(nbytes)),
         )
+
+
+def _whole(scan: Readable, use: Callable[[Readable], T]) -> T:
+    """What `use` makes of all rows, which begin anew if their node goes."""
+    if isinstance(scan, _Encoded):
+        return _whole(scan._scan, lambda rows: use(_Encoded(rows, scan._columns)))
+    return scan._read(scan._request, use) if isinstance(scan, Scan) else use(scan)
 
 
 def _width(field: pa.Field) -> int:

@@ -28,8 +28,10 @@ def marked(random: int, voters: Collection[int], state: int | None = None) -> in
     """The incarnation of a directory with these first voters. `state`: a hash of what they were restored to together."""
     if not voters:
         return random
-    mark = FOUNDER << VOTER_BITS | _bits(voters) if state is None else RESTORED << STATE_BITS | state % 2**STATE_BITS
-    return mark << RANDOM_BITS | random % 2**RANDOM_BITS
+    mark = (
+        FOUNDER << VOTER_BITS | _bits(voters) if state is None else RESTORED << STATE_BITS | state % (1 << STATE_BITS)
+    )
+    return mark << RANDOM_BITS | random % (1 << RANDOM_BITS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class Founding:
                     f"(`marble restore --as {node}`), and see that data_dir names that directory"
                 )
         elif self.voters and node not in self.voters and mark >> VOTER_BITS == FOUNDER:
-            theirs = mark % 2**VOTER_BITS
+            theirs = mark % (1 << VOTER_BITS)
             if 2 * (theirs & ~_bits([*self.voters, *met])).bit_count() > theirs.bit_count():
                 return (
                     f"node {node} {ANOTHER_CLUSTER}, under the same name: start the nodes that are new with empty directories and "

@@ -17,6 +17,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, 
 
 import marble
 from marble.client.client import RemoteBackend
+from marble.client.endpoints import EndpointTracker
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
 from marble.config import TransportConfig
@@ -88,6 +89,35 @@ def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
     with marble.connect(url, timeout_s=math.inf) as db, ThreadPoolExecutor() as threads, closing(stall):
         assert threads.submit(STREAMS[stream], db.table("t")).result(WAIT_S / 3) == 3
         assert stall.begun.is_set()
+
+
+@pytest.mark.parametrize("node", ["silent", "slow"])
+def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytest.MonkeyPatch, node: str) -> None:
+    over, answer, asked, pinged = threading.Event(), GroupServices.get_flight_info, [], []
+
+    def count(services: GroupServices, *args: Any) -> Any:
+        asked.append(services)
+        over.wait(1.5 if node == "slow" else 2 * WAIT_S if services is asked[0] else 0)
+        return answer(services, *args)
+
+    def ping(watchdog: StreamWatchdog, endpoint: str, timeout_s: float) -> None:
+        pinged.append(endpoint)
+        if node == "silent" and endpoint == pinged[0]:
+            raise UnavailableError(f"{endpoint} is silent")
+
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.table("t")
+        db._backend._tracker.presence.cut.clear()
+        monkeypatch.setattr(EndpointTracker, "node_is_fresh", lambda *_: True)
+        monkeypatch.setattr(GroupServices, "get_flight_info", count)
+        monkeypatch.setattr(StreamWatchdog, "ping", ping)
+        try:
+            assert [table.count_rows() for _ in range(2)] == [3, 3]
+        finally:
+            over.set()
+    assert pinged
+    assert len(pinged) == len({*pinged}), "each node once"
+    assert node == "slow" or asked.count(asked[0]) == 1
 
 
 def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
+import marble
 from marble.client.client import ClientOptions, RemoteBackend, connect
 from marble.commands.backup import backup, restore, verify_directory
 from marble.commands.cli import main
@@ -55,6 +56,22 @@ def test_a_backup_of_a_running_cluster_becomes_another_one(make_cluster: MakeClu
             table = eventually(lambda: _found(database), "a leader of the new cluster")
             table.write(rows(500, 510))
             assert table.scan().to_table().num_rows == 510
+
+
+def test_the_next_node_gives_the_backup_when_one_goes(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(3)
+    with connect(url_of(cluster)) as database:
+        database.create_table("t", SCHEMA, ["id"]).write(rows(0, 10))
+
+    def stop_who_gives(_: str) -> None:
+        for node in [*cluster.servers]:
+            if len(cluster.servers) == 3 and any((cluster.directory / str(node)).glob(f"{CHECKPOINTS}/*")):
+                cluster.stop_node(node)
+
+    assert backup(url_of(cluster), tmp_path / "backup", stop_who_gives).findings == []
+    assert len(cluster.servers) == 2
+    with marble.open(tmp_path / "backup") as database:
+        assert database.table("t").count_rows() == 10
 
 
 def _found(database: object) -> object:

@@ -187,6 +187,19 @@ def test_so_does_an_export(
     assert bool(moments[-1]) == bool(at)
 
 
+def test_an_export_leaves_a_silent_node(
+    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    over, file = threading.Event(), tmp_path / "rows.parquet"
+    break_scans(monkeypatch, 1, lambda: over.wait(2 * WAIT_S))
+    monkeypatch.setattr(StreamWatchdog, "_cancel_if_gone", lambda _, endpoint, cancel: cancel())
+    try:
+        assert main(["export", url_of(cluster), "t", str(file)]) == 0
+    finally:
+        over.set()
+    assert pq.read_table(file).num_rows == ROWS
+
+
 def test_who_has_seen_rows_is_told(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     break_scans(monkeypatch, 1)
     with pytest.raises(UnavailableError, match=r"broke off .* begin it again"):
@@ -201,7 +214,7 @@ def test_beginning_anew_has_an_end(db: marble.Database, monkeypatch: pytest.Monk
     assert len(broken) == READS_MAX
 
 
-@pytest.mark.parametrize("read", ["scan", "query"])
+@pytest.mark.parametrize("read", ["scan", "dataset", "query"])
 @pytest.mark.parametrize("node", ["silent", "slow"])
 def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(
     cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, read: str, node: str
