@@ -265,9 +265,7 @@ def _export(options: argparse.Namespace) -> int:
     with open_place(options.url) as db:
         scan = db.table(options.table).scan(at=options.at)
         # Only the batches know their columns: the table may have been altered just now.
-        rows = scan._read(
-            scan._request, lambda read: write_file(options.output, read.schema, iter(read), plain=options.plain)
-        )
+        rows = scan._read(lambda read: write_file(options.output, read.schema, iter(read), plain=options.plain))
     print(f"{options.output}: {rows:,} rows")
     return 0
 

@@ -23,7 +23,6 @@ import pyarrow.types as pt
 from marble._core.expression import columns_in
 from marble._core.text_dictionary import encode_texts
 from marble.database.sql_columns import OTHER_COLUMNS, alike
-from marble.database.table import Scan
 from marble.database.values import cast_rows, is_binary, is_number, is_text
 from marble.errors import UsageError
 from marble.model.batches import Batches, Unbroken, first_rows
@@ -41,6 +40,12 @@ class Readable(Protocol):
     """What a scan gives, once it is asked."""
 
     def __iter__(self) -> Iterator[pa.RecordBatch]: ...
+
+
+def _whole(scan: Readable, use: Callable[[Readable], T]) -> T:
+    """What `use` makes of all rows. Those of a table begin anew if their node goes."""
+    read: Callable[[Callable[[Readable], T]], T] | None = getattr(scan, "_read", None)
+    return use(scan) if read is None else read(use)
 
 
 ScanRows = Callable[[Sequence[str] | None, pc.Expression | None], Readable]
@@ -242,6 +247,9 @@ class _Encoded:
         self._scan = scan
         self._columns = columns
 
+    def _read(self, use: Callable[[Readable], T]) -> T:
+        return _whole(self._scan, lambda rows: use(_Encoded(rows, self._columns)))
+
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         source = iter(self._scan)
         first = next(source, None)
@@ -263,13 +271,6 @@ class _Encoded:
             encode,
             lambda nbytes: read_ahead(lambda: next(batches, None), encode, ahead_max=ahead_within(nbytes)),
         )
-
-
-def _whole(scan: Readable, use: Callable[[Readable], T]) -> T:
-    """What `use` makes of all rows, which begin anew if their node goes."""
-    if isinstance(scan, _Encoded):
-        return _whole(scan._scan, lambda rows: use(_Encoded(rows, scan._columns)))
-    return scan._read(scan._request, use) if isinstance(scan, Scan) else use(scan)
 
 
 def _width(field: pa.Field) -> int:

@@ -953,15 +953,16 @@ class Scan:
     def _batches(self, request: ScanRequest) -> Batches:
         return self._backend.scan(self._table, request)
 
-    def _read(self, request: ScanRequest, use: Callable[[Batches], T]) -> T:
+    def _read(self, use: Callable[[Batches], T], request: ScanRequest | None = None) -> T:
         """What `use` makes of all rows."""
+        request = request or self._request
         if getattr(self._backend, "timeout_s", None) is None:  # No other node takes part, and a small scan is quick.
             return use(self._begin(request))
         return read_whole(lambda repeatable: use(self._begin(replace(request, repeatable=repeatable))))
 
     def to_table(self) -> pa.Table:
         """Read everything."""
-        return self._read(self._request, Batches.read_all)
+        return self._read(Batches.read_all)
 
     def to_pandas(self, /, **options: Any) -> pandas.DataFrame:
         """Read everything into a pandas DataFrame; `options` are those of `pyarrow.Table.to_pandas`."""
@@ -969,7 +970,7 @@ class Scan:
 
     def count_rows(self) -> int:
         """How many rows it gives."""
-        return self._read(replace(self._request, ordered=False), lambda rows: sum(batch.num_rows for batch in rows))
+        return self._read(lambda rows: sum(batch.num_rows for batch in rows), replace(self._request, ordered=False))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         def begin_with_the_first() -> Iterator[pa.RecordBatch]:
