@@ -599,6 +599,8 @@ class Engine:
         if isinstance(job, ApplyJob) and job.applied is not None:
             self._entries_applied.add(len(job.applied.results))
             self._bytes_applied.add(job.applied_bytes)
+            # After a crash the former members would count again, of whom too few may be left to elect anybody.
+            self._tell_log |= bool(job.memberships)
         self._groups.finish_apply(job)
 
     def _compacted(self, job: CompactJob) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
 from marble.client.admin import ClusterAdmin
@@ -16,7 +16,9 @@ from marble.commands.backup import restore
 from marble.commands.cli import main
 from marble.commands.survivors import back_up_survivors
 from marble.config import RaftClusterConfig
-from marble.errors import UnavailableError, UsageError
+from marble.errors import CorruptionError, UnavailableError, UsageError
+from marble.logstore.log import Log
+from marble.runtime.env import SystemFiles
 from marble.server.server import create_raft_server
 from marble.types import Change, ChangeKind
 
@@ -185,6 +187,23 @@ def test_what_a_lost_majority_leaves_becomes_a_new_cluster(
             # It goes on, the empty partitions too.
             spread.write(rows(0, ROWS, "again"))
             assert set(spread.scan().to_table()["name"].to_pylist()) == {f"again{number}" for number in range(ROWS)}
+
+
+def test_a_removal_gets_to_the_disk_without_further_writes(make_cluster: MakeCluster) -> None:
+    """Else the last node would wait, after a crash, for the vote of one that is gone."""
+    cluster = make_cluster(2, **PATIENT)
+    leader = cluster.leader()
+    with ClusterAdmin(url_of(cluster, leader)) as admin:
+        admin.change_membership([Change(ChangeKind.REMOVE, cluster.follower())])
+
+    def is_stored() -> bool:
+        files = SystemFiles(cluster.directory / str(leader))
+        # It is being written.
+        with contextlib.suppress(CorruptionError), contextlib.closing(Log.open(files, writable=False)) as log:
+            return log.groups[0].hard_state.commit >= log.groups[0].changes[-1]
+        return False
+
+    eventually(is_stored, "the commit index on the disk")
 
 
 def _leaderless(cluster: Cluster) -> bool:
