@@ -7,7 +7,7 @@ An incarnation is a mark, bits that say more, and random ones. That of a node th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,14 +36,15 @@ def marked(random: int, voters: Collection[int], state: int | None = None) -> in
 
 @dataclass(frozen=True, slots=True)
 class Founding:
-    """Of one directory: its incarnation, its first voters, and those that were restored with it, itself included."""
+    """Of one directory: its node, its incarnation, its first voters, and those that were restored with it, itself included."""
 
+    node: int
     incarnation: int
     voters: Collection[int]
     restored: Collection[int]
 
-    def objection(self, node: int, incarnation: int, met: Collection[int]) -> str | None:
-        """Why `node`, which is none of those that were `met`, may have a log that began apart from this one.
+    def objection(self, node: int, incarnation: int, met: Mapping[int, int], members: Collection[int]) -> str | None:
+        """Why `node` may have a log that began apart from this one. `met`: the incarnations of the other nodes so far.
 
         A node that began otherwise does no harm while it needs a vote of this cluster: it stays empty until it is sent the entries.
         """
@@ -56,20 +57,40 @@ class Founding:
                     f"node {node} was restored from another backup than the node that refuses it: restore all from the same "
                     "one (`marble restore --backup NAME`), into new directories"
                 )
-            strangers = len({*self.restored} - {*met}) - 1
+            strangers = len({*self.restored} - {*met, self.node})
             if 2 * strangers > len(self.restored):
                 return (
                     f"node {node} {ANOTHER_CLUSTER}, which was restored: restore it from the same backup, by the same marble "
                     f"(`marble restore --as {node}`), and see that data_dir names that directory"
                 )
-        elif self.voters and node not in self.voters and mark >> VOTER_BITS == FOUNDER:
-            theirs = mark % (1 << VOTER_BITS)
-            if 2 * (theirs & ~_bits([*self.voters, *met])).bit_count() > theirs.bit_count():
-                return (
-                    f"node {node} {ANOTHER_CLUSTER}, under the same name: start the nodes that are new with empty directories and "
-                    "join = true, and add them by `marble members`"
-                )
+        elif self._is_foreign(node, mark, met, members):
+            return (
+                f"node {node} {ANOTHER_CLUSTER}, under the same name: stop all nodes that are new, start them with empty directories and "
+                "join = true, and add them by `marble members`"
+            )
         return None
+
+    def _is_foreign(self, node: int, mark: int, met: Mapping[int, int], members: Collection[int]) -> bool:
+        if node in self.voters or not _is_mark(mark):
+            return False
+        first = _bits(self.voters)
+        if not first:  # Who has joined knows the beginning by those whom he has met.
+            marks = {*filter(_is_mark, (each >> RANDOM_BITS for each in met.values()))}
+            for each in marks:
+                first |= _voters_of(each)
+            if not marks or mark in marks or first & _bits([node]):
+                return False
+        theirs = _voters_of(mark)
+        strangers = theirs & ~(first | _bits(each for each in members if each in met or each == self.node))
+        return mark >> STATE_BITS == RESTORED or 2 * strangers.bit_count() > theirs.bit_count()
+
+
+def _is_mark(mark: int) -> bool:
+    return mark >> VOTER_BITS == FOUNDER or mark >> STATE_BITS == RESTORED
+
+
+def _voters_of(mark: int) -> int:
+    return mark % (1 << VOTER_BITS) if mark >> VOTER_BITS == FOUNDER else 0
 
 
 def _bits(nodes: Iterable[int]) -> int:

@@ -34,7 +34,7 @@ from marble.node.handover import Handover
 from marble.node.held_views import HeldViews
 from marble.node.hosted_groups import HostedGroups
 from marble.node.inbox import Inbox
-from marble.node.opening import check_log, warn_of_configuration
+from marble.node.opening import check_log, check_no_backup, warn_of_configuration
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.peer_places import PeerPlaces
@@ -170,11 +170,14 @@ class Node:
         self._first_election = FirstElection()
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
+            check_no_backup(files, options)
             stack.enter_context(files.lock(LOCK_FILE))
             voters = () if options.join else tuple(sorted(options.endpoints))
-            identity = bind(files, options.cluster_id, options.node_id, voters, self._random)
-            genesis = Members(identity.voters)
-            self.incarnations = PeerIncarnations(files, identity.incarnation, self.metrics, identity.voters)
+            voters, incarnation = bind(files, options.cluster_id, options.node_id, voters, self._random)
+            genesis = Members(voters)
+            self.incarnations = PeerIncarnations(
+                files, incarnation, self.metrics, options.node_id, voters, lambda: self.members().all
+            )
             """For the transport: which directories this node and the others have."""
             self._log = Log.open(files, log_options)
             stack.callback(self._log.close)

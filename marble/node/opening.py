@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from marble._core.term_index import TermIndex
-from marble.errors import CorruptionError
+from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
 from marble.logstore.scan import RecoveryReport
@@ -18,6 +18,7 @@ from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.feature_gate import same_marble
 from marble.replica.lending import Lending
+from marble.replica.looking import is_backup
 from marble.replica.recovery import recover
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.runtime.env import Files, Random
@@ -137,6 +138,15 @@ def open_driver(
         lending=None if lend is None else lend(raft),
         level_of=level_of,
     )
+
+
+def check_no_backup(files: Files, options: NodeOptions) -> None:
+    """Raise UsageError if a node with peers is to start on a backup."""
+    if len(options.endpoints) > 1 and is_backup(files):
+        raise UsageError(
+            f"{files.describe('')} is a backup, and lacks what node {options.node_id} has acknowledged since: make a new cluster of it "
+            "(`marble restore`), or, if the others run, replace the node by a new one with join = true"
+        )
 
 
 def warn_of_configuration(options: NodeOptions, group: int, members: Members, endpoints: Mapping[int, str]) -> None:

@@ -21,7 +21,7 @@ import contextlib
 import json
 import logging
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from marble._core.checksum import xxh3_64
@@ -167,8 +167,10 @@ class PeerIncarnations:
         Its own.
     metrics
         Where refusals are counted: ``transport_incarnations_refused``.
-    voters
-        The first ones.
+    node_id, voters
+        Whose it is, and its first voters.
+    members
+        Gives those of now.
 
     Raises
     ------
@@ -176,7 +178,15 @@ class PeerIncarnations:
         What was kept cannot be read.
     """
 
-    def __init__(self, files: Files, incarnation: int, metrics: Metrics, voters: Sequence[int] = ()) -> None:
+    def __init__(
+        self,
+        files: Files,
+        incarnation: int,
+        metrics: Metrics,
+        node_id: int = 0,
+        voters: Sequence[int] = (),
+        members: Callable[[], Sequence[int]] = tuple,
+    ) -> None:
         self.incarnation = incarnation
         self._files = files
         self._lock = threading.Lock()
@@ -185,7 +195,8 @@ class PeerIncarnations:
         self._refused = metrics.counter("transport_incarnations_refused")
         kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [], {})
         self._met, self._restored, self._levels = kept
-        self._founding = Founding(incarnation, voters, self._restored)
+        self._founding = Founding(node_id, incarnation, voters, self._restored)
+        self._members = members
 
     @property
     def text(self) -> str:
@@ -222,7 +233,9 @@ class PeerIncarnations:
             raise ProtocolError(f"node {node} does not say which data directory it has")
         with self._lock:
             known = self._met.get(node)
-            objection = self._founding.objection(node, incarnation, self._met) if known is None else None
+            objection = (
+                self._founding.objection(node, incarnation, self._met, self._members()) if known is None else None
+            )
             if known is None and objection is None:
                 self._keep(node, incarnation, level)
                 return

@@ -200,10 +200,12 @@ def test_who_was_restored_together_must_have_been_to_the_same_state() -> None:
     same, other = (make_identity(disk(), "c", 2, (1, 2, 3), restored=each).incarnation for each in (b"one", b"two"))
     assert same != own
     PeerIncarnations(files, own, Metrics()).meet(2, same)
-    known = PeerIncarnations(files, own, Metrics())
+    known = PeerIncarnations(files, own, Metrics(), 1, (1, 2, 3))
     with pytest.raises(ProtocolError, match="node 3 was restored from another backup"):
         known.meet(3, other)
-    known.meet(4, other)  # It has joined, and begins with nothing.
+    with pytest.raises(ProtocolError, match="node 4 begins another cluster"):
+        known.meet(4, other)
+    known.meet(4, 78)  # It has joined, and begins with nothing.
     known.meet(3, 77)  # An older marble has restored it, and says nothing.
 
 

@@ -74,6 +74,17 @@ def test_the_next_node_gives_the_backup_when_one_goes(make_cluster: MakeCluster,
         assert database.table("t").count_rows() == 10
 
 
+def test_no_node_with_peers_starts_on_a_backup(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(2)
+    own, saved = cluster.directory / "2", cluster.directory / "saved"
+    cluster.stop_node(2)
+    backup(own.rename(saved), own)
+    for _ in range(2):
+        with pytest.raises(UsageError, match=r"is a backup, .*marble restore"):
+            cluster.start_node(2)
+    assert verify_directory(own).findings == []
+
+
 def _found(database: object) -> object:
     try:
         return database.table("t")  # type: ignore[attr-defined]
