@@ -21,6 +21,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 import pyarrow as pa
@@ -1094,11 +1095,12 @@ class RemoteBackend:
 
         It gets an endpoint (of `only`, if given) and how many seconds it may take. `watched`: it leaves a silent node by itself.
         """
-
-        def at(endpoint: str) -> T:
-            return attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(ATTEMPT_TIMEOUT_S)))
-
         deadline = until(self._options.timeout_s)
+
+        def at(endpoint: str, timeout_s: float) -> T:
+            with within(max(RETRY_WAIT_MIN_S, min(timeout_s, deadline - time.monotonic()))):
+                return attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(timeout_s)))
+
         backoff = Backoff(deadline, self._closed)
         while True:
             error: MarbleError = UnavailableError("no node answers")
@@ -1110,9 +1112,9 @@ class RemoteBackend:
                 self._check_open()
                 # Its share of the time that is left: one that hangs must not use up the others'.
                 share_s = max(RETRY_WAIT_MIN_S, (deadline - time.monotonic()) / (len(candidates) - number))
+                call, share_s = partial(at, endpoint), min(share_s, ATTEMPT_TIMEOUT_S)
                 try:
-                    with within(min(share_s, ATTEMPT_TIMEOUT_S)):
-                        answer = self._watchdog.ask(endpoint, at, watched) if candidates[1:] else at(endpoint)
+                    answer = self._watchdog.ask(endpoint, call, share_s, watched) if candidates[1:] else call(share_s)
                     tracker.helped(endpoint)
                     return answer
                 except (MarbleError, *STREAM_ERRORS) as failure:

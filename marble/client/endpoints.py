@@ -183,8 +183,10 @@ class EndpointTracker:
         return self._clock() - self.presence.heard.get(endpoint, -FRESH_S) < FRESH_S
 
     def cut_short(self, endpoint: str) -> None:
-        """A call was ended to ask whether it is there."""
-        self.presence.cut[endpoint] = self._clock()
+        """A call was ended to ask whether it is there. Only what it has answered in the meantime says so."""
+        now = self.presence.cut[endpoint] = self._clock()
+        if now - self.presence.heard.get(endpoint, now) > FRESH_S / 2:
+            self.presence.heard.pop(endpoint, None)
 
     def may_cut(self, endpoint: str) -> bool:
         """Whether that was long enough ago."""

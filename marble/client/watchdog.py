@@ -27,7 +27,7 @@ import pyarrow.flight as fl
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError
-from marble.runtime.deadlines import left_s, until, within
+from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
 from marble.transport.http2._client import Beginning
@@ -44,9 +44,6 @@ REFRESH_S: Final = 10.0
 
 WAIT_MAX_S: Final = 1.0
 """How late the deadline of a stream may be noticed."""
-
-CUT_FROM_S: Final = 2 * (PROBE_AFTER_S + PROBE_TIMEOUT_S)
-"""A call with less time is not cut short: too little would be left for its repeat."""
 
 SHARE_MAX: Final = 0.05
 """Of a processor's time, for looks: each partition has a watchdog, and of a thousand some are due at any moment."""
@@ -159,25 +156,24 @@ class StreamWatchdog:
             with self._lock:
                 del self._waits[reader]
 
-    def ask(self, endpoint: str, call: Callable[[str], T], watched: bool) -> T:
-        """What `call` gives, which may be repeated, unless the node does not say that it is there.
+    def ask(self, endpoint: str, call: Callable[[float], T], share_s: float, watched: bool) -> T:
+        """What `call` gives within the seconds that it is told, unless the node does not say that it is there. It may be repeated.
 
-        Only streams can be cancelled, and are `watched`. Other calls first get a short deadline.
+        Only streams can be cancelled, and are `watched`. Other calls first get a short deadline, beside their `share_s`.
         """
-        tracker = self._tracker
-        if tracker.node_is_fresh(endpoint):
-            if watched or not tracker.may_cut(endpoint) or left_s(math.inf) < CUT_FROM_S:
-                return call(endpoint)
-            late = time.monotonic() + PROBE_AFTER_S - RETRY_WAIT_MIN_S
+        tracker, begun = self._tracker, time.monotonic()
+        gains = share_s > PROBE_AFTER_S + PROBE_TIMEOUT_S
+        if gains and not watched and tracker.node_is_fresh(endpoint) and tracker.may_cut(endpoint):
             try:
-                with within(PROBE_AFTER_S):
-                    return call(endpoint)
+                return call(PROBE_AFTER_S)
             except (UnavailableError, *STREAM_ERRORS):
-                if time.monotonic() < late:
+                if time.monotonic() - begun < PROBE_AFTER_S - RETRY_WAIT_MIN_S:
                     raise
             tracker.cut_short(endpoint)
-        self.ping(endpoint, tracker.patience_s(endpoint))
-        return call(endpoint)
+            begun = time.monotonic()
+        if not tracker.node_is_fresh(endpoint):
+            self.ping(endpoint, min(share_s, tracker.patience_s(endpoint)))
+        return call(share_s - (time.monotonic() - begun))
 
     def ping(self, endpoint: str, timeout_s: float) -> None:
         """Raise UnavailableError unless the node says that it is there."""

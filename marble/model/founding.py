@@ -78,7 +78,9 @@ class Founding:
             marks = {*filter(_is_mark, (each >> RANDOM_BITS for each in met.values()))}
             for each in marks:
                 first |= _voters_of(each)
-            if not marks or mark in marks or first & _bits([node]):
+            # The mark of a restore does not name the first voters, of whom some may have begun empty.
+            may_be_first = first & _bits([node]) if first else not members or node in members
+            if not marks or mark in marks or may_be_first:
                 return False
         theirs = _voters_of(mark)
         strangers = theirs & ~(first | _bits(each for each in members if each in met or each == self.node))

@@ -99,7 +99,8 @@ class SyncJob:
         if self._all:
             self._log.sync_commits()
         if self._purge:
-            self._log.purge(partly=True)
+            # Else the next sync could wait for space that only the purge behind it would free.
+            self._log.purge(partly=self._log.has_space(FREE_BYTES_MIN))
 
 
 class Engine:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
 from typing import Final
 
@@ -17,11 +18,14 @@ class FirstElection:
     """Of a node that has applied nothing yet. Thread-safe."""
 
     def __init__(self) -> None:
-        self._objecting: set[int] = set()
-        """Until they send a message: one that restarts has not changed its mind."""
+        self._lock = threading.Lock()
+        self.objections: Mapping[str, str] = {}
+        """By the peers' ids, until these send a message: one that restarts has not changed its mind."""
 
     def admit(self, envelopes: list[Envelope], refusals: Mapping[str, str]) -> list[Envelope]:
         """Those that the node is to hear. `refusals`: why peers do not talk to it now, by their ids."""
-        self._objecting |= {int(peer) for peer, reason in refusals.items() if ANOTHER_CLUSTER in reason}
-        self._objecting -= {each.message.sender for each in envelopes}
-        return [each for each in envelopes if not self._objecting or each.message.kind not in _OF_ELECTIONS]
+        heard = {str(each.message.sender) for each in envelopes}
+        new = {peer: reason for peer, reason in refusals.items() if ANOTHER_CLUSTER in reason}
+        with self._lock:
+            self.objections = {peer: reason for peer, reason in {**self.objections, **new}.items() if peer not in heard}
+        return [each for each in envelopes if not self.objections or each.message.kind not in _OF_ELECTIONS]

@@ -802,7 +802,7 @@ class Node:
         if driver.group >= FIRST_GROUP:
             return status  # Clients ask for those of hundreds of partitions at once.
         status["metrics"] = self.metrics.snapshot()
-        status["refusals"] = self._refusals()
+        status["refusals"] = {**({} if applied else self._first_election.objections), **self._refusals()}
         status["last_backup_us"] = self.checkpoints.last_backup_us
         if driver.group == GROUP:
             status |= files_of(self._groups)

@@ -348,6 +348,8 @@ class Actions:
         # What is gone or forbidden is told by a read of it, which a query may never come to.
         readable = [id_ for id_ in ids if catalog.has(id_) and may(context, Access.READ, catalog.get(id_).name)]
         views = [*self._backend.views(readable).values()]
+        if context.is_cancelled():
+            raise UnavailableError("the caller has stopped waiting, and could not release the tables")
         token = self._node.held_views.hold(self._group, views, time.monotonic())
         index = views[0].index if views else self._machine.applied_index
         return json_values.encode_json({"index": index, "token": token})

@@ -17,7 +17,6 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, 
 
 import marble
 from marble.client.client import RemoteBackend
-from marble.client.endpoints import EndpointTracker
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
 from marble.config import TransportConfig
@@ -25,6 +24,7 @@ from marble.errors import UnavailableError, UsageError
 from marble.runtime.deadlines import until
 from marble.server.group_services import GroupServices
 from marble.server.service import TablesService
+from marble.transport.stream.limits import PROBE_AFTER_S
 from marble.transport.stream.writes import WriteStream
 
 STREAMS: dict[str, Callable[[marble.Table], int]] = {
@@ -93,31 +93,27 @@ def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
 
 @pytest.mark.parametrize("node", ["silent", "slow"])
 def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytest.MonkeyPatch, node: str) -> None:
-    over, answer, asked, pinged = threading.Event(), GroupServices.get_flight_info, [], []
+    asked: list[tuple[str, float]] = []
 
-    def count(services: GroupServices, *args: Any) -> Any:
-        asked.append(services)
-        over.wait(1.5 if node == "slow" else 2 * WAIT_S if services is asked[0] else 0)
-        return answer(services, *args)
+    def answer(endpoint: str, left_s: float) -> str:
+        asked.append((endpoint, left_s))
+        if left_s <= PROBE_AFTER_S and endpoint == asked[0][0]:
+            threading.Event().wait(left_s)
+            raise UnavailableError("no answer in time")
+        return endpoint
 
     def ping(watchdog: StreamWatchdog, endpoint: str, timeout_s: float) -> None:
-        pinged.append(endpoint)
-        if node == "silent" and endpoint == pinged[0]:
+        if node == "silent" and endpoint == first:
             raise UnavailableError(f"{endpoint} is silent")
 
+    monkeypatch.setattr(StreamWatchdog, "ping", ping)
     with marble.connect(url, timeout_s=WAIT_S) as db:
-        table = db.table("t")
-        db._backend._tracker.presence.cut.clear()
-        monkeypatch.setattr(EndpointTracker, "node_is_fresh", lambda *_: True)
-        monkeypatch.setattr(GroupServices, "get_flight_info", count)
-        monkeypatch.setattr(StreamWatchdog, "ping", ping)
-        try:
-            assert [table.count_rows() for _ in range(2)] == [3, 3]
-        finally:
-            over.set()
-    assert pinged
-    assert len(pinged) == len({*pinged}), "each node once"
-    assert node == "slow" or asked.count(asked[0]) == 1
+        first, second, _ = db._backend._tracker.candidates()
+        db._backend._tracker.answered(first)
+        for _ in range(2):
+            assert db._backend._call(answer) == (first if node == "slow" else second)
+    short = [left_s <= PROBE_AFTER_S for endpoint, left_s in asked if endpoint == first]
+    assert short == ([True, False, False] if node == "slow" else [True])
 
 
 def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -65,7 +65,9 @@ def test_who_has_joined_goes_by_those_whom_he_has_met(state: int | None) -> None
     assert joined.objection(2, first, {5: RANDOM}, [4, 5]) is None
     assert joined.objection(5, marked(RANDOM, [4, 5]), {1: first}, [4]) is None
     assert joined.objection(5, marked(RANDOM, [4, 5, 6]), {1: first}, [4])
-    assert joined.objection(5, marked(RANDOM, [5]), {1: first}, [1, 4, 5])
+    assert joined.objection(5, marked(RANDOM, [5]), {1: first}, [1, 4])
+    for members in ([], [1, 2, 3, 4]):
+        assert joined.objection(3, marked(RANDOM, [1, 2, 3]), {1: first}, members) is None, "it may have begun empty"
 
 
 def test_the_marks_are_those_of_the_protocol() -> None:

@@ -107,6 +107,27 @@ def test_a_join_reads_one_state_while_others_write(
     assert (len(found), min(found), holds(cluster)) == (ROWS, 0, 0)
 
 
+def test_nothing_is_held_for_who_has_stopped_waiting(
+    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    do, done = Actions.do, threading.Event()
+
+    def late(self: Actions, context: Any, action: fl.Action) -> Any:
+        if action.type != "hold_tables":
+            return do(self, context, action)
+        eventually(context.is_cancelled, "the end of the caller's time")
+        try:
+            return do(self, context, action)
+        finally:
+            done.set()
+
+    monkeypatch.setattr(Actions, "do", late)
+    with pytest.raises(UnavailableError):
+        db._backend.ask_one(cluster.config.endpoints[1], "hold_tables", b'{"ids":[]}', 3)
+    assert done.wait(WAIT_S)
+    assert holds(cluster) == 0
+
+
 def test_a_query_that_fails_leaves_nothing_held(cluster: Cluster, db: marble.Database) -> None:
     with pytest.raises(UsageError, match="nowhere"):
         db.sql("select nowhere from t a, t b")

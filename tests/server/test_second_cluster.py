@@ -38,10 +38,11 @@ def test_new_nodes_elect_nobody_and_can_be_added_as_they_are_told(grown: Cluster
         grown.start_node(node)
         await_refusal(grown, node)
     heard = grown.servers[2].backend.node._first_election
-    eventually(lambda: heard._objecting, "node 3 to ask for a vote")
+    eventually(lambda: heard.objections, "node 3 to ask for a vote")
     grown.stop_node(1)
     with pytest.raises(UnavailableError):
         grown.servers[2].backend.node.wait_for_leader(3)
+    await_refusal(grown, 2)
     grown.start_node(1)
     for node in (2, 3):
         grown.stop_node(node)
