@@ -90,6 +90,8 @@ class ClusterAdmin:
     ) -> int:
         """Change who takes part; returns the index at which that is committed.
 
+        If several voters change, those that go are needed for as long as `members` are ``joint``.
+
         Parameters
         ----------
         changes
@@ -120,6 +122,7 @@ class ClusterAdmin:
         # A leader of an older version does not know the word.
         asked = {"changes": body, "transition": transition.value} | ({"force": True} if force else {})
         answer = self._backend.order("change_membership", encode_json(asked))
+        self._backend.hear_of(each["endpoint"] for each in body if "endpoint" in each)  # All others may have gone.
         self.given_up = [str(name) for name in answer.get("lost", ())]
         return _whole(answer, "index")
 

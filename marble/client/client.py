@@ -677,6 +677,10 @@ class RemoteBackend:
         """The answer of the node at `endpoint`, however long it takes within `timeout_s`, or this client's deadline."""
         return as_object(self._action(endpoint, name, body, timeout_s or self._options.timeout_s))
 
+    def hear_of(self, endpoints: Iterable[str]) -> None:
+        """There are nodes here, too."""
+        self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *endpoints)))
+
     def reconnect(self, endpoint: str) -> None:
         """Let the next call there have a new connection: gRPC repeats the failure of the last one for a while."""
         self._clients.renew(endpoint)

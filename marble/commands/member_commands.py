@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import argparse
 import threading
-from typing import Any, Final
+import time
+from typing import TYPE_CHECKING, Any, Final
 
 from marble.commands.columns import in_columns
 from marble.commands.silence import telling_of_silence
 from marble.errors import UnavailableError, UsageError
+
+if TYPE_CHECKING:
+    from marble.client.admin import ClusterAdmin
 
 LOOK_S: Final = 1.0
 """Between two looks at where the partitions are."""
@@ -109,6 +113,7 @@ def _members(options: argparse.Namespace) -> int:
             admin.change_membership(changes, places, Transition(options.transition), force=options.force)
             for name in admin.given_up:
                 print(f"given up: {name} has no leader any more")
+            _wait_for_one_majority(admin)
         if emptied and Transition(options.transition) is Transition.EXPLICIT:
             print("no partition moves until `marble members URL --leave` has ended the transition", flush=True)
         for node in emptied:
@@ -149,6 +154,16 @@ def _snapshot(options: argparse.Namespace) -> int:
     if failures:
         raise UnavailableError("; ".join(failures))
     return 0
+
+
+def _wait_for_one_majority(admin: ClusterAdmin) -> None:
+    """Until a transition that ends by itself has: the nodes that go are needed for as long as the new ones catch up."""
+    pause, begun, told = threading.Event(), time.monotonic(), False
+    while (members := admin.members().members).joint and members.auto_leave:
+        if not told and time.monotonic() - begun >= LOOK_S:
+            print("the old members are needed until the new ones have caught up: stop no node yet", flush=True)
+            told = True
+        pause.wait(LOOK_S if told else LOOK_S / 20)
 
 
 def _wait_until_empty(url: str, node: int) -> None:

@@ -47,8 +47,8 @@ def renew(
 ) -> int:
     """Write a snapshot of what `entries` made of `state`, which is of the entry that it names; returns the index that it gets.
 
-    The files that `state` refers to are there. `begins_closed` is that of `TableMachine`. `highest`: the last index of any group. It tells
-    of earlier restores, as that of a group does not which was lost and begins anew.
+    The files that `state` refers to are there. `begins_closed` is that of `TableMachine`. `highest`: the last index of any group. A group
+    that was lost begins anew, so its own index does not show the earlier restores.
     """
     machine = TableMachine(files=TableFiles(files, group))
     machine.begins_closed = begins_closed

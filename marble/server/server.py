@@ -419,6 +419,8 @@ class RaftServer:
     ) -> int:
         """Change who takes part, all changes in one step; return the index at which that is committed.
 
+        If several voters change, those that go are needed for as long as `get_members` are ``joint``.
+
         Parameters
         ----------
         changes

@@ -64,7 +64,7 @@ class WorkerTables(NodeClient):
     def _nodes_heard_of(self) -> list[str]:
         """Where nodes are, also by what the own one knows: the configuration may name no other, and it may be removed."""
         if (own := self._near.backend) is not None:
-            self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *own.node.endpoints.values())))
+            self.hear_of(own.node.endpoints.values())
         return self._tracker.candidates()
 
     def _replicas(self, consistency: str) -> None:

@@ -19,10 +19,12 @@ import pyarrow as pa
 import pytest
 
 import marble
+from marble.client.admin import ClusterAdmin, Membership
 from marble.commands.cli import _Signals, main
 from marble.commands.demo.processes import NodeProcess, Nodes, find_free_ports, serve_command
 from marble.config import parse_config
 from marble.server.server import server_from_config
+from marble.types import Members
 
 SCHEMA = pa.schema([("id", pa.int64()), ("v", pa.string())])
 
@@ -339,6 +341,22 @@ def test_an_explicit_transition_is_shown_and_left(capsys: pytest.CaptureFixture[
     status, out, err = run(capsys, "members", url, "--leave")
     assert (status, err) == (0, "")
     assert [line.split()[:2] for line in out.splitlines()[1:]] == [["1", "voter"], ["2", "voter"]]
+
+
+def test_a_transition_that_ends_by_itself_is_waited_for(
+    capsys: pytest.CaptureFixture[str], started: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members, joint = ClusterAdmin.members, [Membership(Members((1, 2), (1,), auto_leave=True), {})] * 3
+    monkeypatch.setattr(ClusterAdmin, "members", lambda admin, **how: joint.pop() if joint else members(admin, **how))
+    monkeypatch.setattr("marble.commands.member_commands.LOOK_S", 0)
+    status, out, _ = run(capsys, "members", f"grpc://{started[0]}", "--add", f"2={started[1]}", "--transition", "joint")
+    assert (status, out.count("stop no node yet")) == (0, 1)
+    assert [line.split()[:2] for line in out.splitlines()[2:]] == [["1", "voter"], ["2", "voter"]]
+
+
+def test_all_members_are_replaced_in_one_step(capsys: pytest.CaptureFixture[str], started: tuple[str, str]) -> None:
+    status, out, _ = run(capsys, "members", f"grpc://{started[0]}", "--add", f"2={started[1]}", "--remove", "1")
+    assert (status, out.split()[-4:]) == (0, ["endpoint", "2", "voter", started[1]])
 
 
 def test_leadership_is_handed_over_and_snapshots_are_taken(

@@ -49,7 +49,7 @@ class OtherWayError(Exception):
 def by_call(read: Callable[[], T]) -> T:
     """What `read` gives, as soon as it needs no call of Flight."""
 
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **__: object) -> None:
         raise OtherWayError
 
     def attempt() -> list[T]:
