@@ -44,6 +44,7 @@ from marble.client.leader_client import (
     Tried,
     act,
     as_object,
+    first_attempt_s,
     no_leader,
     open_session,
 )
@@ -62,7 +63,6 @@ from marble.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     ProtocolError,
-    SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
     UsageError,
@@ -273,7 +273,7 @@ class RemoteBackend:
             table,
             lambda: self._stream(table, UPSERT, table.schema),
             lambda: self._stream(table, DELETE, table.key_schema),
-            lambda: all(stream.is_settled for stream in self._puts_into((table,), (UPSERT,))),
+            lambda: not self._unsettled((table,), (UPSERT,)),
             self._check_open,
         )
 
@@ -286,16 +286,18 @@ class RemoteBackend:
 
     def _settle(self, *tables: TableInfo, verbs: Sequence[str] = (UPSERT, DELETE)) -> None:
         """What goes another way into these tables comes after what has no answer yet."""
-        for stream in self._puts_into(tables, verbs):
-            stream.settle(self._options.timeout_s)
+        if streams := self._unsettled(tables, verbs):
+            with within(self._options.timeout_s):
+                for stream in streams:
+                    stream.settle(self._options.timeout_s)
 
-    def _puts_into(self, tables: Iterable[TableInfo], verbs: Sequence[str] = (UPSERT, DELETE)) -> list[WriteStream]:
+    def _unsettled(self, tables: Iterable[TableInfo], verbs: Sequence[str] = (UPSERT, DELETE)) -> list[WriteStream]:
         return [
             stream
             for table in tables
             for id_ in self._written.of(table)
             for verb in verbs
-            if (stream := self._puts.get((id_, verb))) is not None
+            if (stream := self._puts.get((id_, verb))) is not None and not stream.is_settled
         ]
 
     def settle_beside(self, table: TableInfo) -> None:
@@ -512,15 +514,14 @@ class RemoteBackend:
             self._dropped = table.name
         return int(as_object(self._leader_client.change("drop_table", encode_json({"name": table.name})))["index"])
 
-    @in_time
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self._check_open(begins=True)
-        if self._puts:
-            self._settle(*_tables_of(changes, conditions))
+        deadline = until(self._options.timeout_s)
+        self._settle(*_tables_of(changes, conditions))
         kind, body = payload.encode_together(changes, conditions)
         answer = LazyFuture()  # Nobody has it before it has ended.
         try:
-            answer.set_result(self._order(kind, body)[0])
+            answer.set_result(self._order(kind, body, deadline)[0])
         except MarbleError as error:
             answer.set_exception(error)
         return answer
@@ -530,7 +531,7 @@ class RemoteBackend:
         self._check_open(begins=True)
         leader = self._tracker.leader
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
-        if calls is None or not all(stream.is_settled for stream in self._puts_into(_tables_of(changes, conditions))):
+        if calls is None or self._unsettled(_tables_of(changes, conditions)):
             return None
         batches = [part.batch for parts in (changes, conditions) for part in parts if part.batch is not None]
         if sum(map(size_of, batches)) >= LONG_BYTES:
@@ -546,28 +547,42 @@ class RemoteBackend:
             error = answer.exception() if answer.done() else OutcomeUnknownError("no answer in time")
             if not isinstance(error, RETRIED):
                 return answer.result()
-            # A session that has ended leaves earlier attempts open, and there were none.
-            unresolved = isinstance(error, OutcomeUnknownError) and not isinstance(error, SessionExpiredError)
-            with within(deadline - time.monotonic()):
-                return self._order(kind, body, tried=Tried(stamp, unresolved))[0]
+            return self._insist(kind, body, deadline, tried=Tried.ending_in(error, stamp))[0]
 
         return Begun(answer, finish, min(FIRST_ATTEMPT_S, self._options.timeout_s))
 
-    @in_time
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()
     ) -> tuple[int, int]:
         self._check_open()
-        return self._order(*payload.encode_together(changes, conditions, step))
+        return self._order(*payload.encode_together(changes, conditions, step), until(self._options.timeout_s))
 
-    def _order(
-        self, kind: EntryKind, body: pa.Buffer, timeout_s: float | None = None, tried: Tried | None = None
-    ) -> tuple[int, int]:
+    def _order(self, kind: EntryKind, body: pa.Buffer, deadline: float) -> tuple[int, int]:
         """The index of an entry that takes effect once, and what it gave."""
-        name = ACTIONS_OF[kind]
         # Others would wait for what is long, and if a proxy on the way refuses it, only an action of its own says so.
-        small = body.size < LONG_BYTES and not tried and not is_telling()
-        last: Stamp | None = None
+        small = body.size < LONG_BYTES and not is_telling()
+        leader, tried = self._tracker.leader, None
+        # Who leads no more refuses a small call sooner than he would answer whether he does.
+        calls = self._call_streams.at(leader, connected=True) if small and leader else None
+        if leader and calls is not None and (stamp := self._leader_client.stamp_at_once()) is not None:
+            patience_s = first_attempt_s(body.size, deadline)
+            try:
+                done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, True, patience_s)
+            except RETRIED as error:
+                self._tracker.leader, tried = None, Tried.ending_in(error, stamp)
+            else:
+                if done is not None:
+                    self._tracker.answered(leader)
+                    return done
+                small, tried = False, Tried(stamp, False)
+        return self._insist(kind, body, deadline, tried, small)
+
+    def _insist(
+        self, kind: EntryKind, body: pa.Buffer, deadline: float, tried: Tried | None, small: bool = False
+    ) -> tuple[int, int]:
+        """The same with whatever it takes: a leader, a session, further attempts. `small`: on a stream of calls, if there is one."""
+        name = ACTIONS_OF[kind]
+        last = None if tried is None else tried.stamp
 
         def send(client: fl.FlightClient, stamp: Stamp, left_s: float) -> tuple[int, int]:
             nonlocal last
@@ -582,10 +597,9 @@ class RemoteBackend:
                 answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
             return int(answer["index"]), int(answer["value"])
 
-        # Who leads no more refuses a small call sooner than he would answer whether he does.
-        leader = self._tracker.leader
-        likely = self._client(leader) if small and leader and self._call_streams.at(leader, connected=True) else None
-        done = self._leader_client.send(name, send, timeout_s, body.size, tried, likely)
+        timeout_s = deadline - time.monotonic()
+        with within(timeout_s):
+            done = self._leader_client.send(name, send, timeout_s, body.size, tried)
         leader = self._tracker.leader
         if leader is not None:
             self._tracker.answered(leader)
@@ -593,7 +607,7 @@ class RemoteBackend:
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         self._check_open()
-        return self._order(EntryKind.LEASE, payload.encode_lease(request), self._lease_s(request, timeout_s))[1]
+        return self._order(EntryKind.LEASE, payload.encode_lease(request), until(self._lease_s(request, timeout_s)))[1]
 
     def _lease_s(self, request: LeaseRequest, timeout_s: float | None) -> float:
         """How long `request` may take. Only who takes a lease can ask for more time than other calls have."""
@@ -679,7 +693,7 @@ class RemoteBackend:
 
     def hear_of(self, endpoints: Iterable[str]) -> None:
         """There are nodes here, too."""
-        self._tracker.learn_all(dict.fromkeys((*self._tracker.learnt, *endpoints)))
+        self._tracker.learn_more(endpoints)
 
     def reconnect(self, endpoint: str) -> None:
         """Let the next call there have a new connection: gRPC repeats the failure of the last one for a while."""
@@ -1084,7 +1098,7 @@ class RemoteBackend:
         """No node that is known could help: others may be known elsewhere, also by one that was removed."""
         if not self._tracker.presence.named and not self._tracker.is_silent(self._tracker.candidates()[0]):
             self._refresh()
-        self._tracker.learn_from_others()
+        self._tracker.learn_more(self._tracker.presence.named)
 
     def _client(self, endpoint: str) -> fl.FlightClient:
         self._check_open()

@@ -139,9 +139,9 @@ class EndpointTracker:
         self.presence.named = named = tuple(status["nodes"].values())
         self.learn_all(named)
 
-    def learn_from_others(self) -> None:
-        """Add those of which another partition has heard."""
-        self.learn_all(dict.fromkeys((*self.learnt, *self.presence.named)))
+    def learn_more(self, endpoints: Iterable[str]) -> None:
+        """There are nodes here, too."""
+        self.learn_all(dict.fromkeys((*self.learnt, *endpoints)))
 
     def learn_all(self, endpoints: Iterable[str]) -> None:
         """All nodes are here."""

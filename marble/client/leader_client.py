@@ -97,6 +97,12 @@ class Tried(NamedTuple):
     stamp: Stamp
     unresolved: bool
 
+    @classmethod
+    def ending_in(cls, error: MarbleError, stamp: Stamp) -> Tried:
+        """The first one under `stamp`."""
+        # A session that has ended leaves earlier attempts open, and there were none.
+        return cls(stamp, isinstance(error, OutcomeUnknownError) and not isinstance(error, SessionExpiredError))
+
 
 class LeaderClient:
     """Sends actions to the leader. Thread-safe.
@@ -160,12 +166,11 @@ class LeaderClient:
         timeout_s: float | None = None,
         nbytes: int = 0,
         tried: Tried | None = None,
-        likely: fl.FlightClient | None = None,
     ) -> T:
         """What `send` answers, which asks the leader, under a stamp and within so many seconds, for what changes something.
 
         It takes effect once, however often it has to be sent. `timeout_s`: how long this one may take, if not as long as any. `nbytes`:
-        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`. `likely`: gets the first attempt unasked.
+        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`.
 
         Raises
         ------
@@ -178,7 +183,7 @@ class LeaderClient:
         """
         deadline = until(self._timeout_s if timeout_s is None else timeout_s)
         backoff: Backoff | None = None  # Mostly there is nothing to wait for.
-        attempt_s = min(FIRST_ATTEMPT_S + nbytes / SLOW_BYTES_PER_S, ATTEMPT_TIMEOUT_S)
+        attempt_s = ATTEMPT_TIMEOUT_S if tried and tried.unresolved else first_attempt_s(nbytes, deadline)
         stamp, unresolved = tried or (None, False)
         failed, too_long = unresolved, False
         why: MarbleError
@@ -187,7 +192,7 @@ class LeaderClient:
         while True:
             client = None
             try:
-                client = self._locate(deadline, failed) if failed or likely is None else likely
+                client = self._locate(deadline, failed)
                 stamp = stamp or self._next_stamp(client, deadline, attempt_s)
                 return send(client, stamp, min(_left(deadline), attempt_s))
             except SessionExpiredError as error:
@@ -259,6 +264,11 @@ def open_session(client: fl.FlightClient, deadline: float) -> int:
         return check_number(as_object(answer).get("session"), "session")
     except UsageError as error:
         raise ProtocolError(str(error)) from None
+
+
+def first_attempt_s(nbytes: int, deadline: float) -> float:
+    """How long the first attempt at a change of `nbytes` may take."""
+    return min(FIRST_ATTEMPT_S + nbytes / SLOW_BYTES_PER_S, ATTEMPT_TIMEOUT_S, _left(deadline))
 
 
 def _left(deadline: float) -> float:

@@ -132,6 +132,8 @@ class Transaction:
             conditions = [holding(table)]
         else:
             info, plain = self._table(table)
+            if unchanged_since is not None and self._latest is not None:
+                unchanged_since = self._latest._index_in_whole(unchanged_since)
             conditions = conditions_of(
                 info,
                 key,
@@ -140,7 +142,7 @@ class Transaction:
                 equals=equals,
                 at_least=at_least,
                 at_most=at_most,
-                unchanged_since=None if self._latest is None else self._latest._index_in_whole(unchanged_since),
+                unchanged_since=unchanged_since,
             )
         self._require(conditions)
 

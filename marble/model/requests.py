@@ -80,7 +80,8 @@ class ScanRequest:
     repeatable: bool = field(default=False, compare=False)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+# Nobody changes one of these or of the next. Frozen, they would take five times as long to make.
+@dataclass(slots=True, eq=False)
 class TableChange:
     """One change of one table.
 
@@ -107,7 +108,7 @@ class TableChange:
     apart: bool = False
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class TableCondition:
     """What must hold of rows of one table for a transaction to take effect.
 
