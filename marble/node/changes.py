@@ -34,6 +34,11 @@ from marble.types import INDEX_MAX, EntryKind
 READ_BYTES_MAX: Final = 4 * 1024 * 1024
 """Of payloads that are read at a time, unless a single entry has more."""
 
+READ_ENTRIES_MAX: Final = 2048
+TRANSACTIONS_BYTES_MAX: Final = 256 * 1024
+"""Small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
+and where there are transactions."""
+
 
 class ReadableLog(Protocol):
     """What changes are read out of; see `marble.logstore.log.Log`."""
@@ -119,6 +124,7 @@ class LocalChanges:
         for info in request.tables if request.before else ():
             check_before(info)
         self._resumed = bool(request.since)
+        self._reads_little = True
         since = request.since
         node.decides_alone(group)  # raises if it has stopped
         with node.attentive(group):  # So that what is written from now on comes at once.
@@ -291,7 +297,7 @@ class LocalChanges:
             if info is not None and info.lineage is not None:
                 end = min(end, info.lineage.since)
         try:
-            entries = None if first <= self._floor else self._node.log.read(self._group, first, end, READ_BYTES_MAX)
+            entries = None if first <= self._floor else self._entries(first, end)
         except (InvariantError, UsageError):
             if not self._outcomes.ended and first > self._floor:
                 raise
@@ -311,6 +317,15 @@ class LocalChanges:
         found = changes_in(entries, self._tables, known, resumed=self._resumed, replaced=replaced)
         self._tables = {id_: each for id_, each in self._tables.items() if each.info.id not in known.dropped}
         return ChangeStep(found, first + entries.num_rows - 1, span)
+
+    def _entries(self, first: int, end: int) -> pa.RecordBatch:
+        """As many as make a step soon."""
+        bytes_max = min(READ_BYTES_MAX, TRANSACTIONS_BYTES_MAX) if self._reads_little else READ_BYTES_MAX
+        entries = self._node.log.read(self._group, first, min(end, first + READ_ENTRIES_MAX), bytes_max)
+        self._reads_little = first + entries.num_rows == end or any(
+            kind in payload.TOGETHER for kind in entries.column("kind").unique().to_pylist()
+        )
+        return entries
 
     @property
     def _floor(self) -> int:
@@ -346,7 +361,8 @@ class LocalChanges:
         if not self._snapshot:
             raise UsageError(
                 f"changes after entry {self.index} {NOT_KEPT}, only those after entry {self._floor}: begin there, or with "
-                "snapshot=True, which gives the rows that are there first; changes_bytes_max says how much is kept"
+                "snapshot=True, which gives the rows that are there first; changes_bytes_max says how much is kept, but a replica that "
+                "began with a snapshot has nothing older"
             )
         self._state, self.index = self._steps_of(self._machine.read_all(self._tables, gone_ok=True)), None
 

@@ -318,3 +318,16 @@ def test_who_comes_back_to_another_table_of_that_name_loses_the_rows_of_the_firs
         db.table("t").write(pa.table({"k": [7]}))
         follow(db, position)
         assert {key for _, key in known} == {7, *range(100, 160)}
+
+
+@pytest.mark.parametrize("together", [1, 50])
+def test_who_is_behind_many_small_changes_hears_of_them_before_all_are_decoded(together: int) -> None:
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", PLAIN, ["id"])
+        for first in range(0, 6000, together):
+            with db.transaction() as t:
+                for key in range(first, first + together):
+                    t.delete(table, key)
+        steps = [batch["id"].to_pylist() for batch in table.changes(0, timeout_s=0)]
+    assert [key for step in steps for key in step] == [*range(6000)]
+    assert max(map(len, steps)) <= 2048
