@@ -626,8 +626,8 @@ class RemoteBackend:
                 lambda: self._action(endpoint, "await_lease", body, wait_s + PROBE_TIMEOUT_S), "marble-await-lease"
             )
             return bool(as_object(answer)["free"])
-        except (UnavailableError, OutcomeUnknownError):
-            # That node has gone: the time of the lease counts here, too, and another one is asked next.
+        except RETRIED:
+            # That node has gone, or the partition from it: the time of the lease counts here, too, and another one is asked next.
             self._tracker.refused(endpoint)
             left_s = max(0.0, min(free_s, timeout_s) - (time.monotonic() - begun))
             self._closed.wait(min(left_s, RETRY_WAIT_MAX_S))
@@ -706,7 +706,11 @@ class RemoteBackend:
     def order(self, name: str, body: bytes) -> dict[str, Any]:
         """The leader's answer to an action that changes something; see `LeaderClient.once`."""
         self._check_open()
-        return as_object(self._leader_client.once(name, body))
+        try:
+            return as_object(self._leader_client.once(name, body))
+        except OutcomeUnknownError:
+            self._tracker.leader = None  # Who tries again is not to meet the same end.
+            raise
 
     # -- reads -------------------------------------------------------------------------------------------------------
 

@@ -230,3 +230,13 @@ def test_a_backup_that_is_removed_meanwhile_is_not_called_damaged(url: str, tmp_
     backup(url, tmp_path)
     with before(Repository, "_read", lambda: empty(tmp_path)):
         assert Repository(tmp_path).backups() == []
+
+
+def test_a_restore_goes_on_when_the_leader_goes(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3)
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    make(cluster.servers[1].database, "plain")
+    # However long it takes to stop, the client has just heard of it.
+    with mock.patch("marble.client.endpoints.EndpointTracker.is_fresh", return_value=True):
+        with before(_Target, "fill", lambda: cluster.stop_node(cluster.leader())):
+            assert restore_table(url, url, "old", "new") == COUNT
