@@ -66,7 +66,7 @@ def add_member_commands(commands: Any) -> None:
         help="explicit: stay with both majorities until --leave (default: %(default)s)",
     )
     members.add_argument(
-        "--force", action="store_true", help="also if partitions lose so many nodes that they never have a leader again"
+        "--force", action="store_true", help="also if partitions lose so many nodes that they stay without a leader"
     )
     members.add_argument("--leave", action="store_true", help="end an explicit transition")
     members.add_argument("--local", action="store_true", help="show what one node knows, also without a majority")

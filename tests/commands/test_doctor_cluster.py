@@ -53,6 +53,28 @@ ACTIVE = {"match_index": 50_000, "state": "replicate", "active": True}
             "node 3 of 3 voters did not answer here: the cluster can lose 0",
         ),
         ([node(1), node(2), node(3, version="2.0")], [("version", Level.WARNING)], "1.0 at node 1, 2; 2.0 at node 3"),
+        (
+            [node(1, max_entry_size=9), node(2), node(3, max_entry_size=5)],
+            [("config", Level.WARNING)],
+            "5 at node 3; 9 at node 1",
+        ),
+        (
+            [node(1), node(2, incarnations={"1": "a"}), node(3, incarnations={"1": "b"})],
+            [("directories", Level.PROBLEM)],
+            "know node 1 by different data directories: a at node 2; b at node 3",
+        ),
+        # One that was replaced, and is refused by all, has done no harm.
+        ([node(each, incarnations={"1": "ab"[each == 1]}) for each in (1, 2, 3)], [], "node 1 leads"),
+        (
+            [node(1, outgoing=[1, 2]), node(2), node(3)],
+            [("transition", Level.WARNING)],
+            "a majority of nodes 1, 2 and one of nodes 1, 2, 3",
+        ),
+        (
+            [node(each, leader_id=0, outgoing=[1, 4, 5]) for each in (1, 2, 3)],
+            [("transition", Level.WARNING), ("leader", Level.PROBLEM)],
+            "of 3 voters 1 answer, and 2 are needed",
+        ),
         ([node(1), node(2, cluster_id="d")], [("cluster", Level.PROBLEM)], "2 clusters: 'c', 'd'"),
         (
             [node(each, leader_id=0, role="follower") for each in (1, 2, 3)],

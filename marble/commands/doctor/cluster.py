@@ -123,6 +123,8 @@ def check_cluster(probes: Sequence[Probe]) -> list[Finding]:
         )
         return collector.findings
     _check_versions(collector, statuses)
+    _check_limits(collector, statuses)
+    _check_directories(collector, statuses)
     _check_clocks(collector, probes)
     refused = check_refusals(collector, statuses)
     _check_leader(collector, statuses, bool(refused))
@@ -153,12 +155,7 @@ def _check_clocks(collector: FindingCollector, probes: Sequence[Probe]) -> None:
 
 def _check_versions(collector: FindingCollector, statuses: Sequence[Mapping[str, Any]]) -> None:
     for name, words in (("version", "marble"), ("pyarrow_version", "pyarrow")):
-        having: dict[str, list[str]] = {}
-        for status in statuses:
-            if status.get(name):
-                having.setdefault(str(status[name]), []).append(str(status.get("node_id")))
-        if len(having) > 1:
-            shown = "; ".join(f"{version} at node {', '.join(nodes)}" for version, nodes in sorted(having.items()))
+        if shown := _differences(statuses, name):
             collector.warn(
                 "version",
                 f"the nodes run different versions of {words}: {shown}",
@@ -166,10 +163,49 @@ def _check_versions(collector: FindingCollector, statuses: Sequence[Mapping[str,
             )
 
 
+def _check_limits(collector: FindingCollector, statuses: Sequence[Mapping[str, Any]]) -> None:
+    if shown := _differences(statuses, "max_entry_size"):
+        collector.warn(
+            "config",
+            f"the nodes differ in max_entry_size: {shown}",
+            "give all the same: else it depends on who leads whether a large write is taken",
+        )
+
+
+def _check_directories(collector: FindingCollector, statuses: Sequence[Mapping[str, Any]]) -> None:
+    """Two directories under one id that have each been accepted by others: both may have made a majority."""
+    met = [{**_mapping(status, "incarnations"), "node_id": status.get("node_id")} for status in statuses]
+    for node in sorted({_peer(name) for each in met for name in each} - {0}):
+        if shown := _differences([each for each in met if each["node_id"] != node], str(node)):
+            collector.problem(
+                "directories",
+                f"the nodes know node {node} by different data directories: {shown}",
+                "they may have begun as two clusters, and hold different rows. Stop the writers and compare each node's rows "
+                'with consistency="local" before you remove any. If they differ, restore a backup of the right node as a new cluster',
+            )
+
+
+def _differences(statuses: Sequence[Mapping[str, Any]], name: str) -> str:
+    """Which node has which value there; empty if all that have one agree."""
+    having: dict[str, list[str]] = {}
+    for status in statuses:
+        if status.get(name):
+            having.setdefault(str(status[name]), []).append(str(status.get("node_id")))
+    shown = [f"{value} at node {', '.join(nodes)}" for value, nodes in sorted(having.items())]
+    return "; ".join(shown) if len(shown) > 1 else ""
+
+
 def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, Any]], refused: bool) -> None:
     newest = max(statuses, key=lambda status: _number(status, "term"))
-    voters = set(_ids(newest, "members")) | set(_ids(newest, "outgoing"))
     up = {int(_number(status, "node_id")) for status in statuses}
+    voters, outgoing = set(_ids(newest, "members")), set(_ids(newest, "outgoing"))
+    if outgoing:
+        collector.warn(
+            "transition",
+            f"the members are changing: a write needs a majority of {_nodes(sorted(outgoing))} and one of {_nodes(sorted(voters))}",
+            "if the transition is explicit, end it: marble members URL --leave",
+        )
+        voters = min(voters, outgoing, key=lambda half: (len(half & up) - len(half) // 2, half <= up))
     missing = sorted(voters - up)
     majority = len(voters) // 2 + 1
     leaders = {int(_number(status, "leader_id")) for status in statuses if _number(status, "leader_id")}
