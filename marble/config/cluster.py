@@ -61,8 +61,7 @@ class RaftClusterConfig:
         Size of the log above which a node refuses writes, until a snapshot makes room: two snapshot distances of written data or
         more. Not set: no limit.
     max_entry_size
-        Largest payload of one log entry, that is of one written batch. Lower it only while all nodes have all entries: larger ones would
-        not reach them.
+        Largest payload of one log entry, that is of one written batch.
     enable_pre_vote
         Ask whether an election can be won before starting it, so that a node that was cut off does not disturb the others.
     enable_ssl

@@ -16,6 +16,7 @@ from typing import Final, Self
 from marble._core.sstable import BlockCache
 from marble.client.client import ClientOptions
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
+from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.errors import UnavailableError
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
@@ -170,8 +171,9 @@ class RunningServer:
                     config.transport,
                     heartbeat_ms=config.heartbeat_interval_ms,
                     election_ms=config.election_timeout_ms,
+                    # Whatever this node's own limits are: the leader's may be others, or have been.
                     # The columns beside a payload take less than the smallest payload: at most as much again.
-                    entry_bytes_max=2 * config.message_bytes_max + MESSAGE_OVERHEAD_BYTES,
+                    entry_bytes_max=2 * ENTRY_BYTES_MAX + MESSAGE_OVERHEAD_BYTES,
                 ),
                 metrics=metrics,
                 security=watched,
