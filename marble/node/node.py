@@ -167,7 +167,7 @@ class Node:
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
         self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
         self._resources = contextlib.ExitStack()
-        self._first_election = FirstElection()
+        self._first_election = FirstElection(options.node_id)
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
             check_no_backup(files, options)
@@ -220,7 +220,7 @@ class Node:
             options.heartbeat_ticks,
             options.election_ticks,
             self._random.randrange(1, 1 << 62),
-            LogLength(self._log, 2 * options.log_bytes_kept, options.changes_bytes_kept),
+            LogLength(self._log, 2 * options.log_bytes_kept, options.changes_bytes_kept, options.log_bytes_max),
             None if options.memory is None else MemtableMemory(options.memory.memtable_bytes),
             self._clocks,
             CatchUpBudget(self._log),

@@ -7,6 +7,7 @@ Rule 1: the log may have as many bytes as the tables, since who lags further beh
 `GROUP_BYTES_MIN` for each group.
 Rule 2: while it has more, the groups that need its first segments let go of what they have there, and of nothing behind it.
 Rule 3: what a group without a majority cannot let go of is rewritten at the end; not before others have written as much behind it.
+Rule 4: a log that takes no writes for its length is shortened without them, however large its segments are.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ class SharedLog(Protocol):
 
     def rewrite(self, group: int) -> None: ...
 
+    def roll(self) -> None: ...
+
     def sealed(self) -> Sequence[tuple[int, int]]: ...
 
     def holders(self, segment: int) -> Mapping[int, int]: ...
@@ -53,6 +56,8 @@ class LogLength:
         More than this it need not have, however large the tables are.
     changes_bytes
         But so many are kept for who reads changes out of it.
+    full_bytes
+        With more it takes no writes; above `bytes_max`.
 
     Attributes
     ----------
@@ -60,11 +65,12 @@ class LogLength:
         Whether the log was too long when it was last looked at.
     """
 
-    def __init__(self, log: SharedLog, bytes_max: int, changes_bytes: int = 0) -> None:
+    def __init__(self, log: SharedLog, bytes_max: int, changes_bytes: int = 0, full_bytes: int | None = None) -> None:
         self.exceeded = False
         self._log = log
         self._bytes_max = bytes_max
         self._changes_bytes = changes_bytes
+        self._full_bytes = full_bytes
 
     def shorten(self, drivers: Mapping[int, Driver], *, asked: bool = False) -> set[int]:
         """Have the groups that keep too much of the log let go of it. Returns those that have something to do now.
@@ -77,7 +83,10 @@ class LogLength:
         if self._log.nbytes <= least:
             return set()
         kept = min(self._bytes_max, max(least, _state_bytes(drivers.values())))
-        last = self._last_beyond(kept, asked)
+        is_full = self._full_bytes is not None and self._log.nbytes > self._full_bytes
+        if is_full:
+            self._seal_if_long()
+        last = self._last_beyond(kept, asked or is_full)
         self.exceeded = last > 0
         holders = self._log.holders(last) if last else {}
         found = [(driver, index) for group, index in holders.items() if (driver := drivers.get(group)) is not None]
@@ -88,11 +97,19 @@ class LogLength:
             busy |= self._rewrite(drivers, kept, asked)
         return busy
 
-    def _last_beyond(self, kept: int, asked: bool) -> int:
-        """The last segment that has to go if `kept` bytes stay, or 0."""
+    def _seal_if_long(self) -> None:
+        """The last segment never goes. It is this long after a start with a lower limit, or after a write that is."""
+        log = self._log
+        if log.nbytes - sum(nbytes for _, nbytes in log.sealed()) > self._bytes_max and log.has_space(
+            log.frame_bytes_max
+        ):
+            log.roll()
+
+    def _last_beyond(self, kept: int, at_most: bool) -> int:
+        """The last segment that has to go if `kept` bytes stay, at least or `at_most`; or 0."""
         left, last = self._log.nbytes, 0
         for segment, nbytes in self._log.sealed():
-            if left - (0 if asked else nbytes) <= kept:
+            if left - (0 if at_most else nbytes) <= kept:
                 break
             left, last = left - nbytes, segment
         return last

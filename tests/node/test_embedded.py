@@ -153,6 +153,20 @@ def test_a_log_with_a_limit_is_purged_behind_snapshots(tmp_path: Path) -> None:
         assert db.table("t").scan().to_table().equals(before)
 
 
+@pytest.mark.parametrize("partitions", [None, 4])
+def test_a_log_that_is_longer_than_its_new_limit_is_shortened(tmp_path: Path, partitions: int | None) -> None:
+    limit = 400_000
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", SCHEMA, key=["id"], partitions=partitions)
+        while db.status()["log_bytes"] < 2 * limit:
+            table.write(rows(0, 1000))
+    with marble.open(tmp_path, max_log_size=limit) as db:
+        eventually(lambda: db.status()["log_bytes"] < limit, "room in the log")
+        db.table("t").write(rows(1000, 1))
+    with marble.open(tmp_path) as db:
+        assert db.table("t").count_rows() == 1001
+
+
 def test_a_purge_in_parts_goes_on_without_further_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("marble.node.node.LogOptions", lambda *usual: LogOptions(4096, rest_bytes=0, purge_bytes=1))
     with marble.open(tmp_path, changes_bytes_max=0) as db:

@@ -12,6 +12,10 @@ from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
 import marble
 from marble.client.admin import ClusterAdmin
 from marble.errors import UnavailableError
+from marble.model.refusals import ANOTHER_CLUSTER
+from marble.node.first_election import FirstElection
+from marble.raft.messages import Message, MessageKind
+from marble.transport.wire.codec import Envelope
 
 
 @pytest.fixture
@@ -67,3 +71,9 @@ def test_nodes_that_began_while_the_old_one_was_away_stay_apart(grown: Cluster) 
     other.write(rows(100, 101))
     grown.servers[1].database.table("t").write(rows(3, 4))
     assert [ids_at(grown, node) for node in (1, 2, 3)] == [[0, 1, 2, 3], [100], [100]]
+
+
+@pytest.mark.parametrize(("refused", "votes"), [(1, False), (3, True)])
+def test_only_who_is_refused_stays_out_of_the_election(refused: int, votes: bool) -> None:
+    asked = [Envelope(0, Message(MessageKind.REQUEST_VOTE, 2, 1, 1))]
+    assert FirstElection(1).admit(asked, {"3": f"node {refused} {ANOTHER_CLUSTER}"}) == (asked if votes else [])
