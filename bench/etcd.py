@@ -89,6 +89,7 @@ WORK: Final = {
     "lease": Work("taken and given back", {1: 1, 16: 2}),
     "live": Work("a write, then its change at a client that follows", {1: 1.5}),
     "history": Work("5,000 changes that were written one by one before", {1: 0}),
+    "txn_history": Work("as history, written by transactions with a condition", {1: 0}, beside="history"),
     "embedded_get": Work("get in the process that has the data", {1: 0}),
     "embedded_mixed": Work("mixed in the process that has the data", {1: 0}),
     "embedded_write": Work("write in the process that has the data", {1: 0}),

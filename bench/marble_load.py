@@ -275,7 +275,17 @@ class Calls:
         before = self.table.write(self.next_row())
         for written in [self.table.write_async(self.next_row()) for _ in range(CHANGES)]:
             written.result()
+        return self.following(before)
 
+    def txn_history(self, _: int) -> Step:
+        before = self.table.write(rows_from(0, 1))
+        for _ in range(CHANGES):
+            with self.db.transaction() as t:
+                t.require(self.table, 0)
+                t.write(self.table, self.next_row())
+        return self.following(before)
+
+    def following(self, before: int) -> Step:
         def step() -> None:
             found = 0
             with self.table.changes(since=before) as changes:

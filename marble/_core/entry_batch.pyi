@@ -154,6 +154,15 @@ def write_run(
         first entry that is another one, large, or wrong.
     """
 
+def followed_runs(
+    batch: pa.RecordBatch, tables: dict[int, PlainTable | None], refused: Iterable[int]
+) -> list[int | tuple[int, int, pa.RecordBatch, bytes]]:
+    """What the entries whose indexes are not `refused` did to `tables`, by their ids, in the order of each table.
+
+    Small writes, or deletes, are put together: kind, table, rows or keys, and for each the index of its entry, as uint64. Any other entry
+    that may concern them is given by its row, as are those of a table for which there is None.
+    """
+
 def span(batch: pa.RecordBatch) -> EntrySpan:
     """Indexes, terms and payload bytes of rows that `check_contiguous` accepts. Raises UsageError if there are none."""
 

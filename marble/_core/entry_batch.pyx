@@ -20,6 +20,8 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr
 from libcpp.string cimport string
+from libcpp.unordered_map cimport unordered_map
+from libcpp.unordered_set cimport unordered_set
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
 from pyarrow.includes.libarrow cimport CRecordBatch
@@ -58,6 +60,21 @@ cdef extern from "write_run.hpp" namespace "marble" nogil:
         shared_ptr[CRecordBatch] rows
         shared_ptr[CBuffer] indexes
     CResult[WriteRun] TakeWriteRun(const CRecordBatch& batch, const Entries& entries, int64_t row, const CPlainTable& table)
+
+
+ctypedef const CPlainTable* Definition
+
+
+cdef extern from "followed_runs.hpp" namespace "marble" nogil:
+    cdef cppclass FollowedRun:
+        int64_t row
+        uint8_t kind
+        uint32_t table
+        shared_ptr[CRecordBatch] rows
+        vector[uint64_t] indexes
+    CResult[vector[FollowedRun]] FollowedRuns(
+        const CRecordBatch& batch, const Entries& entries, const unordered_map[uint32_t, Definition]& tables,
+        const unordered_set[uint64_t]& refused)
 
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
@@ -409,6 +426,28 @@ def write_run(batch, int64_t row, PlainTable table not None):
     if run.counts.empty():
         return [], None, None
     return run.counts, wrap_batch(run.rows), wrap_buffer(run.indexes)
+
+
+def followed_runs(batch, dict tables not None, unordered_set[uint64_t] refused):
+    """What the entries did to `tables`, small writes and deletes put together."""
+    cdef shared_ptr[CRecordBatch] value = batch_of(batch)
+    cdef Entries entries
+    cdef unordered_map[uint32_t, Definition] definitions
+    cdef CResult[vector[FollowedRun]] result
+    cdef PlainTable table
+    raise_unless_ok(OpenEntries(value.get()[0], entry_schema.get()[0], &entries), UsageError)
+    for number, table in tables.items():
+        definitions[number] = <Definition>(NULL if table is None else &table.core)
+    cdef PyThreadState* released = release_gil(nbytes_of(entries))
+    result = move(FollowedRuns(value.get()[0], entries, definitions, refused))
+    take_gil(released)
+    raise_unless_ok(result.status(), InvariantError)
+    cdef vector[FollowedRun] runs = result.ValueOrDie()
+    return [
+        run.row if run.rows.get() == NULL
+        else (run.kind, run.table, wrap_batch(run.rows), (<char*>run.indexes.data())[:8 * run.indexes.size()])
+        for run in runs
+    ]
 
 
 def span(batch):

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from marble._core import entry_batch
 from marble._core.key_codec import KeyCodec
-from marble._core.plain import plain_table
+from marble._core.plain import checked_table
 from marble.lsm import payload
 from marble.lsm.apply import stamped
 from marble.lsm.kept_rows import RowsInOrder
@@ -56,9 +56,11 @@ class TableChanges:
     def become(self, info: TableInfo) -> None:
         """What comes now is given in the columns of `info`. Everything before was taken."""
         self.info = info
-        self.plain = plain_table(info)
         self._schema = change_schema(info, self.before)
         self._counts = [name for name, operator in info.options.merge if operator == "count"]
+        differs = self._counts or info.options.ttl_stamped or (self.before and info.options.merge)
+        self.plain = None if differs else checked_table(info)
+        """For kernels, if its rows are given as they stand in the log."""
 
     def alter(self, info: TableInfo, index: int) -> None:
         """Entry `index` made the table what `info` says."""
@@ -80,9 +82,11 @@ class TableChanges:
     def _none_before(self) -> tuple[None, ...]:
         return (None,) if self.before else ()
 
-    def add_rows(self, rows: pa.RecordBatch, indexes: int | pa.Array, replaced: RowsInOrder | None = None) -> None:
-        """`rows` of the table's schema were written, by one entry or each by its own. They `replaced` the next rows of these."""
-        self._add(WRITE, rows, indexes, None if replaced is None else replaced.take(rows.num_rows))
+    def add_rows(
+        self, rows: pa.RecordBatch, indexes: int | pa.Array, replaced: RowsInOrder | None = None, operation: str = WRITE
+    ) -> None:
+        """`rows` were written, or these keys deleted, by one entry or each by its own. They `replaced` the next rows of these."""
+        self._add(operation, rows, indexes, None if replaced is None else replaced.take(rows.num_rows))
 
     def add(self, operation: payload.Operation, index: int, time_us: int, replaced: RowsInOrder | None = None) -> None:
         """Entry `index` of `time_us` did `operation`. It `replaced` the next rows of these."""
@@ -99,8 +103,7 @@ class TableChanges:
                 rows = rows.set_column(at, rows.schema.field(at), ones)
             self._add(WRITE, rows, index)
         elif operation.kind is EntryKind.DELETE:
-            keys = payload.decode_keys(operation.payload, self.info)
-            self._add(DELETE, keys, index, None if replaced is None else replaced.take(keys.num_rows))
+            self.add_rows(payload.decode_keys(operation.payload, self.info), index, replaced, DELETE)
         elif replaced is not None:
             rows = replaced.take_until_null(self.info.key[0])
             self._add(DELETE, self._keys(rows), index, rows)
@@ -186,35 +189,32 @@ def changes_in(
     None of the entries alters one of the tables.
     """
     by_id = {info.id: changes for changes in tables.values() for info in changes.info.definitions}
-    heads = entry_batch.heads(entries)
+    plain = {id_: changes.plain if changes.info.id == id_ else None for id_, changes in by_id.items()}
+    runs = entry_batch.followed_runs(entries, plain, known.refused)
+    heads = entry_batch.heads(entries) if int in map(type, runs) else []
     sums = {each.info.origin: RowsInOrder(known.sums.get(each.info.origin, ())) for each in tables.values()}
     former = {origin: RowsInOrder(rows) for origin, rows in (replaced or {}).items()}
-    row = 0
-    while row < len(heads):
-        index, kind, _, _, time_us, table = heads[row]
-        changes = by_id.get(table)
-        if kind == EntryKind.WRITE and changes is not None and changes.plain is not None and changes.info.id == table:
-            counts, rows, indexes = entry_batch.write_run(entries, row, changes.plain)
-            if counts:
-                _add_run(changes, rows, indexes, known.refused, former.get(changes.info.origin))
-                row += len(counts)
+    for run in runs:
+        if isinstance(run, tuple):
+            kind, table, rows, indexes = run
+            done = WRITE if kind == EntryKind.WRITE else DELETE
+            by_id[table].add_rows(rows, _indexes(indexes, rows), former.get(by_id[table].info.origin), done)
+            continue
+        index, kind, _, _, time_us, table = heads[run]
+        for operation in _operations(kind, table, entry_batch.payload(entries, run), by_id):
+            changes = by_id.get(operation.table)
+            if changes is None:
                 continue
-        if index not in known.refused:
-            for operation in _operations(kind, table, entry_batch.payload(entries, row), by_id):
-                changes = by_id.get(operation.table)
-                if changes is None:
-                    continue
-                origin = changes.info.origin
-                if operation.kind is EntryKind.ADD:
-                    changes.add_rows(sums[origin].take(1), index, former.get(origin))
-                else:
-                    changes.add(operation, index, known.times.get(index, time_us), former.get(origin))
-            for id_, drop in known.dropped.items():
-                if drop == index and id_ in by_id:
-                    by_id[id_].add_range(b"", None, index, DROP)
-            if resumed and kind == EntryKind.DROP_TABLE:
-                _forget_earlier(payload.decode_drop_table(entry_batch.payload(entries, row)), index, tables, known)
-        row += 1
+            origin = changes.info.origin
+            if operation.kind is EntryKind.ADD:
+                changes.add_rows(sums[origin].take(1), index, former.get(origin))
+            else:
+                changes.add(operation, index, known.times.get(index, time_us), former.get(origin))
+        for id_, drop in known.dropped.items():
+            if drop == index and id_ in by_id:
+                by_id[id_].add_range(b"", None, index, DROP)
+        if resumed and kind == EntryKind.DROP_TABLE:
+            _forget_earlier(payload.decode_drop_table(entry_batch.payload(entries, run)), index, tables, known)
     found = {id_: changes.take() for id_, changes in tables.items()}
     return {id_: batch for id_, batch in found.items() if batch is not None}
 
@@ -225,21 +225,6 @@ def _forget_earlier(name: str, index: int, tables: Mapping[int, TableChanges], k
         itself = any(known.dropped.get(each.id) == index for each in changes.info.definitions)
         if changes.info.name == name and not itself:
             changes.add_range(b"", None, index)
-
-
-def _add_run(
-    changes: TableChanges,
-    rows: pa.RecordBatch,
-    written_at: pa.Buffer,
-    refused: frozenset[int],
-    replaced: RowsInOrder | None,
-) -> None:
-    indexes = _indexes(written_at, rows)
-    if refused:
-        taken = pa.array(~np.isin(indexes.to_numpy(), np.fromiter(refused, np.int64, len(refused))))
-        rows, indexes = filter_rows(rows, taken), indexes.filter(taken)
-    if rows.num_rows:
-        changes.add_rows(rows, indexes, replaced)
 
 
 def _operations(

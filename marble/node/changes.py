@@ -36,7 +36,7 @@ READ_BYTES_MAX: Final = 4 * 1024 * 1024
 
 READ_ENTRIES_MAX: Final = 2048
 TRANSACTIONS_BYTES_MAX: Final = 256 * 1024
-"""Small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
+"""Some small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
 and where there are transactions."""
 
 
