@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from marble.commands.columns import in_columns
 from marble.commands.silence import telling_of_silence
-from marble.errors import UnavailableError, UsageError
+from marble.errors import MarbleError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
     from marble.client.admin import ClusterAdmin
+    from marble.database import Database
+    from marble.database.partitions import PartitionPlace
 
 LOOK_S: Final = 1.0
 """Between two looks at where the partitions are."""
@@ -166,6 +168,19 @@ def _wait_for_one_majority(admin: ClusterAdmin) -> None:
         pause.wait(LOOK_S if told else LOOK_S / 20)
 
 
+def _all_places(db: Database) -> list[PartitionPlace]:
+    """Of all partitions. Of tables that lie together one says where all are: the first that is not dropped meanwhile."""
+    found: dict[int, list[PartitionPlace]] = {}
+    for table in db.tables():
+        if table.partitioning is not None and table.home not in found:
+            try:
+                found[table.home] = db.partitions(table.name)
+            except MarbleError:
+                if any(map(table.is_same_table, db.tables())):
+                    raise
+    return [place for places in found.values() for place in places]
+
+
 def _wait_until_empty(url: str, node: int) -> None:
     """Tell how many partitions `node` still holds, until there are none. They move also if nobody waits for it."""
     from marble.client import connect
@@ -173,9 +188,7 @@ def _wait_until_empty(url: str, node: int) -> None:
     pause, told = threading.Event(), ""
     with connect(url) as db:
         while True:
-            # Of those that lie together one says where all are.
-            tables = {table.home: table.name for table in db.tables() if table.partitioning is not None}
-            places = [place for name in tables.values() for place in db.partitions(name)]
+            places = _all_places(db)
             held = sum(node in place.nodes for place in places)
             # Of one without a leader only the plan may be known, which has it elsewhere already.
             doubtful = sum(node not in place.nodes and place.leader is None for place in places)

@@ -54,7 +54,10 @@ def list_tables(db: Database, url: str) -> TableList:
                 problems[info.name] = error
                 return UNKNOWN, UNKNOWN if info.partitioning is not None else _bytes(tables, info, sizes)
 
-        measured = list(threads.map(measure, infos))
+        measured = dict(zip((info.name for info in infos), threads.map(measure, infos), strict=True))
+    if any(isinstance(error, UsageError) for error in problems.values()):  # It may have been dropped meanwhile.
+        now = db.tables()
+        infos = [info for info in infos if info.name not in problems or any(map(info.is_same_table, now))]
     heads = ["table", "key", "columns", "rows", "bytes"]
     if any(info.partitioning is not None for info in infos):
         heads.append("partitions")
@@ -63,10 +66,10 @@ def list_tables(db: Database, url: str) -> TableList:
             info.name,
             ", ".join(info.key),
             ", ".join(f"{field.name} {field.type}" for field in info.schema),
-            *found,
+            *measured[info.name],
             _partitions(info, infos),
         )[: len(heads)]
-        for info, found in zip(infos, measured, strict=True)
+        for info in infos
     ]
     lines = list(as_lines(heads, rows, [name in ("rows", "bytes", "partitions") for name in heads]))
     return TableList(

@@ -20,6 +20,7 @@ import marble
 from marble.commands import load
 from marble.commands.backup import _Cluster, backup
 from marble.commands.cli import main
+from marble.commands.member_commands import _all_places
 from marble.commands.repository import Repository, _Taken
 from marble.commands.table_restore import _Target, restore_table
 from marble.errors import MarbleError, UnavailableError, UsageError
@@ -240,3 +241,22 @@ def test_a_restore_goes_on_when_the_leader_goes(make_cluster: Callable[..., Clus
     with mock.patch("marble.client.endpoints.EndpointTracker.is_fresh", return_value=True):
         with before(_Target, "fill", lambda: cluster.stop_node(cluster.leader())):
             assert restore_table(url, url, "old", "new") == COUNT
+
+
+@kinds
+def test_a_table_that_goes_while_it_is_counted_is_not_listed(
+    db: marble.Database, url: str, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    for name in ("goes", "stays"):
+        make(db, kind, name)
+    with before(marble.Table, "count_rows", lambda: db.drop_table("goes")):
+        assert main(["tables", url]) == 0
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[2:]] == ["stays"]
+
+
+@pytest.mark.parametrize("goes", ["old", "beside"])
+def test_who_drains_a_node_counts_the_partitions_that_a_dropped_table_leaves(db: marble.Database, goes: str) -> None:
+    make(db, "spread")
+    db.create_table("beside", ROWS.schema, ["k"], together_with="old")
+    with before(marble.Database, "partitions", lambda: db.drop_table(goes)):
+        assert [place.number for place in _all_places(db)] == [0, 1]
