@@ -23,6 +23,9 @@ CHANGES_BYTES: Final = 64 * 1024 * 1024
 DECIDE_TIMEOUT_S: Final = 30.0
 """How long a proposal may stay undecided: as long as a client tries to have it carried out."""
 
+PIECE_BYTES_MIN: Final = 64 * 1024
+"""Who wants one entry a message does not want a snapshot byte by byte."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
@@ -81,7 +84,7 @@ class NodeOptions:
     backlog_bytes_max: int = 1024 * 1024 * 1024
     """Writes wait, and are then refused with UnavailableError, while tables' files lag further behind than this."""
     snapshot_piece_bytes: int = 1024 * 1024
-    """What one message carries of a snapshot; at most ``append_bytes_max`` counts."""
+    """What one message carries of a snapshot; at most ``append_bytes_max`` counts, or `PIECE_BYTES_MIN`."""
     snapshot_window_bytes_max: int = 16 * 1024 * 1024
     """What is asked for ahead while a snapshot is fetched."""
     snapshot_bytes_per_s: int = 64 * 1024 * 1024
