@@ -59,6 +59,7 @@ def status_of(
         "quiesced": raft.quiesced,
         "sessions": getattr(machine, "session_count", 0),
         "log_bytes": log.nbytes,
+        "max_log_size": options.log_bytes_max,
         "lacks_space": log.lacks_space,
         "memory_bytes": getattr(machine, "memory_bytes", 0),
         "scrubbed_files": driver.compactor.scrubbed,

@@ -7,7 +7,7 @@ Rule 1: the log may have as many bytes as the tables, since who lags further beh
 `GROUP_BYTES_MIN` for each group.
 Rule 2: while it has more, the groups that need its first segments let go of what they have there, and of nothing behind it.
 Rule 3: what a group without a majority cannot let go of is rewritten at the end; not before others have written as much behind it.
-Rule 4: a log that takes no writes for its length is shortened without them, however large its segments are.
+Rule 4: a log that takes no writes for its length is shortened without them, however large its segments are, and also by rewriting.
 """
 
 from __future__ import annotations
@@ -115,10 +115,15 @@ class LogLength:
         return last
 
     def _rewrite(self, drivers: Mapping[int, Driver], kept: int, asked: bool) -> set[int]:
-        """See Rule 3. Returns the groups that wait for a purge."""
+        """See Rules 3 and 4. Returns the groups that wait for a purge."""
         most = self._log.frame_bytes_max
         sizes = {group: nbytes for group, driver in drivers.items() if 0 < (nbytes := _undecided_bytes(driver)) <= most}
-        due = sizes.keys() & self._log.holders(self._last_beyond(max(kept, 2 * sum(sizes.values())), asked))
+        undecided = sum(sizes.values())
+        last = self._last_beyond(max(kept, 2 * undecided), asked)
+        # With more of them the log would be full again at once.
+        if self._full_bytes is not None and undecided < self._full_bytes * 3 // 4:
+            last = max(last, self._last_beyond(self._full_bytes, at_most=True))
+        due = sizes.keys() & self._log.holders(last)
         if not self._log.has_space(sum(sizes[group] for group in due)):
             return set()
         for group in due:

@@ -231,7 +231,13 @@ def _log(seen: Observation, limits: Limits) -> Check:
             f"a sync has taken {busy_s:.0f} s so far (limit {limits.log_sync_s:g} s): look at the disk",
             ready=True,
         )
-    return Check(True, f"{seen.status.get('log_bytes', 0):,} bytes", ready=True)
+    nbytes, limit = seen.status.get("log_bytes", 0), seen.status.get("max_log_size")
+    if limit and nbytes > limit:
+        # It still reads, and all nodes are full at about the same time.
+        return Check(
+            False, f"{nbytes:,} bytes, more than max_log_size ({limit:,}): it takes no writes; raise that if it lasts"
+        )
+    return Check(True, f"{nbytes:,} bytes", ready=True)
 
 
 def _apply(seen: Observation, limits: Limits) -> Check:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
-from node.ring import Ring, expected
+from node.ring import Ring, expected, write
 
 from marble.replica import log_length
 from marble.replica.snapshot_policy import SnapshotPolicy
@@ -77,3 +79,28 @@ def test_many_groups_may_have_a_longer_log(groups: int, monkeypatch: pytest.Monk
     ring.write(40)
     ring.tick(4)
     assert (ring[1].groups.use(0).raft.log.first_index == 1) == (groups == 8)
+
+
+@pytest.mark.parametrize("pinned", [False, True])
+def test_a_group_without_a_majority_does_not_keep_a_log_full(ring: Ring, pinned: bool) -> None:
+    """`pinned`: nor is it rewritten again and again while something else does."""
+    leader = ring[1]
+    leader.groups._length = log_length.LogLength(leader.log, LOG_BYTES // 2, full_bytes=LOG_BYTES)
+    ring.drop = lambda sender, to, envelope: envelope.group == 5
+    text = "x" * (LOG_BYTES * 2 // 3)
+    leader.propose(write(10, text), 5)
+    if pinned:
+        leader.groups.use(0).snapshots.purger._pinned = lambda: 0
+    count = 0
+    with mock.patch.object(leader.log, "rewrite", wraps=leader.log.rewrite) as rewrite:
+        while leader.log.nbytes <= LOG_BYTES * 5 // 4:
+            leader.propose(write(count), 0)
+            ring.settle()
+            count += 1
+        ring.tick(20)
+    assert pinned or leader.log.nbytes <= LOG_BYTES
+    assert rewrite.call_count == 1
+    ring.drop = lambda sender, to, envelope: False
+    ring.crash(1)
+    ring.restart(1)
+    assert ring[1].log.last_index(5) > ring[2].log.last_index(5)

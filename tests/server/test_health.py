@@ -386,3 +386,11 @@ def test_threads_of_the_watch_end_with_the_node(tmp_path: Path) -> None:
         page = database.status()["page"]
         assert str(page).startswith("http://127.0.0.1:")
     assert not [thread.name for thread in threading.enumerate() if thread.name.startswith("marble-")]
+
+
+def test_a_full_log_is_told_and_its_node_stays_ready_for_reads(make_cluster: Callable[..., Cluster]) -> None:
+    assert make_cluster(1, max_log_size=1 << 30).servers[1].get_cluster_status()["max_log_size"] == 1 << 30
+    assert not ailing(status=STATUS | {"max_log_size": 5000})
+    checks = examine(dataclasses.replace(WELL, status=STATUS | {"max_log_size": 4096}))
+    assert (checks["log"].healthy, is_ready(checks)) == (False, True)
+    assert checks["log"].detail.startswith("5,000 bytes, more than max_log_size (4,096)")

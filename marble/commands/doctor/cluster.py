@@ -24,7 +24,7 @@ LAG_ENTRIES_MAX: Final = 10_000
 
 _ADVICE: Final = {
     "engine": "look in its log for why; `py-spy dump --pid` on that machine shows what hangs; start it anew",
-    "log": "look at the disk: iostat, dmesg. The others go on without this node",
+    "log": "if a sync hangs, look at the disk (iostat, dmesg): the others go on without this node",
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
     "storage": "write less for a while, or give it a faster disk; damaged files are fetched anew from the others: test the disk",
     "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
