@@ -47,6 +47,7 @@ from marble.client.leader_client import (
     first_attempt_s,
     no_leader,
     open_session,
+    unanswered,
 )
 from marble.client.small_reads import PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
@@ -570,6 +571,10 @@ class RemoteBackend:
                 done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, True, patience_s)
             except RETRIED as error:
                 self._tracker.leader, tried = None, Tried.ending_in(error, stamp)
+                if self._closed.is_set() or time.monotonic() + RETRY_WAIT_MIN_S >= deadline:
+                    raise (
+                        unanswered(ACTIONS_OF[kind], error) if tried.unresolved else UnavailableError(str(error))
+                    ) from None
             else:
                 if done is not None:
                     self._tracker.answered(leader)

@@ -202,7 +202,7 @@ class LeaderClient:
                 stamp, why = None, UnavailableError(str(error))
             except RETRIED as error:
                 unresolved = unresolved or isinstance(error, OutcomeUnknownError)
-                why = OutcomeUnknownError(f"{name} was sent and has no answer: {error}") if unresolved else error
+                why = unanswered(name, error) if unresolved else error
                 # Once may be an answer that was lost; the second call would have had it.
                 again, too_long = too_long, str(error) == TOO_LONG_ON_THE_WAY
                 if again and too_long:
@@ -264,6 +264,11 @@ def open_session(client: fl.FlightClient, deadline: float) -> int:
         return check_number(as_object(answer).get("session"), "session")
     except UsageError as error:
         raise ProtocolError(str(error)) from None
+
+
+def unanswered(name: str, last: MarbleError) -> OutcomeUnknownError:
+    """For who has sent the action `name`, whatever came of the `last` attempt."""
+    return OutcomeUnknownError(f"{name} was sent and has no answer: {last}")
 
 
 def first_attempt_s(nbytes: int, deadline: float) -> float:
