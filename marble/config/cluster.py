@@ -59,7 +59,7 @@ class RaftClusterConfig:
         What is older than this goes with the next snapshot. 0: however old it is.
     max_log_size
         Size of the log above which a node refuses writes, until a snapshot makes room: two snapshot distances of written data or
-        more. Not set: no limit.
+        more. Not set: no limit. A log above it may forget all changes: let followers catch up before you lower it.
     max_entry_size
         Largest payload of one log entry, that is of one written batch.
     enable_pre_vote

@@ -38,8 +38,6 @@ class SharedLog(Protocol):
 
     def rewrite(self, group: int) -> None: ...
 
-    def roll(self) -> None: ...
-
     def sealed(self) -> Sequence[tuple[int, int]]: ...
 
     def holders(self, segment: int) -> Mapping[int, int]: ...
@@ -84,8 +82,6 @@ class LogLength:
             return set()
         kept = min(self._bytes_max, max(least, _state_bytes(drivers.values())))
         is_full = self._full_bytes is not None and self._log.nbytes > self._full_bytes
-        if is_full:
-            self._seal_if_long()
         last = self._last_beyond(kept, asked or is_full)
         self.exceeded = last > 0
         holders = self._log.holders(last) if last else {}
@@ -96,14 +92,6 @@ class LogLength:
         if any(_undecided_bytes(driver) for driver, _ in found):
             busy |= self._rewrite(drivers, kept, asked)
         return busy
-
-    def _seal_if_long(self) -> None:
-        """The last segment never goes. It is this long after a start with a lower limit, or after a write that is."""
-        log = self._log
-        if log.nbytes - sum(nbytes for _, nbytes in log.sealed()) > self._bytes_max and log.has_space(
-            log.frame_bytes_max
-        ):
-            log.roll()
 
     def _last_beyond(self, kept: int, at_most: bool) -> int:
         """The last segment that has to go if `kept` bytes stay, at least or `at_most`; or 0."""

@@ -171,8 +171,7 @@ class RunningServer:
                     config.transport,
                     heartbeat_ms=config.heartbeat_interval_ms,
                     election_ms=config.election_timeout_ms,
-                    # Whatever this node's own limits are: the leader's may be others, or have been.
-                    # The columns beside a payload take less than the smallest payload: at most as much again.
+                    # The leader may have other limits. The columns beside a payload take at most as much again.
                     entry_bytes_max=2 * ENTRY_BYTES_MAX + MESSAGE_OVERHEAD_BYTES,
                 ),
                 metrics=metrics,

@@ -235,7 +235,7 @@ def _log(seen: Observation, limits: Limits) -> Check:
     if limit and nbytes > limit:
         # It still reads, and all nodes are full at about the same time.
         return Check(
-            False, f"{nbytes:,} bytes, more than max_log_size ({limit:,}): it takes no writes; raise that if it lasts"
+            False, f"{nbytes:,} bytes, more than max_log_size ({limit:,}): it takes no writes until it is shorter"
         )
     return Check(True, f"{nbytes:,} bytes", ready=True)
 

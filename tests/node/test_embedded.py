@@ -167,6 +167,20 @@ def test_a_log_that_is_longer_than_its_new_limit_is_shortened(tmp_path: Path, pa
         assert db.table("t").count_rows() == 1001
 
 
+def test_one_write_that_fills_the_log_is_not_the_last(tmp_path: Path) -> None:
+    def write(first: int) -> int:
+        try:
+            return table.write(rows(first, 20_000))
+        except UnavailableError:
+            return 0
+
+    with marble.open(tmp_path, max_log_size=100_000) as db:
+        table = db.create_table("t", SCHEMA, key=["id"])
+        for first in (0, 20_000, 40_000):
+            eventually(lambda first=first: write(first), "room in the log")
+        assert table.count_rows() == 60_000
+
+
 def test_a_purge_in_parts_goes_on_without_further_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("marble.node.node.LogOptions", lambda *usual: LogOptions(4096, rest_bytes=0, purge_bytes=1))
     with marble.open(tmp_path, changes_bytes_max=0) as db:

@@ -24,7 +24,7 @@ LAG_ENTRIES_MAX: Final = 10_000
 
 _ADVICE: Final = {
     "engine": "look in its log for why; `py-spy dump --pid` on that machine shows what hangs; start it anew",
-    "log": "if a sync hangs, look at the disk (iostat, dmesg): the others go on without this node",
+    "log": "if a sync hangs, look at the disk (iostat, dmesg); if the log stays full, raise max_log_size",
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
     "storage": "write less for a while, or give it a faster disk; damaged files are fetched anew from the others: test the disk",
     "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
@@ -180,7 +180,7 @@ def _check_directories(collector: FindingCollector, statuses: Sequence[Mapping[s
             collector.problem(
                 "directories",
                 f"the nodes know node {node} by different data directories: {shown}",
-                "they may have begun as two clusters, and hold different rows. Stop the writers and compare each node's rows "
+                "its directory was replaced, or they began as two clusters. Stop the writers and compare each node's rows "
                 'with consistency="local" before you remove any. If they differ, restore a backup of the right node as a new cluster',
             )
 
