@@ -518,7 +518,8 @@ class RemoteBackend:
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self._check_open(begins=True)
         deadline = until(self._options.timeout_s)
-        self._settle(*_tables_of(changes, conditions))
+        if self._puts:
+            self._settle(*_tables_of(changes, conditions))
         kind, body = payload.encode_together(changes, conditions)
         answer = LazyFuture()  # Nobody has it before it has ended.
         try:
