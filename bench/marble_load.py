@@ -21,6 +21,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 import pyarrow as pa
@@ -278,11 +279,14 @@ class Calls:
         return self.following(before)
 
     def txn_history(self, _: int) -> Step:
-        before = self.table.write(rows_from(0, 1))
-        for _ in range(CHANGES):
+        def write(_: int) -> None:
             with self.db.transaction() as t:
                 t.require(self.table, 0)
                 t.write(self.table, self.next_row())
+
+        before = self.table.write(rows_from(0, 1))
+        with ThreadPoolExecutor(32, "writer") as threads:
+            list(threads.map(write, range(CHANGES)))
         return self.following(before)
 
     def following(self, before: int) -> Step:
