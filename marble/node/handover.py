@@ -106,7 +106,8 @@ class Handover:
 
         def rank(node: int) -> tuple[int, ...]:
             peer = raft.progress[node]
-            return peer.catches_up(raft.commit_index), peer.match_index < raft.last_index, self._given[node], node
+            lacks = peer.match_index < raft.last_index
+            return peer.catches_up(raft.commit_index), peer.backlog, lacks, self._given[node], node
 
         return min(able, key=rank, default=NO_NODE)
 

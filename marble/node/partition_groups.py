@@ -612,7 +612,9 @@ class PartitionGroups:
             if voters[0] == raft.id or (raft.quiesced and giver in (NO_NODE, raft.id)):
                 return True
             if self._ticks - since >= KEEP_TICKS:
-                self._hand_over(group, *(node for node in (voters[0], giver) if node != raft.id))
+                # There is no hurry, and calls would wait there until the backlog is applied.
+                ready = {node for node, peer in raft.progress.items() if node != raft.id and not peer.backlog}
+                self._hand_over(group, *(node for node in (voters[0], giver) if node in ready))
             return False
         if raft.quiesced:
             self._host.use(group).wake()  # Nobody who sleeps is known to be there.
@@ -629,10 +631,9 @@ class PartitionGroups:
         raft = self._host.core(group)
         if self._host.lacks_space and raft.commit_index < raft.last_index:
             return  # A majority may be unable to write its votes.
-        for node in to:
-            progress = raft.progress.get(node)
-            if progress is None or node not in raft.voters or not progress.recent_active:
-                continue
+        there = [node for node in to if node in raft.voters and raft.progress[node].recent_active]
+        for node in sorted(there, key=lambda node: raft.progress[node].backlog):
+            progress = raft.progress[node]
             match_index = self._matched[group, node] = progress.match_index
             # While writes go on, a slower node never has all. They wait for it from here on, so it must be seen to get on.
             gets_on = match_index > self._matched_before.get((group, node), match_index)

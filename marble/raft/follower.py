@@ -6,10 +6,15 @@ the end of the log here: there may be more, from another leader.
 
 from __future__ import annotations
 
+from typing import Final
+
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.state import State
 from marble.types import NO_NODE, Role, SnapshotMeta
+
+BACKLOG_MIN: Final = 100
+"""Fewer entries are applied in a moment: the leader is not told of them."""
 
 
 def step(state: State, message: Message) -> None:
@@ -22,7 +27,9 @@ def step(state: State, message: Message) -> None:
             state.follow(message.sender)
             # The leader never sends more than what it knows to be durable here.
             state.log.commit_to(message.commit)
-            state.send(MessageKind.HEARTBEAT_RESPONSE, message.sender, context=message.context)
+            backlog = _backlog(state)
+            state.send(MessageKind.HEARTBEAT_RESPONSE, message.sender, context=message.context, reject_hint=backlog)
+            state.due_index = state.log.commit_index
         case MessageKind.INSTALL_SNAPSHOT:
             state.follow(message.sender)
             _install(state, message)
@@ -89,13 +96,15 @@ def _append(state: State, message: Message) -> None:
         before, term, entries = commit, log.term_at(commit), entries.slice(commit + 1, entries.end)
     if before < commit:
         # Old, or a leader that probes too low.
-        state.send(MessageKind.APPEND_ENTRIES_RESPONSE, message.sender, log_index=commit)
+        _accept(state, message.sender, commit)
     elif log.matches(before, term):
         log.splice(entries, message.changes)
         last_verified = entries.end - 1
         # Beyond the verified prefix there may be entries here that the leader does not have.
         log.commit_to(min(message.commit, last_verified))
-        state.send(MessageKind.APPEND_ENTRIES_RESPONSE, message.sender, log_index=last_verified)
+        if log.commit_index > before:  # These were committed without this node, which catches up.
+            state.due_index = log.commit_index
+        _accept(state, message.sender, last_verified)
     else:
         # The leader's log has at most log_term at log_index and before, so no entry here with a greater term can match:
         # skip them all.
@@ -120,8 +129,18 @@ def _install(state: State, message: Message) -> None:
             log.commit_to(message.log_index)
         else:
             state.restore(SnapshotMeta(message.log_index, message.log_term, message.members))
+    state.due_index = log.commit_index
     # Beyond the commit index this log may differ from the leader's.
-    state.send(MessageKind.APPEND_ENTRIES_RESPONSE, message.sender, log_index=log.commit_index)
+    _accept(state, message.sender, log.commit_index)
+
+
+def _accept(state: State, leader: int, index: int) -> None:
+    state.send(MessageKind.APPEND_ENTRIES_RESPONSE, leader, log_index=index, reject_hint=_backlog(state))
+
+
+def _backlog(state: State) -> int:
+    backlog = state.due_index - state.log.applied_index
+    return backlog if backlog >= BACKLOG_MIN else 0
 
 
 def _quiesce(state: State, message: Message) -> None:

@@ -282,6 +282,7 @@ def _on_append_response(state: State, message: Message) -> None:
                 progress.become_probe()
             _send_append(state, message.sender)
         return
+    _note_backlog(state, message)
     # The second case lets a probe that told nothing new bring a peer back to streaming.
     news = progress.maybe_update(message.log_index)
     if not news and not (progress.state is ProgressState.PROBE and progress.match_index == message.log_index):
@@ -306,12 +307,19 @@ def _on_append_response(state: State, message: Message) -> None:
 def _on_heartbeat_response(state: State, message: Message) -> None:
     progress = state.progress[message.sender]
     progress.recent_active = True
+    _note_backlog(state, message)
     # Even with a full window one empty message may go: its answer tells whether what fills the window arrived at all.
     progress.paused = False
     if progress.match_index < state.log.last_index or progress.state is ProgressState.PROBE:
         _send_append(state, message.sender)
     state.reads.acknowledge(message.sender, message.context)
     _confirm_reads(state)
+
+
+def _note_backlog(state: State, answer: Message) -> None:
+    state.progress[answer.sender].backlog = answer.reject_hint
+    if answer.reject_hint:
+        state.idle_ticks = 0  # Asleep it would not hear of its end.
 
 
 def _committed(state: State) -> bool:
@@ -434,8 +442,8 @@ def _ask_unconfirmed(state: State) -> None:
 
 
 def _broadcast_heartbeat(state: State, *, spares_fed: bool = False) -> None:
-    """`spares_fed`: not to those who have confirmed entries since the last one, which tell as much, unless they are to confirm a read, too.
-    It spares a node with many groups, which may sleep, most of its messages.
+    """`spares_fed`: not to those who have confirmed entries since the last one, which tell as much, unless they are to confirm a read, too,
+    or had a backlog. It spares a node with many groups, which may sleep, most of its messages.
     """
     reads = state.reads
     context = reads.open_round(state.clock_us) if state.config.lease_reads else reads.round_context
@@ -443,7 +451,7 @@ def _broadcast_heartbeat(state: State, *, spares_fed: bool = False) -> None:
     for peer in state.membership.peers(state.id):
         progress = state.progress[peer]
         fed, progress.fed = progress.fed, False
-        if fed and spares_fed and not context:
+        if fed and spares_fed and not (context or progress.backlog):
             continue
         # Never more than the peer is known to hold: it may have other entries beyond.
         commit = min(progress.match_index, state.log.commit_index)

@@ -78,6 +78,7 @@ class Progress:
     """
 
     __slots__ = (
+        "backlog",
         "fed",
         "inflights",
         "lent",
@@ -111,6 +112,8 @@ class Progress:
         self.fed = False
         # For so many ticks it has lacked entries, and confirmed none.
         self.unconfirmed_ticks = 0
+        # So many committed entries it had yet to apply when it last answered, if they were many. As a leader it would answer after them.
+        self.backlog = 0
         self.inflights = inflights
 
     def become_probe(self) -> None:

@@ -96,6 +96,8 @@ class State:
         self.transferee = NO_NODE
         # The leader told this node to campaign at once, and it has yet to apply the members that it would lead.
         self.summoned = False
+        # Up to where a follower that keeps up has applied: the commit index as of the last heartbeat, or of its catching up.
+        self.due_index = self.log.commit_index
         # Ticks since a leader was last heard, whoever it was, or since the start: what leases rest upon.
         self.since_leader = 0
         # The driver's monotonic clock when it last told: never ahead of the truth.

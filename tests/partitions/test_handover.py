@@ -8,6 +8,7 @@ from calm_cluster import cluster
 from marble._core.entry_batch import Proposal
 from marble.lsm.payload import encode_command
 from marble.node.node import GROUP
+from marble.raft.follower import BACKLOG_MIN
 from marble.replica.futures import promise
 from marble.testing.loop import SECOND
 from marble.transport.wire.codec import Envelope
@@ -111,3 +112,32 @@ def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read()
         calm.loop.step()
     assert calm.loop.now > back
     assert raft.last_index - raft.progress[planned].match_index <= 1
+
+
+@pytest.mark.parametrize("then", ["it applies them", "the leader stops"])
+def test_no_call_waits_for_a_planned_leader_whose_entries_have_yet_to_be_applied(then: str) -> None:
+    calm = cluster(1)
+    process = next(iter(calm.nodes.values())).process
+    group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
+    planned, other, third = place.voters
+    driver, leader = calm.nodes[planned].process.groups.use(group), calm.nodes[other].process
+
+    def leaders_within(seconds: int) -> list[int]:
+        end, seen = calm.loop.now + seconds * SECOND, {}
+        while calm.loop.now < end:
+            calm.loop.step()
+            if (now := calm.leader(group)) is not None:
+                seen[now.node.id] = None
+        return [*seen]
+
+    driver.take_apply = lambda: None
+    calm.loop.after(0, calm.leader(group).hosted.use(group).transfer_leadership, other)
+    for _ in range(BACKLOG_MIN):
+        calm.loop.after(SECOND, leader.write, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+    leaders_within(1)
+    assert leaders_within(20) == [other]
+    if then == "it applies them":
+        del driver.take_apply
+    else:
+        calm.nodes[other].stop()
+    assert leaders_within(2)[-1] == (planned if then == "it applies them" else third)

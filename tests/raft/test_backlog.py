@@ -1,0 +1,74 @@
+"""A leader knows which followers have entries but have yet to apply them, and learns when that is over."""
+
+from __future__ import annotations
+
+import pytest
+from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
+
+from marble._core.term_index import EntrySpan
+from marble.raft.core import Raft
+from marble.raft.follower import BACKLOG_MIN
+from marble.raft.lending import Done
+from marble.raft.messages import Message, MessageKind
+from marble.types import HardState
+
+MANY = 3 * BACKLOG_MIN
+
+
+def told(follower: Raft, sent: Message) -> int:
+    """The backlog in its answer. It applies nothing."""
+    follower.step(sent)
+    ready = follower.ready()
+    follower.persisted(ready.number)
+    (answer,) = (*ready.messages, *ready.messages_after_persist)
+    assert not answer.reject
+    return answer.reject_hint
+
+
+def heartbeat(commit: int) -> Message:
+    return message(MessageKind.HEARTBEAT, 2, 1, commit=commit)
+
+
+def test_who_catches_up_tells_of_it_with_the_entries_and_until_they_are_applied() -> None:
+    follower = make()
+    assert told(follower, append(2, 1, 0, 0, [1] * MANY, commit=MANY)) == MANY
+    assert told(follower, heartbeat(MANY)) == MANY
+    follower.applied(MANY - BACKLOG_MIN)
+    assert told(follower, heartbeat(MANY)) == BACKLOG_MIN
+    follower.applied(MANY - BACKLOG_MIN + 1)
+    assert told(follower, heartbeat(MANY)) == 0
+
+
+def test_so_does_who_replays_its_own_log() -> None:
+    assert told(make(log=[1] * MANY, hard_state=HardState(1, 0, MANY)), heartbeat(MANY)) == MANY
+
+
+@pytest.mark.parametrize("keeps_up", [True, False])
+def test_what_is_new_counts_from_the_second_heartbeat_on(keeps_up: bool) -> None:
+    follower = make()
+    assert told(follower, append(2, 1, 0, 0, [1] * MANY)) == 0
+    assert told(follower, append(2, 1, MANY, 1, [1] * MANY, commit=MANY)) == 0
+    assert told(follower, heartbeat(MANY)) == 0
+    if keeps_up:
+        follower.applied(MANY)
+    assert told(follower, heartbeat(2 * MANY)) == (0 if keeps_up else MANY)
+
+
+def test_a_leader_asks_until_it_is_over() -> None:
+    """Else it would neither send heartbeats to who confirms entries, nor stay awake."""
+    leader = make_leader(quiesce_ticks=3)
+    commit_noop(leader)
+    leader.step(accept(3, 1, 1))
+    leader.step(message(MessageKind.APPEND_ENTRIES_RESPONSE, 3, 1, log_index=1, reject_hint=MANY))
+    carry_out(leader)
+    assert all(map(leader.lend_peer, (2, 3)))
+    leader.absorb(Done([EntrySpan.of(2, [1], [10])], 2, 2, {2: 2, 3: 2}))
+    for _ in range(5):
+        leader.tick()
+        assert 3 in [each.to for each in of_kind(carry_out(leader), MessageKind.HEARTBEAT)]
+        leader.step(message(MessageKind.HEARTBEAT_RESPONSE, 3, 1, reject_hint=MANY))
+    leader.step(message(MessageKind.HEARTBEAT_RESPONSE, 3, 1))
+    for _ in range(3):
+        leader.tick()
+    assert leader.quiesced
+    assert not leader.progress[3].backlog
