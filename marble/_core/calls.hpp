@@ -55,7 +55,7 @@ constexpr uint32_t kElsewhere = 1;  // Nothing was done: ask in another way, or 
 constexpr uint32_t kFailed = 2;     // The payload says why, as an ack of a write does (marble/transport/wire/acks.py).
 constexpr uint32_t kWritten = 3;    // `number` and `index` are a `PartAnswer`.
 constexpr uint32_t kQuiet = 4;      // A kFollow has its answer still to come: nothing has happened up to `index`.
-constexpr uint32_t kTooMany = 5;    // The rows of a scan need a stream.
+constexpr uint32_t kTooMany = 5;    // These rows need a stream of their own, to this node: they are many, or held.
 constexpr uint64_t kHello = 0;      // The number of the first answer, which says that calls are taken; `kElsewhere`: no longer.
 
 // `payload` may be a few bytes short of the whole number that it takes.

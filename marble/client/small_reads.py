@@ -129,7 +129,9 @@ class SmallReads:
         found = calls.get_many(place.table, keys, self._patience_s())
         if found is None:
             self._refused(place)
-        return found
+            return None
+        rows, index = found
+        return None if rows is None else (rows, index)
 
     def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""

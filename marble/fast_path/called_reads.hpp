@@ -43,10 +43,9 @@ struct ReadAnswer {
 // Larger answers would hold up all other calls of their client.
 constexpr int64_t kAnswerBytesMax = 16 << 20;
 
-// `rows`: null if they are too many.
+// `rows`: null if they are too many, or held.
 inline ReadAnswer AnswerWith(uint64_t index, const std::shared_ptr<RecordBatch>& rows) {
-  if (rows == nullptr) return {kTooMany, index, nullptr};
-  if (rows->num_rows() > 1 && BytesOfBuffers(*rows) > kAnswerBytesMax) return {};
+  if (rows == nullptr || (rows->num_rows() > 1 && BytesOfBuffers(*rows) > kAnswerBytesMax)) return {kTooMany, index, nullptr};
   auto payload = EncodePayload(*rows);
   return payload.ok() ? ReadAnswer{kDone, index, *std::move(payload)} : ReadAnswer{};
 }

@@ -92,10 +92,10 @@ class CallReads:
         return view.index, reader_of(view.snapshot) if plain else None
 
     @or_elsewhere
-    def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch, int] | None:
+    def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch | None, int]:
         view = self._view(group, table, index)
         wanted = KeyCodec(view.info.key_schema).decode(keys)
-        return None if holding(view.info, wanted) else (view.get_many(wanted), view.index)
+        return None if holding(view.info, wanted) else view.get_many(wanted), view.index
 
     @or_elsewhere
     def scan(self, group: int, table: int, asked: Scan, index: int) -> tuple[pa.RecordBatch | None, int]:

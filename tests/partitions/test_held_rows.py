@@ -15,7 +15,7 @@ from server.cluster import Cluster, eventually
 
 import marble
 from marble._core.entry_batch import Proposal
-from marble.client import call_streams, leader_client
+from marble.client import call_streams, leader_client, small_reads
 from marble.database import joint_changes
 from marble.errors import UnavailableError
 from marble.lsm import payload
@@ -152,6 +152,23 @@ def test_a_look_up_in_several_partitions_waits_for_held_rows(bank: Bank, own: bo
     with ThreadPoolExecutor(1) as pool:
         bank.pay(call)
     assert calls[0].result()["money"][0].as_py() == 10
+
+
+def test_a_held_row_takes_no_other_look_up_away_from_the_leader(bank: Bank) -> None:
+    """Nor itself: another node may have seconds of the log to catch up on."""
+    table = bank.db.table("accounts")
+    calls: list[Future[Any]] = []
+    refused: list[object] = []
+
+    def call() -> None:
+        bank.monkeypatch.setattr(small_reads.SmallReads, "_refused", refused.append)
+        calls.append(pool.submit(table.get, bank.held))
+        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+
+    table.get(bank.held)
+    with ThreadPoolExecutor(1) as pool:
+        bank.pay(call)
+    assert (calls[0].result()["money"], refused) == (10, [])
 
 
 def test_what_follows_a_write_that_waited_in_vain_is_refused(bank: Bank) -> None:

@@ -53,8 +53,13 @@ class CallStream:
         NotImplemented for a key that `get_many` is to be asked for.
         """
 
-    def get_many(self, table: CallTable, keys: pa.RecordBatch, patience_s: float) -> tuple[pa.RecordBatch, int] | None:
-        """A row for each of these keys, all null where there is none, and the index of their state. None as False of `get_row`."""
+    def get_many(
+        self, table: CallTable, keys: pa.RecordBatch, patience_s: float
+    ) -> tuple[pa.RecordBatch | None, int] | None:
+        """A row for each of these keys, all null where there is none, and the index of their state. None as False of `get_row`.
+
+        No rows if they need a stream of their own, to the same node: they are too large, or a transaction holds one.
+        """
 
     def scan(
         self, table: CallTable, payload: bytes, by_index: bool, schema: pa.Schema, patience_s: float

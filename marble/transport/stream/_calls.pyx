@@ -57,7 +57,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         int64_t value
         uint32_t outcome
 
-    const uint32_t kDone, kFailed, kAllRows, kScan, kDefinition, kIndexScan
+    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan
 
     CCall NoCall "marble::Call"()
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
@@ -260,7 +260,11 @@ cdef class CallStream:
         with nogil:
             asked = self.core.get().Get(table.core, encoded, caller, 0, &row)
             caller.get().Wait()
-        return table.row(asked.get()[0], row) if self._wait(caller.get(), patience_s) and asked.get().state > 0 else False
+        if not self._wait(caller.get(), patience_s):
+            return False
+        if asked.get().state < 0:
+            return NotImplemented if asked.get().answer.outcome == kTooMany else False
+        return table.row(asked.get()[0], row)
 
     def get_many(self, CallTable table not None, keys, double patience_s):
         cdef shared_ptr[CKeyColumn] encoded = table.encode(keys)
@@ -269,8 +273,10 @@ cdef class CallStream:
         with nogil:
             asked = self.core.get().GetMany(table.core, encoded.get()[0], caller, 0)
             caller.get().Wait()
-        if not self._wait(caller.get(), patience_s) or asked.get().state < 0:
+        if not self._wait(caller.get(), patience_s):
             return None
+        if asked.get().state < 0:
+            return (None, 0) if asked.get().answer.outcome == kTooMany else None
         return table.row(asked.get()[0], kAllRows)
 
     cdef int _wait(self, CCaller* caller, double patience_s) except -1:
