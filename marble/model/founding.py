@@ -70,6 +70,21 @@ class Founding:
             )
         return None
 
+    def third_parties(self, node: int, known: Mapping[int, int]) -> dict[int, int]:
+        """Of `known` incarnations, those by which this first voter and `node`, if that is one, can tell whether they began together."""
+        others = {*self.voters} - {self.node, node} if node in self.voters else set()
+        return {each: known[each] for each in sorted(others) if known.get(each)}
+
+    def disagreement(self, node: int, theirs: Mapping[int, int], met: Mapping[int, int]) -> str | None:
+        """As `objection`, by the incarnations that `node` knows: two majorities have a voter in common, of which each had its own."""
+        for voter, incarnation in self.third_parties(node, theirs).items():
+            if met.get(voter, incarnation) != incarnation:
+                return (
+                    f"nodes {self.node} and {node} know node {voter} by different data directories, so they may have begun two "
+                    "clusters: back up the side that has your rows, and restore that as a new cluster (`marble restore`)"
+                )
+        return None
+
     def _is_foreign(self, node: int, mark: int, met: Mapping[int, int], members: Collection[int]) -> bool:
         if node in self.voters or not _is_mark(mark):
             return False

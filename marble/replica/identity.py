@@ -9,6 +9,8 @@ acknowledged, and an empty one looks new to itself. Therefore each directory is 
 random number that no other has, and each node keeps the one under which it first met each other node, and refuses any
 other. Who lost a directory is removed from the cluster and added again, under a new id (`NodeOptions.join`).
 Rule 4: a node is not met if its log may have begun apart from this one, as its incarnation shows (`marble.model.founding`).
+Rule 5: a first voter sends another one nothing before it has compared, once, which directories both know the rest by. It takes over
+those that it has not met.
 
 A copy that is put back is the same incarnation: that an older state of a directory came back goes unnoticed here.
 
@@ -156,6 +158,15 @@ def make_identity(
     return identity
 
 
+class _Kept(NamedTuple):
+    """What `INCARNATIONS_FILE` has."""
+
+    met: dict[int, int]
+    restored: list[int]
+    levels: dict[int, int]
+    compared: list[int]
+
+
 class PeerIncarnations:
     """The incarnation under which this node first met each other node, for as long as this directory lasts. Thread-safe.
 
@@ -193,9 +204,8 @@ class PeerIncarnations:
         self._broken = False
         self._told: dict[int, int] = {}
         self._refused = metrics.counter("transport_incarnations_refused")
-        kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else ({}, [], {})
-        self._met, self._restored, self._levels = kept
-        self._founding = Founding(node_id, incarnation, voters, self._restored)
+        self._kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else _Kept({}, [], {}, [])
+        self._founding = Founding(node_id, incarnation, voters, self._kept.restored)
         self._members = members
 
     @property
@@ -205,21 +215,25 @@ class PeerIncarnations:
 
     def texts(self, own: int, nodes: Iterable[int]) -> dict[str, str]:
         """Those of `nodes` that are known, by their ids, for a status. `own`: which of them this one is."""
-        known = {**self._met, own: self.incarnation}
+        known = {**self._kept.met, own: self.incarnation}
         return {str(node): _format(known[node]) for node in nodes if node in known}
 
     def knows(self, node: int) -> bool:
         """Whether `node` was ever met."""
-        return node in self._met
+        return node in self._kept.met
 
     def level_of(self, node: int) -> int | None:
         """The `level` with which it was last met: one that is away for long is not to hold up what it knows."""
-        return self._levels.get(node)
+        return self._kept.levels.get(node)
 
-    def meet(self, node: int, incarnation: int, level: int = 0) -> None:
+    def founders(self) -> dict[int, int]:
+        """The incarnations of the other first voters, as far as they are known."""
+        return {node: number for node, number in self._kept.met.items() if node in self._founding.voters}
+
+    def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None:
         """Let `node` pass if it is new or comes with the directory that it had; who is new is kept before this returns.
 
-        `level`: the `marble.model.features.FeatureLevel` that it tells.
+        `level`: the `marble.model.features.FeatureLevel` that it tells. `founders`: its own, if it was called.
 
         Raises
         ------
@@ -232,46 +246,47 @@ class PeerIncarnations:
         if not incarnation:
             raise ProtocolError(f"node {node} does not say which data directory it has")
         with self._lock:
-            known = self._met.get(node)
-            objection = (
-                self._founding.objection(node, incarnation, self._met, self._members()) if known is None else None
-            )
-            if known is None and objection is None:
-                self._keep(node, incarnation, level)
-                return
-            if known == incarnation:
-                if self._levels.get(node, 0) != level:
+            met = self._kept.met
+            known = met.get(node)
+            if node in self._kept.compared or node not in self._founding.voters:
+                founders = None
+            if known is None:
+                objection = self._founding.objection(node, incarnation, met, self._members())
+            else:
+                objection = None if known == incarnation else _replaced(node)
+            objection = objection or self._founding.disagreement(node, founders or {}, met)
+            if objection is None:
+                if known is None:
+                    self._keep(node, incarnation, level, founders)
+                elif founders is not None or self._kept.levels.get(node, 0) != level:
                     with contextlib.suppress(ProtocolError):  # A full disk keeps out nobody who is known.
-                        self._keep(node, incarnation, level)
+                        self._keep(node, incarnation, level, founders)
                 return
             news = self._told.get(node) != incarnation
             if len(self._told) >= ACQUAINTANCES_MAX:
                 self._told.clear()
             self._told[node] = incarnation
         self._refused.add()
-        if known is None:
-            if news:
-                _log.error("%s", objection)
-            raise ProtocolError(objection)
-        message = (
-            f"{directory_replaced(node)}, and with it went votes and entries that it answered for: "
-            f"remove node {node} from the cluster and add it under a new id (`marble members`)"
-        )
-        if news:
-            _log.error("%s; it was %s and is %s", message, _format(known), _format(incarnation))
-        raise ProtocolError(message)
+        if news and known is not None and known != incarnation:
+            _log.error("%s; it was %s and is %s", objection, _format(known), _format(incarnation))
+        elif news:
+            _log.error("%s", objection)
+        raise ProtocolError(objection)
 
-    def _keep(self, node: int, incarnation: int, level: int) -> None:
-        if len(self._met) >= ACQUAINTANCES_MAX:
+    def _keep(self, node: int, incarnation: int, level: int, founders: Mapping[int, int] | None) -> None:
+        met, restored, levels, compared = self._kept
+        if len(met) >= ACQUAINTANCES_MAX:
             raise ProtocolError(f"node {node} is one more than the {ACQUAINTANCES_MAX} nodes that can be told apart")
         # What a failed sync has lost, the next one would not find.
         failure = "it failed before" if self._broken else ""
-        met, levels = {**self._met, node: incarnation}, {**self._levels, node: level}
-        kept = {str(each): _format(number) for each, number in sorted(met.items())}
+        if founders is not None:
+            met, compared = self._founding.third_parties(node, founders) | met, [*compared, node]
+        kept = _Kept({**met, node: incarnation}, restored, {**levels, node: level}, compared)
+        texts = {str(each): _format(number) for each, number in sorted(kept.met.items())}
         if not failure:
             try:
-                _replace(self._files, INCARNATIONS_FILE, {"met": kept, "restored": self._restored, "levels": levels})
-                self._met, self._levels = met, levels
+                _replace(self._files, INCARNATIONS_FILE, {**kept._asdict(), "met": texts})
+                self._kept = kept
             except OSError as error:
                 if error.errno in NO_SPACE:  # The file is replaced whole, so that it can be tried again.
                     raise ProtocolError(f"node {node} cannot be let in by a node whose disk is full") from None
@@ -281,13 +296,19 @@ class PeerIncarnations:
             raise InvariantError(f"{where} cannot be written: {failure}")
 
 
+def _replaced(node: int) -> str:
+    return (
+        f"{directory_replaced(node)}, and with it went votes and entries that it answered for: "
+        f"remove node {node} from the cluster and add it under a new id (`marble members`)"
+    )
+
+
 def read_incarnations(files: Files) -> dict[int, int]:
     """What `PeerIncarnations` has kept: node -> incarnation. Raises CorruptionError if it is not that, to the byte."""
-    return _read_kept(files)[0]
+    return _read_kept(files).met
 
 
-def _read_kept(files: Files) -> tuple[dict[int, int], list[int], dict[int, int]]:
-    """That, the nodes that were restored together with this one, and the nodes' levels."""
+def _read_kept(files: Files) -> _Kept:
     where = files.describe(INCARNATIONS_FILE)
     what = "record of the other nodes' data directories"
     found = unseal(files.read(INCARNATIONS_FILE), what, where)
@@ -295,11 +316,13 @@ def _read_kept(files: Files) -> tuple[dict[int, int], list[int], dict[int, int]]
         met = {int(node): _parse(number) for node, number in found["met"].items()}
         restored = [int(node) for node in found.get("restored", ())]
         levels = {int(node): int(level) for node, level in found.get("levels", {}).items()}
+        # Those whom an older version has let in stay.
+        compared = [int(node) for node in found.get("compared", met)]
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError):
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not all(1 <= node <= NODE_ID_MAX and number for node, number in met.items()):
         raise CorruptionError(f"the {what} cannot be read", where, 0)
-    return {node: number for node, number in met.items() if number is not None}, restored, levels
+    return _Kept({node: number for node, number in met.items() if number is not None}, restored, levels, compared)
 
 
 def _replace(files: Files, path: str, content: dict[str, Any]) -> None:

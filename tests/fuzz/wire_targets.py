@@ -46,14 +46,19 @@ TABLE = TableInfo(1, "people", SCHEMA, ("id",), TableOptions(compression="lz4", 
 
 
 def _hellos() -> list[bytes]:
-    return [ONE.hello(2, "host:5001", 77), ONE.hello(0), ONE.hello(2, "[::1]:5001", 2**64 - 1, Lane.MESSAGES, 3)]
+    return [
+        ONE.hello(2, "host:5001", 77),
+        ONE.hello(0),
+        ONE.hello(2, "[::1]:5001", 2**64 - 1, Lane.MESSAGES, 3),
+        ONE.hello(2, founders=[(3, 33), (4, 44)]),
+    ]
 
 
 def _parse_hello(data: bytes) -> None:
     said = TWO.check_hello(data)
     if "�" not in said.endpoint:
         to = 0 if said.question else 2
-        again = Codec("cluster", said.sender, 1 << 20).hello(to, said.endpoint, *said[2:5])
+        again = Codec("cluster", said.sender, 1 << 20).hello(to, said.endpoint, *said[2:5], said.founders)
         assert again == data
 
 

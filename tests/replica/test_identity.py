@@ -15,6 +15,7 @@ from marble.replica.identity import (
     PeerIncarnations,
     bind,
     make_identity,
+    seal,
 )
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
@@ -209,6 +210,30 @@ def test_who_was_restored_together_must_have_been_to_the_same_state() -> None:
     known.meet(3, 77)  # An older marble has restored it, and says nothing.
 
 
+def first_voter(files: SimulatedFiles) -> PeerIncarnations:
+    return PeerIncarnations(files, 11, Metrics(), 1, (1, 2, 3))
+
+
+def test_only_other_first_voters_are_taken_over_and_only_from_one() -> None:
+    files = disk()
+    first_voter(files).meet(4, 44, founders={3: 30})
+    first_voter(files).meet(2, 22, founders={1: 10, 2: 20, 3: 33, 5: 55})
+    assert first_voter(files).founders() == {2: 22, 3: 33}
+    assert not first_voter(files).knows(5)
+
+
+@pytest.mark.parametrize("by", ["this version", "an older one"])
+def test_nodes_that_began_together_stay_so_whomever_each_meets_later(by: str) -> None:
+    files = disk()
+    if by == "this version":
+        first_voter(files).meet(2, 22, founders={})
+    else:
+        files.put(INCARNATIONS_FILE, seal({"met": {"2": f"{22:016x}"}}))
+    first_voter(files).meet(3, 33)
+    first_voter(files).meet(2, 22, founders={3: 34})
+    assert first_voter(files).founders() == {2: 22, 3: 33}
+
+
 def _fail(path: str) -> None:
     raise OSError("no sync")
 
@@ -216,7 +241,7 @@ def _fail(path: str) -> None:
 def test_strangers_with_invented_ids_fill_a_bounded_file() -> None:
     files = disk()
     known = incarnations(files)
-    known._met = dict.fromkeys(range(2, ACQUAINTANCES_MAX + 1), 1)
+    known._kept.met.update(dict.fromkeys(range(2, ACQUAINTANCES_MAX + 1), 1))
     known.meet(ACQUAINTANCES_MAX + 1, 1)
     with pytest.raises(ProtocolError, match="one more than"):
         known.meet(ACQUAINTANCES_MAX + 2, 1)

@@ -1,4 +1,4 @@
-"""A cluster of one whose configuration is made longer: the new nodes are a majority of it, and must not write over the old one."""
+"""New nodes that are a majority of their configuration must not write over the cluster that is there."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
 import marble
 from marble.client.admin import ClusterAdmin
 from marble.errors import UnavailableError
-from marble.model.refusals import ANOTHER_CLUSTER
+from marble.model.refusals import ANOTHER_CLUSTER, directory_replaced
 from marble.node.first_election import FirstElection
 from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.codec import Envelope
@@ -71,6 +71,53 @@ def test_nodes_that_began_while_the_old_one_was_away_stay_apart(grown: Cluster) 
     other.write(rows(100, 101))
     grown.servers[1].database.table("t").write(rows(3, 4))
     assert [ids_at(grown, node) for node in (1, 2, 3)] == [[0, 1, 2, 3], [100], [100]]
+
+
+@pytest.fixture
+def without_node_2(make_cluster: Callable[..., Cluster]) -> Cluster:
+    """Node 2 has never run. The others have written rows, and then node 3 has lost its directory."""
+    cluster = make_cluster(1)
+    cluster.stop_node(1)
+    shutil.rmtree(cluster.directory / "1")
+    cluster.config = replace(cluster.config, node_endpoints=free_endpoints(3))
+    for node in (1, 3):
+        cluster.start_node(node)
+    cluster.servers[cluster.leader()].database.create_table("t", SCHEMA, ["id"]).write(rows(0, 3))
+    assert ids_at(cluster, 1) == [0, 1, 2]
+    cluster.stop_node(3)
+    shutil.rmtree(cluster.directory / "3")
+    return cluster
+
+
+def await_words(cluster: Cluster, node: int, peer: int, words: str) -> None:
+    status = cluster.servers[node].get_cluster_status
+    eventually(lambda: words in status()["refusals"].get(str(peer), ""), f"the refusal of node {peer}")
+
+
+def test_first_nodes_that_began_with_two_of_one_number_stay_apart(without_node_2: Cluster) -> None:
+    cluster = without_node_2
+    cluster.stop_node(1)
+    for node in (2, 3):
+        cluster.start_node(node)
+    other = cluster.servers[cluster.leader()].database.create_table("t", SCHEMA, ["id"])
+    for key in (100, 101):  # A restart changes nothing, although each has been called by the other by then.
+        cluster.start_node(1)
+        for node, peer in ((1, 2), (2, 1)):
+            await_words(cluster, node, peer, "know node 3 by different data directories")
+        other.write(rows(key, key + 1))
+        assert cluster.servers[1].get_leader_endpoint() is None
+        cluster.stop_node(1)
+    assert ids_at(cluster, 2) == [100, 101]
+
+
+def test_a_late_node_learns_of_the_others_which_directory_is_right(without_node_2: Cluster) -> None:
+    cluster = without_node_2
+    cluster.start_node(2)
+    cluster.leader()
+    assert ids_at(cluster, 2) == [0, 1, 2]
+    cluster.stop_node(1)
+    cluster.start_node(3)
+    await_words(cluster, 3, 2, directory_replaced(3))
 
 
 @pytest.mark.parametrize(("refused", "votes"), [(1, False), (3, True)])

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
@@ -27,6 +27,9 @@ from marble.transport.security.proof import CalleeProof, CallerProof, Secret
 from marble.transport.wire.codec import Codec, Hello, Lane
 from marble.transport.wire.compression import ALL_FEATURES
 from marble.types import NO_NODE
+
+FOUNDERS: Final = 1 << 7
+"""A feature: the answer to its hello may have `Hello.founders`."""
 
 ONLY: Final = 1 << 9
 """A feature of a stream, said by who opens it: there is one way to that peer, so its earlier streams of that lane are of the past."""
@@ -55,7 +58,7 @@ WAY_BACK: Final = 1 << 15
 LEVEL_SHIFT: Final = 16
 """From this bit on the features are a number: the node's `marble.model.features.FeatureLevel`."""
 
-FEATURES: Final = ALL_FEATURES | ECHO | SPREAD | LATEST_LEVEL << LEVEL_SHIFT
+FEATURES: Final = ALL_FEATURES | FOUNDERS | ECHO | SPREAD | LATEST_LEVEL << LEVEL_SHIFT
 """What this node understands beyond what every node does, a bit each, and its level."""
 
 _log = logging.getLogger("marble.transport")
@@ -79,10 +82,11 @@ class PeerIncarnations(Protocol):
 
 @runtime_checkable
 class PeerLevels(Protocol):
-    """`PeerIncarnations` that also keep, over restarts, which level each node has told last."""
+    """`PeerIncarnations` that also keep, over restarts, which level each node has told last, and compare whom they began with."""
 
-    def meet(self, node: int, incarnation: int, level: int = 0) -> None: ...
+    def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None: ...
     def level_of(self, node: int) -> int | None: ...
+    def founders(self) -> Mapping[int, int]: ...
 
 
 class NoIncarnations:
@@ -147,7 +151,7 @@ class Handshake:
         self._refused = metrics.counter("transport_calls_refused")
 
     def hello(self, to: int, lane: Lane, features: int = 0) -> bytes:
-        """What this node says to `to`, whoever of the two has called, on a stream for `lane`; to `NO_NODE`: who are you?"""
+        """What this node says to `to` when it opens a stream for `lane`; to `NO_NODE`: who are you?"""
         return self._codec.hello(to, self._advertised, self.incarnations.incarnation, lane, self.features | features)
 
     def greet(self, chunks: Iterator[Chunk]) -> IncomingPeer | None:
@@ -168,7 +172,10 @@ class Handshake:
 
     def reply(self, caller: IncomingPeer) -> bytes:
         """What to answer `caller`."""
-        return caller.proof.answer(self.hello(caller.hello.sender, caller.hello.lane))
+        said, own = caller.hello, self.incarnations
+        founders = [*own.founders().items()] if said.features & FOUNDERS and isinstance(own, PeerLevels) else []
+        answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, self.features, founders)
+        return caller.proof.answer(answer)
 
     def confirm(self, caller: IncomingPeer, chunks: Iterator[Chunk]) -> bool:
         """After the answer: hear the proof of `caller`, if there must be one, and keep who it is. False if it has gone.
@@ -192,7 +199,7 @@ class Handshake:
         hello, last_word = self._meet(peer, lane, stream, f"node {peer}", features)
         if hello.sender != peer:
             raise ProtocolError(f"node {hello.sender} answers at the endpoint of node {peer}")
-        self._keep(hello)
+        self._keep(hello, dict(hello.founders))
         if last_word is not None:
             stream.write(last_word, None)
         return hello.features & self.features
@@ -200,7 +207,7 @@ class Handshake:
     def ask(self, stream: Stream, endpoint: str) -> int:
         """Ask who is at the other end of `stream`, at `endpoint`; the stream is of no other use. Raises as `call`."""
         hello, _ = self._meet(NO_NODE, Lane.CONTROL, stream, f"who is at {endpoint}")
-        self._keep(hello)
+        self._keep(hello, dict(hello.founders))
         return hello.sender
 
     def _meet(self, peer: int, lane: Lane, stream: Stream, who: str, features: int = 0) -> tuple[Hello, bytes | None]:
@@ -236,10 +243,10 @@ class Handshake:
             return self.incarnations.level_of(node)
         return self.levels.get(node)
 
-    def _keep(self, hello: Hello) -> None:
+    def _keep(self, hello: Hello, founders: Mapping[int, int] | None = None) -> None:
         level = hello.features >> LEVEL_SHIFT
         if isinstance(self.incarnations, PeerLevels):
-            self.incarnations.meet(hello.sender, hello.incarnation, level)
+            self.incarnations.meet(hello.sender, hello.incarnation, level, founders)
         else:
             self.incarnations.meet(hello.sender, hello.incarnation)
         needed = self.needed()

@@ -46,6 +46,7 @@ _COVERED: Final = 16
 _MESSAGE: Final = struct.Struct("<IBBHQQQQQQ")
 """group, kind, flags, priority, term, log_index, log_term, commit, reject_hint, context."""
 _HELLO: Final = struct.Struct("<4sHHQIIQIHHH")
+_FOUNDER: Final = struct.Struct("<IQ")
 """magic, version, zero, checksum; sender, to, incarnation, features, lane, lengths of cluster id and sender's endpoint: UTF-8,
 which follow."""
 _PACKET_MAGIC: Final = b"MBLP"
@@ -101,6 +102,8 @@ class Hello(NamedTuple):
     """What it understands beyond what every node does, a bit each."""
     question: bool = False
     """It is for whoever is there, and wants nothing but the answer."""
+    founders: tuple[tuple[int, int], ...] = ()
+    """The other first voters that it knows, each with its incarnation."""
 
 
 class Packet(NamedTuple):
@@ -137,7 +140,13 @@ class Codec:
         self.cluster_hash = int(xxh3_64(name))
 
     def hello(
-        self, to: int, endpoint: str = "", incarnation: int = 0, lane: Lane = Lane.CONTROL, features: int = 0
+        self,
+        to: int,
+        endpoint: str = "",
+        incarnation: int = 0,
+        lane: Lane = Lane.CONTROL,
+        features: int = 0,
+        founders: Sequence[tuple[int, int]] = (),
     ) -> bytes:
         """The metadata that opens a stream with `to`, or answers the one that did; the rest as in `Hello`."""
         name, place = self.cluster_id.encode(), endpoint.encode()
@@ -145,14 +154,15 @@ class Codec:
             raise UsageError(f"the endpoint {endpoint[:80]!r}... has more than {ENDPOINT_BYTES_MAX} bytes")
         fields = (self.node_id, to, incarnation, features, lane, len(name), len(place))
         head = _HELLO.pack(_HELLO_MAGIC, PROTOCOL_VERSION, 0, 0, *fields)
-        digest = int(xxh3_64(head[_COVERED:] + name + place))
-        return _HELLO.pack(_HELLO_MAGIC, PROTOCOL_VERSION, 0, digest, *fields) + name + place
+        tail = name + place + b"".join(_FOUNDER.pack(*each) for each in founders)
+        digest = int(xxh3_64(head[_COVERED:] + tail))
+        return _HELLO.pack(_HELLO_MAGIC, PROTOCOL_VERSION, len(founders), digest, *fields) + tail
 
     def check_hello(self, metadata: bytes) -> Hello:
         """What a hello says that is meant for this node of this cluster. Raises ProtocolError for any other hello."""
         if len(metadata) < _HELLO.size:
             raise ProtocolError("the stream does not open with a hello")
-        magic, version, zero, digest, *fields = _HELLO.unpack_from(metadata)
+        magic, version, count, digest, *fields = _HELLO.unpack_from(metadata)
         sender, to, incarnation, features, lane, length, place_length = fields
         if magic != _HELLO_MAGIC:
             raise ProtocolError("the stream does not open with a hello")
@@ -160,9 +170,10 @@ class Codec:
             raise ProtocolError(
                 f"the peer speaks version {version} of the protocol, this node speaks {PROTOCOL_VERSION}"
             )
-        name, place = metadata[_HELLO.size :][:length], metadata[_HELLO.size + length :]
-        whole = len(name) == length and len(place) == place_length <= ENDPOINT_BYTES_MAX
-        if zero != 0 or not whole or xxh3_64(metadata[_COVERED:]) != digest:
+        tail, end = metadata[_HELLO.size :], length + place_length
+        name, place = tail[:length], tail[length:end]
+        whole = len(tail) == end + count * _FOUNDER.size and place_length <= ENDPOINT_BYTES_MAX
+        if not whole or xxh3_64(metadata[_COVERED:]) != digest:
             raise ProtocolError("a damaged hello")
         if name != self.cluster_id.encode():
             theirs = name.decode(errors="replace")
@@ -173,7 +184,8 @@ class Codec:
             raise ProtocolError(f"{sender} {NO_PEER_OF} {self.node_id}")
         if lane not in _LANES:
             raise ProtocolError(f"node {sender} opens a stream for an unknown purpose, {lane}")
-        return Hello(sender, place.decode(errors="replace"), incarnation, _LANES[lane], features, to == NO_NODE)
+        endpoint, founders = place.decode(errors="replace"), tuple(_FOUNDER.iter_unpack(tail[end:]))
+        return Hello(sender, endpoint, incarnation, _LANES[lane], features, to == NO_NODE, founders)
 
     def encode(self, to: int, envelopes: Sequence[Envelope]) -> list[Packet]:
         """Pack `envelopes`, all from this node to `to`, in order. None at all give one packet without messages."""
