@@ -81,7 +81,7 @@ class Founding:
             if met.get(voter, incarnation) != incarnation:
                 return (
                     f"nodes {self.node} and {node} know node {voter} by different data directories, so they may have begun two "
-                    "clusters: back up the side that has your rows, and restore that as a new cluster (`marble restore`)"
+                    "clusters: leave only the side running that has your rows, and restore its `marble backup --survivors` as a new cluster"
                 )
         return None
 
