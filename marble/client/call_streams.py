@@ -19,7 +19,7 @@ from typing import Final
 
 import pyarrow.flight as fl
 
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.errors import MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.runtime import forks
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
@@ -36,7 +36,7 @@ OPEN_TIMEOUT_S: Final = 5.0
 
 WITHOUT_S: Final = 30.0
 AGAIN_S: Final = 1.0
-"""For how long a node is not asked again that knows no such streams, or could not be reached, or is about to stop."""
+"""For how long a node is not asked again that knows no such streams; or could not be reached, is about to stop, or refused the token."""
 
 END_S: Final = 5.0
 """How long `close` waits for the streams' threads. One of them may be in a callback of the user's."""
@@ -116,8 +116,8 @@ class CallStreams:
         except (StopIteration, *STREAM_ERRORS) as error:
             _log.debug("%s takes no stream that many share: %s", endpoint, error)
             _end(writer, reader)
-            told = from_flight_error(error)
-            return None, AGAIN_S if isinstance(told, UnavailableError | OutcomeUnknownError) else WITHOUT_S
+            passes = isinstance(from_flight_error(error), UnavailableError | OutcomeUnknownError | UnauthenticatedError)
+            return None, AGAIN_S if passes else WITHOUT_S
         try:
             stream = CallStream(writer, reader)
             way = until_direct(endpoint, lambda: _end(*begin()), stream.cancel)

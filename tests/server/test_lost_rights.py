@@ -15,10 +15,11 @@ from typing import NamedTuple
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pytest
-from server.cluster import free_endpoints
+from server.cluster import eventually, free_endpoints
 from transport.pki import Files
 
 import marble
+from marble.client import call_streams
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
 from marble.database.outcomes import PartialOutcomes
@@ -135,6 +136,40 @@ def test_who_follows_changes_goes_on_with_his_next_token(node: Node, tmp_path: P
                     take_back(node, LEAVER, STAYS)
                 table.write(rows(each))
                 assert next(changes)["id"].to_pylist() == [each]
+
+
+@pytest.mark.parametrize("renewed", [True, False])
+@pytest.mark.parametrize("verb", ["write", "delete"])
+def test_a_table_s_own_stream_goes_on_with_the_next_token(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str, renewed: bool
+) -> None:
+    monkeypatch.setattr(call_streams.CallStreams, "_begun", lambda *_: None)
+    file = tmp_path / "token"
+    file.write_text(LEAVER)
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token_file=file, timeout_s=600) as db:
+        ops.create_table("t", SCHEMA, key=["id"])
+        change = getattr(db.table("t"), verb)
+        first = change(rows(1))
+        if renewed:
+            file.write_text(ADMIN)
+        take_back(node, LEAVER, STAYS)
+        if renewed:
+            assert change(rows(2)) > first
+        else:
+            assert "taken back" in error_of(lambda: change(rows(2)), UnauthenticatedError)
+
+
+def test_small_calls_get_their_stream_soon_after_a_good_token(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(call_streams, "WITHOUT_S", 600.0)
+    file, endpoint = tmp_path / "token", node.url.removeprefix("grpc://")
+    file.write_text("unknown-0123456789")
+    with marble.connect(node.url, token_file=file) as db:
+        streams = db._backend._call_streams
+        assert streams.at(endpoint) is None
+        file.write_text(ADMIN)
+        eventually(lambda: streams.at(endpoint), "a stream")
 
 
 def test_the_lease_of_a_partition_ends_with_the_right_to_its_tables(node: Node) -> None:

@@ -415,7 +415,7 @@ class WriteStream:
             self._give_up(earlier, refusals[earlier])
         if answer is None:
             self._pipeline.succeed(message, ack.index)
-        elif isinstance(answer, ForbiddenError | UnauthenticatedError):
+        elif isinstance(answer, ForbiddenError):
             self._give_up(message, answer)  # That says nothing of earlier attempts.
         else:
             self._pipeline.fail(message, answer)
@@ -423,7 +423,8 @@ class WriteStream:
 
     def _may_repeat(self, message: Message, answer: MarbleError | None, refusals: dict[Message, MarbleError]) -> bool:
         """Whether `message` may be sent again after `answer`; notes what is known of it now."""
-        if isinstance(answer, NotLeaderError | UnavailableError):
+        # A stream has the token that it began with. The next has the present one, or is refused as a whole.
+        if isinstance(answer, NotLeaderError | UnavailableError | UnauthenticatedError):
             refusals[message] = answer
             return True
         if not isinstance(answer, OutcomeUnknownError):
