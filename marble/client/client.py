@@ -350,12 +350,14 @@ class RemoteBackend:
         elif (leader := tracker.leader) is not None and tracker.is_fresh(leader):
             # It led a moment ago. If it does no longer, it relays, or says so.
             return self._client(leader)
-        backoff = Backoff(deadline, self._closed)
+        backoff, why = Backoff(deadline, self._closed), ""
         while True:
             with tracker.presence.searching(deadline, self._group):
-                leader, why = self._seek_leader(deadline)
+                leader, found = self._seek_leader(deadline)
             if leader is not None:
                 return self._client(leader)
+            if not why or time.monotonic() < deadline:  # Without time for an answer every node looks silent.
+                why = found
             self._look_around()
             backoff.wait(UnavailableError(f"no node took the write: {why}"))
 
@@ -1096,13 +1098,17 @@ class RemoteBackend:
         return self._watchdog.watched(reader, timeout_s, endpoint)
 
     def _refresh(self) -> None:
-        """Ask the likely leader which nodes there are; not to know it now costs nothing."""
-        with contextlib.suppress(MarbleError):
-            endpoint = self._tracker.candidates()[0]
+        """Ask the likely leader which nodes there are, and another node the next time if it does not say."""
+        endpoint = self._tracker.candidates()[0]
+        try:
             status = as_object(self._action(endpoint, "status", BRIEF, REFRESH_TIMEOUT_S))
             self._learn(status)
-            if status.get("role") != "leader" and self._tracker.leader == endpoint:
-                self._tracker.leader = None  # It passes everything on, so that no call would find that out.
+        except MarbleError:
+            if not self._tracker.is_fresh(endpoint):
+                self._tracker.refused(endpoint)
+            return
+        if status.get("role") != "leader" and self._tracker.leader == endpoint:
+            self._tracker.leader = None  # It passes everything on, so that no call would find that out.
 
     def _look_around(self) -> None:
         """No node that is known could help: others may be known elsewhere, also by one that was removed."""

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.flight as fl
 import pytest
+from server.cluster import eventually
 
 from marble.client import small_reads
 from marble.client.client import ClientOptions, RemoteBackend
@@ -110,6 +111,30 @@ def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_f
         assert reads.get_row(TABLE, (1,), "linearizable") is False
     assert len(sought) == 1
     assert sought[0] <= small_reads.SILENT_S
+
+
+def test_an_idle_client_hears_of_new_nodes_when_its_first_one_has_gone(
+    nodes: list[Node], make: Callable[..., RemoteBackend]
+) -> None:
+    gone, there, new = nodes
+    there.says("follower", new.endpoint, [there.endpoint, new.endpoint])
+    gone.shutdown()
+    backend = make(gone.endpoint, there.endpoint)
+    eventually(lambda: backend._refresh() or new.endpoint in backend._tracker.candidates(), "news of the other node")
+
+
+def test_a_search_that_time_cut_short_does_not_say_why_there_is_no_leader(
+    nodes: list[Node], make: Callable[..., RemoteBackend]
+) -> None:
+    backend, found = make(nodes[0].endpoint), ["none answers", "they elect"]
+
+    def seek(deadline: float) -> tuple[None, str]:
+        eventually(lambda: found[1:] or time.monotonic() > deadline, "the end of its time")
+        return None, found.pop()
+
+    backend._seek_leader, backend._look_around = seek, lambda: None
+    with pytest.raises(UnavailableError, match="they elect"):
+        backend._locate(time.monotonic() + 0.5, False)
 
 
 @pytest.mark.parametrize("fault", ["hangs", "has gone"])
