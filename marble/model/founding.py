@@ -75,15 +75,22 @@ class Founding:
         others = {*self.voters} - {self.node, node} if node in self.voters else set()
         return {each: known[each] for each in sorted(others) if known.get(each)}
 
-    def disagreement(self, node: int, theirs: Mapping[int, int], met: Mapping[int, int]) -> str | None:
-        """As `objection`, by the incarnations that `node` knows: two majorities have a voter in common, of which each had its own."""
-        for voter, incarnation in self.third_parties(node, theirs).items():
-            if met.get(voter, incarnation) != incarnation:
-                return (
-                    f"nodes {self.node} and {node} know node {voter} by different data directories, so they may have begun two "
-                    "clusters: leave only the side running that has your rows, and restore its `marble backup --survivors` as a new cluster"
-                )
-        return None
+    def disagreement(
+        self, node: int, theirs: Mapping[int, int], met: Mapping[int, int], compared: Collection[int]
+    ) -> str | None:
+        """As `objection`, if each may have had a majority without the other: these have a voter in common, with two directories.
+
+        `theirs`: the first voters that `node` talks to; `compared`: those that this one does.
+        """
+        theirs = self.third_parties(node, theirs)
+        double = {voter for voter, incarnation in theirs.items() if met.get(voter, incarnation) != incarnation}
+        sides = {self.node, *compared} - {*theirs}, {node, *theirs} - {*compared}
+        if not double or any(2 * len(side | double) <= len(self.voters) for side in sides):
+            return None
+        return (
+            f"nodes {self.node} and {node} know node {min(double)} by different data directories, so they may have begun two "
+            "clusters: leave only the side running that has your rows, and restore its `marble backup --survivors` as a new cluster"
+        )
 
     def _is_foreign(self, node: int, mark: int, met: Mapping[int, int], members: Collection[int]) -> bool:
         if node in self.voters or not _is_mark(mark):

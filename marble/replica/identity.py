@@ -227,8 +227,9 @@ class PeerIncarnations:
         return self._kept.levels.get(node)
 
     def founders(self) -> dict[int, int]:
-        """The incarnations of the other first voters, as far as they are known."""
-        return {node: number for node, number in self._kept.met.items() if node in self._founding.voters}
+        """The incarnations of the other first voters, as far as it talks to them."""
+        met, _, _, compared = self._kept
+        return {node: number for node, number in met.items() if node in self._founding.voters and node in compared}
 
     def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None:
         """Let `node` pass if it is new or comes with the directory that it had; who is new is kept before this returns.
@@ -254,7 +255,7 @@ class PeerIncarnations:
                 objection = self._founding.objection(node, incarnation, met, self._members())
             else:
                 objection = None if known == incarnation else _replaced(node)
-            objection = objection or self._founding.disagreement(node, founders or {}, met)
+            objection = objection or self._founding.disagreement(node, founders or {}, met, self.founders())
             if objection is None:
                 if known is None:
                     self._keep(node, incarnation, level, founders)

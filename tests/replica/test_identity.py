@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 
@@ -15,6 +16,7 @@ from marble.replica.identity import (
     PeerIncarnations,
     bind,
     make_identity,
+    read_incarnations,
     seal,
 )
 from marble.runtime.env import SystemRandom
@@ -218,8 +220,21 @@ def test_only_other_first_voters_are_taken_over_and_only_from_one() -> None:
     files = disk()
     first_voter(files).meet(4, 44, founders={3: 30})
     first_voter(files).meet(2, 22, founders={1: 10, 2: 20, 3: 33, 5: 55})
-    assert first_voter(files).founders() == {2: 22, 3: 33}
-    assert not first_voter(files).knows(5)
+    assert read_incarnations(files) == {2: 22, 3: 33, 4: 44}
+    assert first_voter(files).founders() == {2: 22}
+
+
+@pytest.mark.parametrize(
+    ("own", "theirs", "apart"),
+    [((3, 4), (3, 5), True), ((3,), (3, 4, 5), False), ((3, 4, 5), (3,), False), ((3, 4), (3, 4), False)],
+)
+def test_of_five_only_two_majorities_stay_apart(own: tuple[int, ...], theirs: tuple[int, ...], apart: bool) -> None:
+    known = PeerIncarnations(disk(), 11, Metrics(), 1, (1, 2, 3, 4, 5))
+    for node in (2, 3, 4, 5):  # All have called; only its own side was called, too.
+        known.meet(node, 11 * node, founders={} if node in own else None)
+    with pytest.raises(ProtocolError, match="know node 3 by different") if apart else contextlib.nullcontext():
+        known.meet(2, 22, founders={node: 11 * node for node in theirs} | {3: 34})
+    assert (2 in known.founders()) != apart
 
 
 @pytest.mark.parametrize("by", ["this version", "an older one"])
@@ -231,7 +246,7 @@ def test_nodes_that_began_together_stay_so_whomever_each_meets_later(by: str) ->
         files.put(INCARNATIONS_FILE, seal({"met": {"2": f"{22:016x}"}}))
     first_voter(files).meet(3, 33)
     first_voter(files).meet(2, 22, founders={3: 34})
-    assert first_voter(files).founders() == {2: 22, 3: 33}
+    assert read_incarnations(files) == {2: 22, 3: 33}
 
 
 def _fail(path: str) -> None:

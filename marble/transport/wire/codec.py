@@ -103,7 +103,7 @@ class Hello(NamedTuple):
     question: bool = False
     """It is for whoever is there, and wants nothing but the answer."""
     founders: tuple[tuple[int, int], ...] = ()
-    """The other first voters that it knows, each with its incarnation."""
+    """The other first voters that it talks to, each with its incarnation."""
 
 
 class Packet(NamedTuple):
