@@ -98,7 +98,7 @@ from marble.transport.stream._calls import Followed
 from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
-from marble.transport.wire.calls import call_options
+from marble.transport.wire.calls import call_options, having_choice
 from marble.transport.wire.channel import CONNECT_MS
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal
 from marble.transport.wire.json_values import encode_json
@@ -1131,11 +1131,11 @@ class RemoteBackend:
         """
         deadline = until(self._options.timeout_s)
 
-        def at(endpoint: str, timeout_s: float) -> T:
-            with within(max(RETRY_WAIT_MIN_S, min(timeout_s, deadline - time.monotonic()))):
+        def at(endpoint: str, has_choice: bool, timeout_s: float) -> T:
+            with within(max(RETRY_WAIT_MIN_S, min(timeout_s, deadline - time.monotonic()))), having_choice(has_choice):
                 return attempt(endpoint, max(RETRY_WAIT_MIN_S, left_s(timeout_s)))
 
-        backoff = Backoff(deadline, self._closed)
+        backoff, chooses = Backoff(deadline, self._closed), only is None
         while True:
             error: MarbleError = UnavailableError("no node answers")
             refused: dict[str, None] = {}
@@ -1146,7 +1146,10 @@ class RemoteBackend:
                 self._check_open()
                 # Its share of the time that is left: one that hangs must not use up the others'.
                 share_s = max(RETRY_WAIT_MIN_S, (deadline - time.monotonic()) / (len(candidates) - number))
-                call, share_s = partial(at, endpoint), min(share_s, ATTEMPT_TIMEOUT_S)
+                call, share_s = (
+                    partial(at, endpoint, chooses and endpoint != candidates[-1]),
+                    min(share_s, ATTEMPT_TIMEOUT_S),
+                )
                 try:
                     answer = self._watchdog.ask(endpoint, call, share_s, watched) if candidates[1:] else call(share_s)
                     tracker.helped(endpoint)
@@ -1169,6 +1172,7 @@ class RemoteBackend:
             if only is None:
                 self._look_around()
             backoff.wait(error)
+            chooses = False  # One that catches up is better than none.
 
 
 class RemotePartition(RemoteBackend):

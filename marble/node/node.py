@@ -39,7 +39,7 @@ from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.peer_places import PeerPlaces
 from marble.node.pending_requests import PendingRequests
-from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of
+from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of, unapplied_of
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
 from marble.replica.checkpoint import Checkpoints
@@ -805,7 +805,7 @@ class Node:
         status["refusals"] = {**({} if applied else self._first_election.objections), **self._refusals()}
         status["last_backup_us"] = self.checkpoints.last_backup_us
         if driver.group == GROUP:
-            status |= files_of(self._groups)
+            status |= files_of(self._groups) | {"unapplied": unapplied_of(self._groups)}
         divided = self._engine.partitions if driver.group == GROUP else None
         if divided is None:
             return status

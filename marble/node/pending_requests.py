@@ -279,7 +279,8 @@ class PendingRequests:
     def transfer_leadership(self, target: int, future: Future[None], now: float) -> None:
         """Hand the leadership over; `future` ends when `target` leads, or does not in time."""
         try:
-            self.driver.raft.transfer_leadership(target)
+            if not self._backlog_of(target):
+                self.driver.raft.transfer_leadership(target)
         except (UsageError, NotLeaderError) as error:
             future.set_exception(self._placed(error))
         else:
@@ -318,8 +319,12 @@ class PendingRequests:
         self.driver.enter()
         raft = self.driver.raft
         is_back = raft.role is Role.LEADER and target in raft.voters and raft.progress[target].recent_active
-        if is_back and raft.transferee == NO_NODE:
+        if is_back and raft.transferee == NO_NODE and not self._backlog_of(target):
             raft.transfer_leadership(target)
+
+    def _backlog_of(self, node: int) -> int:
+        raft = self.driver.raft
+        return raft.progress[node].backlog if raft.role is Role.LEADER and node in raft.voters else 0
 
     def publish(self) -> Outcome:
         """Tell those who wait what the last turn decided, and return it."""
@@ -385,10 +390,14 @@ class PendingRequests:
             if raft.leader == handover.target:
                 handover.future.set_result(None)
             elif raft.role is Role.LEADER and raft.transferee != handover.target and not handover.ticks_left:
+                backlog = self._backlog_of(handover.target)
+                why = (
+                    f"try again when it has applied {backlog:,} more entries"
+                    if backlog
+                    else "is it stopped, or far behind?"
+                )
                 handover.future.set_exception(
-                    UnavailableError(
-                        f"node {handover.target} did not take over, so node {raft.id} still leads: is it stopped, or far behind?"
-                    )
+                    UnavailableError(f"node {handover.target} did not take over, so node {raft.id} still leads: {why}")
                 )
             elif raft.leader not in (NO_NODE, raft.id):
                 handover.future.set_exception(UnavailableError(f"node {raft.leader} leads, not {handover.target}"))

@@ -82,6 +82,12 @@ def files_of(drivers: Iterable[Driver]) -> dict[str, Any]:
     return {"backlog_bytes": backlog, "damaged_files": damaged, "stalled": stalled}
 
 
+def unapplied_of(drivers: Iterable[Driver]) -> int:
+    """The entries that this node has fallen behind by, in the groups where it votes and can catch up."""
+    going = (each.raft for each in drivers if each.snapshots is None or each.snapshots.repair.stalled is None)
+    return sum(raft.backlog for raft in going if raft.leader and raft.id in raft.voters)
+
+
 def sizes_of(machine: StateMachine) -> dict[str, int]:
     """About how much each table takes. By id: whoever may read some tables only is not told what others are called."""
     return {str(table): nbytes for table, nbytes in getattr(machine, "table_bytes", {}).items()}

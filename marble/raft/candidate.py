@@ -119,7 +119,7 @@ def answer_request(state: State, message: Message) -> None:
 def _would_rather(state: State, message: Message) -> bool:
     """Whether this node should lead itself: it matters more than the candidate, whose log is no better than its own."""
     return (
-        message.priority < state.config.priority
+        message.priority < state.priority
         and message.context != TRANSFER_CAMPAIGN
         and state.membership.is_voter(state.id)
         # While it may not campaign the others must not wait for it.
@@ -140,7 +140,7 @@ def _request(state: State, kind: MessageKind, term: int, context: int = 0) -> No
             log_index=state.log.last_index,
             log_term=state.log.last_term,
             context=context,
-            priority=state.config.priority,
+            priority=state.priority,
             commit=state.log.commit_index,
             reject_hint=state.log.term_at(state.log.commit_index),
         )

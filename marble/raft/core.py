@@ -137,7 +137,8 @@ class Raft(RaftStatus):
             state.election_elapsed += 1
             state.since_leader += 1
             voter = state.membership.is_voter(state.id)
-            if voter and state.election_elapsed >= state.randomized_election_timeout:
+            lets_others_first = state.config.election_ticks if state.backlog else 0
+            if voter and state.election_elapsed >= state.randomized_election_timeout + lets_others_first:
                 state.election_elapsed = 0
                 candidate.campaign(state, state.config.pre_vote)
             elif not voter:

@@ -14,7 +14,7 @@ from marble.raft.state import State
 from marble.types import NO_NODE, Role, SnapshotMeta
 
 BACKLOG_MIN: Final = 100
-"""Fewer entries are applied in a moment: the leader is not told of them."""
+"""Fewer entries are applied in a moment: they are no backlog."""
 
 
 def step(state: State, message: Message) -> None:
@@ -27,9 +27,9 @@ def step(state: State, message: Message) -> None:
             state.follow(message.sender)
             # The leader never sends more than what it knows to be durable here.
             state.log.commit_to(message.commit)
-            backlog = _backlog(state)
+            backlog = _measure_backlog(state)
             state.send(MessageKind.HEARTBEAT_RESPONSE, message.sender, context=message.context, reject_hint=backlog)
-            state.due_index = state.log.commit_index
+            state.due_index = max(state.due_index, state.log.commit_index)
         case MessageKind.INSTALL_SNAPSHOT:
             state.follow(message.sender)
             _install(state, message)
@@ -91,6 +91,8 @@ def _append(state: State, message: Message) -> None:
     assert entries is not None  # Message holds to this; the line is for the type checker.
     before, term = message.log_index, message.log_term
     commit = log.commit_index
+    if message.commit > min(before, log.last_index):  # That was committed without this node.
+        _fall_behind(state, message.commit)
     if before < commit < entries.end - 1 and log.matches(commit, entries.term_at(commit)):
         # What is committed here matches in any case. What comes behind that is of use: the next append builds on it.
         before, term, entries = commit, log.term_at(commit), entries.slice(commit + 1, entries.end)
@@ -102,8 +104,6 @@ def _append(state: State, message: Message) -> None:
         last_verified = entries.end - 1
         # Beyond the verified prefix there may be entries here that the leader does not have.
         log.commit_to(min(message.commit, last_verified))
-        if log.commit_index > before:  # These were committed without this node, which catches up.
-            state.due_index = log.commit_index
         _accept(state, message.sender, last_verified)
     else:
         # The leader's log has at most log_term at log_index and before, so no entry here with a greater term can match:
@@ -129,18 +129,23 @@ def _install(state: State, message: Message) -> None:
             log.commit_to(message.log_index)
         else:
             state.restore(SnapshotMeta(message.log_index, message.log_term, message.members))
-    state.due_index = log.commit_index
+    _fall_behind(state, log.commit_index)
     # Beyond the commit index this log may differ from the leader's.
     _accept(state, message.sender, log.commit_index)
 
 
 def _accept(state: State, leader: int, index: int) -> None:
-    state.send(MessageKind.APPEND_ENTRIES_RESPONSE, leader, log_index=index, reject_hint=_backlog(state))
+    state.send(MessageKind.APPEND_ENTRIES_RESPONSE, leader, log_index=index, reject_hint=state.backlog)
 
 
-def _backlog(state: State) -> int:
-    backlog = state.due_index - state.log.applied_index
-    return backlog if backlog >= BACKLOG_MIN else 0
+def _fall_behind(state: State, commit: int) -> None:
+    state.due_index = max(state.due_index, commit)
+    _measure_backlog(state)
+
+
+def _measure_backlog(state: State) -> int:
+    state.behind = state.due_index - state.log.applied_index >= BACKLOG_MIN
+    return state.backlog
 
 
 def _quiesce(state: State, message: Message) -> None:

@@ -153,6 +153,7 @@ def apply_membership(state: State, members: Members) -> None:
         # Its own removal is committed: somebody else's turn (Raft §6). One that has the whole log need not wait for it.
         last = state.log.last_index
         level = [voter for voter in members.voters if voter in state.progress]
+        level.sort(key=lambda voter: state.progress[voter].backlog)
         heir = next((voter for voter in level if state.progress[voter].match_index == last), NO_NODE)
         if heir != NO_NODE:
             state.send(MessageKind.TIMEOUT_NOW, heir)

@@ -74,7 +74,7 @@ class Message:
       ``log_index`` that was refused; ``reject_hint`` and ``log_term`` say where to look next (the follower's best guess
       of a match).
     - HEARTBEAT: ``commit`` is never above what the follower is known to hold.
-    - HEARTBEAT_RESPONSE, and an APPEND_ENTRIES_RESPONSE that accepts: ``reject_hint`` is the sender's `Progress.backlog`.
+    - HEARTBEAT_RESPONSE, and an APPEND_ENTRIES_RESPONSE that accepts: ``reject_hint`` is the sender's `Raft.backlog`.
     - ``context`` ties the rounds of ReadIndex together. It is made by the core, never by a caller; 0 means none. In a
       REQUEST_VOTE, 1 says that the leader itself asked for this election (`TRANSFER_CAMPAIGN`, thesis §3.10).
     - INSTALL_SNAPSHOT: ``log_index`` and ``log_term`` are the snapshot's, ``members`` the membership in it.

@@ -112,7 +112,7 @@ class Progress:
         self.fed = False
         # For so many ticks it has lacked entries, and confirmed none.
         self.unconfirmed_ticks = 0
-        # So many committed entries it had yet to apply when it last answered, if they were many. As a leader it would answer after them.
+        # Its `Raft.backlog` when it last answered.
         self.backlog = 0
         self.inflights = inflights
 

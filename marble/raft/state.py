@@ -98,6 +98,8 @@ class State:
         self.summoned = False
         # Up to where a follower that keeps up has applied: the commit index as of the last heartbeat, or of its catching up.
         self.due_index = self.log.commit_index
+        # It was far from there when it last looked.
+        self.behind = False
         # Ticks since a leader was last heard, whoever it was, or since the start: what leases rest upon.
         self.since_leader = 0
         # The driver's monotonic clock when it last told: never ahead of the truth.
@@ -318,6 +320,16 @@ class State:
         self.log.restore(meta)
         self.membership = Membership(meta.members)
         self.snapshot = meta
+
+    @property
+    def backlog(self) -> int:
+        """See `Raft.backlog`."""
+        return max(0, self.due_index - self.log.applied_index) if self.behind else 0
+
+    @property
+    def priority(self) -> int:
+        """In elections. With a backlog none: all calls would wait until that is applied."""
+        return 0 if self.backlog else self.config.priority
 
     @property
     def committed_in_term(self) -> bool:

@@ -63,6 +63,11 @@ class RaftStatus:
         return self._state.transferee
 
     @property
+    def backlog(self) -> int:
+        """How many committed entries this node has yet to apply, if it has fallen behind; else 0."""
+        return self._state.backlog
+
+    @property
     def quiesced(self) -> bool:
         """Whether this node sleeps: it needs no ticks until something comes."""
         return self._state.quiesced

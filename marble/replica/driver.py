@@ -67,6 +67,9 @@ LITTLE_BYTES: Final = 1 << 20
 PASSED_TICKS_MAX: Final = 4
 """So many in a row: what a borrower has committed is to be applied soon."""
 
+BACKLOG_STEP: Final = 2000
+"""Entries of a backlog that one job applies: the node's other groups wait meanwhile."""
+
 FULL_TICKS: Final = 3
 """So long after a leader's disk has become full it is tried whether the others' are, too: they get the same entries a moment later."""
 
@@ -469,6 +472,7 @@ class Driver:
             end = first if snapshots.repair.stalled else end
         if first < end or (snapshots is not None and snapshots.overdue):
             due = Due() if snapshots is None or first < self._again else snapshots.due()
+            end = min(end, first + BACKLOG_STEP) if self.raft.backlog else end
             end = self._again if first < self._again else end
             nbytes = self.raft.log.bytes(first, end)
             self._applying = ApplyJob(self.group, self._log, self.machine, first, end, nbytes, due, bool(snapshots))

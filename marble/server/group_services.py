@@ -127,7 +127,10 @@ class GroupServices:
         try:
             self._check_known(headers)
             group = headers.group()
-            return self.main if group == GROUP else self._service(group)
+            service, node = self.main if group == GROUP else self._service(group), self._backend.node
+            if headers.has_choice and node.requests(group).driver.raft.backlog:
+                raise UnavailableError(f"node {node.options.node_id} has yet to catch up")
+            return service
         except MarbleError as error:
             raise to_flight_error(error) from None
 

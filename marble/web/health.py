@@ -103,6 +103,8 @@ class Observation:
     """What its threads fail at, and why (`marble.runtime.failures`)."""
     descriptors: tuple[int, int] = (0, 0)
     """How many the process has open, and may have."""
+    missed: int = 0
+    """The entries of all groups that it has yet to apply, until it has caught up once since its start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +246,8 @@ def _apply(seen: Observation, limits: Limits) -> Check:
     busy_s, applied = seen.working.get("apply", 0.0), seen.status.get("applied_index", 0)
     if busy_s > limits.apply_job_s:
         return Check(False, f"one run of entries has taken {busy_s:.0f} s (limit {limits.apply_job_s:g} s)", ready=True)
+    if seen.missed:
+        return Check(False, f"catches up after its start: {seen.missed:,} entries to go", ready=True)
     if applied < seen.committed_before:
         lag = seen.committed_before - applied
         return Check(

@@ -10,7 +10,7 @@ from marble.raft.core import Raft
 from marble.raft.follower import BACKLOG_MIN
 from marble.raft.lending import Done
 from marble.raft.messages import Message, MessageKind
-from marble.types import HardState
+from marble.types import Change, ChangeKind, HardState, Role
 
 MANY = 3 * BACKLOG_MIN
 
@@ -49,9 +49,46 @@ def test_what_is_new_counts_from_the_second_heartbeat_on(keeps_up: bool) -> None
     assert told(follower, append(2, 1, 0, 0, [1] * MANY)) == 0
     assert told(follower, append(2, 1, MANY, 1, [1] * MANY, commit=MANY)) == 0
     assert told(follower, heartbeat(MANY)) == 0
+    assert not follower.backlog
     if keeps_up:
         follower.applied(MANY)
     assert told(follower, heartbeat(2 * MANY)) == (0 if keeps_up else MANY)
+
+
+def test_what_has_yet_to_come_counts_too() -> None:
+    follower = make()
+    follower.step(append(2, 1, MANY, 1, commit=MANY))
+    assert carry_out(follower)[0].reject
+    assert follower.backlog == told(follower, heartbeat(0)) == MANY
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_who_has_a_backlog_lets_others_be_elected_first(applied: bool) -> None:
+    def caught_up() -> Raft:
+        raft = make(priority=5, check_quorum=False)
+        told(raft, append(2, 1, 0, 0, [1] * MANY, commit=MANY))
+        if applied:
+            carry_out(raft)
+        return raft
+
+    voter, candidate, ticks = caught_up(), caught_up(), 0
+    voter.step(message(MessageKind.REQUEST_VOTE, 3, 2, log_index=MANY, log_term=1))
+    assert [answer.reject for answer in carry_out(voter)] == [applied]
+    while candidate.role is Role.FOLLOWER:
+        candidate.tick()
+        ticks += 1
+    assert ticks in (range(10, 20) if applied else range(20, 30))
+    assert {request.priority for request in carry_out(candidate)} == {5 if applied else 0}
+
+
+def test_a_leader_that_is_removed_leaves_the_lead_to_who_has_none() -> None:
+    leader = make_leader()
+    commit_noop(leader)
+    leader.propose_membership([Change(ChangeKind.REMOVE, 1)])
+    carry_out(leader)
+    leader.step(message(MessageKind.APPEND_ENTRIES_RESPONSE, 2, 1, log_index=2, reject_hint=MANY))
+    leader.step(accept(3, 1, 2))
+    assert [each.to for each in of_kind(carry_out(leader), MessageKind.TIMEOUT_NOW)] == [3]
 
 
 def test_a_leader_asks_until_it_is_over() -> None:

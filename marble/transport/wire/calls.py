@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import pyarrow.flight as flight
 
 from marble.errors import UsageError
+from marble.runtime.uninterrupted import assigned
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.acks import Stamp, decode_stamp, encode_stamp
 from marble.transport.wire.channel import CHANNEL_OPTIONS
@@ -24,6 +26,20 @@ DEFINITION_HEADER: Final = "marble-definition"
 name. Without it, names and types decide. Of a read: an id that the node must have heard of before it answers."""
 INCARNATIONS_HEADER: Final = "marble-incarnations"
 """gRPC header of a call: which cluster its client means, a `marble.model.known_cluster.KnownCluster.text`."""
+CHOICE_HEADER: Final = "marble-choice"
+"""gRPC header of a call whose client can ask other nodes: one that has fallen behind refuses at once, where it would catch up first."""
+
+
+class _Caller(threading.local):
+    has_choice = False
+
+
+_caller = _Caller()
+
+
+def having_choice(has: bool) -> assigned:
+    """Whether this thread's calls in here carry `CHOICE_HEADER`."""
+    return assigned(_caller, "has_choice", has)
 
 
 def connect(endpoint: str, credentials: Credentials = PLAIN) -> flight.FlightClient:
@@ -71,6 +87,8 @@ def call_options(
         headers.append((STAMP_HEADER.encode(), encode_stamp(stamp)))
     if definition is not None:
         headers.append((DEFINITION_HEADER.encode(), b"%d" % definition))
+    if _caller.has_choice:
+        headers.append((CHOICE_HEADER.encode(), b"1"))
     return CallOptions(timeout_s, headers)
 
 
@@ -85,6 +103,8 @@ class CallHeaders(flight.ServerMiddleware):  # type: ignore[misc]
         What came in the headers `STAMP_HEADER` and `GROUP_HEADER`, unread.
     definitions, incarnations
         The same of `DEFINITION_HEADER` and `INCARNATIONS_HEADER`.
+    has_choice
+        Whether it has `CHOICE_HEADER`.
     """
 
     KEY: Final = "marble-call"
@@ -97,12 +117,14 @@ class CallHeaders(flight.ServerMiddleware):  # type: ignore[misc]
         definitions: Sequence[str] = (),
         groups: Sequence[str] = (),
         incarnations: Sequence[str] = (),
+        has_choice: bool = False,
     ) -> None:
         self.forward = forward
         self.stamps = tuple(stamps)
         self.definitions = tuple(definitions)
         self.groups = tuple(groups)
         self.incarnations = tuple(incarnations)
+        self.has_choice = has_choice
 
     def group(self) -> int:
         """The group that the call is for. Raises UsageError if that is none."""
@@ -146,4 +168,5 @@ class CallHeadersFactory(flight.ServerMiddlewareFactory):  # type: ignore[misc]
             named(DEFINITION_HEADER),
             named(GROUP_HEADER),
             named(INCARNATIONS_HEADER),
+            bool(named(CHOICE_HEADER)),
         )

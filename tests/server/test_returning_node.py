@@ -1,0 +1,97 @@
+"""A node is back and has yet to apply what it missed: it says so, and nobody waits for it who has a choice."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+
+import marble
+from marble.errors import UnavailableError
+from marble.raft.follower import BACKLOG_MIN
+from marble.replica import driver
+from marble.replica.driver import Driver
+from marble.replica.jobs import ApplyJob, MachineJob
+from marble.web import observer
+
+MISSED = 2 * BACKLOG_MIN
+
+
+class Return(NamedTuple):
+    """`node` applies nothing of what it missed until `goes_on` is set; `steps` has the number of entries of each job then."""
+
+    cluster: Cluster
+    node: int
+    goes_on: threading.Event
+    steps: list[int]
+
+
+@pytest.fixture(params=[None, 1], ids=["whole", "partition"])
+def back(
+    request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> Return:
+    cluster = make_cluster()
+    table = cluster.servers[cluster.leader()].database.create_table("t", SCHEMA, ["id"], partitions=request.param)
+    node = table.info.partitioning.voters[0][0] if request.param else 1
+    table.write(rows(0, 1))
+    assert cluster.servers[node].database.table("t").count_rows() == 1
+    cluster.stop_node(node)
+    table = cluster.servers[cluster.leader()].database.table("t")
+    for key in range(MISSED):
+        table.write(rows(key, key + 1))
+    made, take_apply = Return(cluster, node, threading.Event(), []), Driver.take_apply
+
+    def held_up(self: Driver) -> MachineJob | None:
+        if self.raft.id != node or not self.raft.backlog:
+            return take_apply(self)
+        job = take_apply(self) if made.goes_on.is_set() else None
+        if isinstance(job, ApplyJob):
+            made.steps.append(job.end - job.first)
+        return job
+
+    monkeypatch.setattr(Driver, "take_apply", held_up)
+    monkeypatch.setattr(observer, "LEVEL_LOOKS", 1000)
+    server = cluster.start_node(node)
+    eventually(lambda: server.get_cluster_status()["unapplied"] >= MISSED, "its backlog")
+    return made
+
+
+def test_it_is_ready_when_it_has_caught_up_step_by_step(back: Return, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(driver, "BACKLOG_STEP", 7)
+    health = back.cluster.servers[back.node].get_health_details
+    eventually(lambda: "catches up after its start" in health()["apply"].detail, "its health to tell")
+    assert not health()["apply"].healthy
+    back.goes_on.set()
+    eventually(lambda: health()["apply"].healthy, "it to catch up")
+    assert max(back.steps) == 7
+
+
+def test_a_new_client_reads_at_the_others(back: Return, monkeypatch: pytest.MonkeyPatch) -> None:
+    endpoints, node = back.cluster.config.endpoints, back.cluster.servers[back.node].backend.node
+    confirm, behind = node.confirm_quickly, []
+
+    def watched(group: int, lease: bool) -> bool:
+        behind.append(node.requests(group).driver.raft.backlog)
+        return confirm(group, lease)
+
+    monkeypatch.setattr(node, "confirm_quickly", watched)
+    url = "grpc://" + ",".join(dict.fromkeys([endpoints[back.node], *endpoints.values()]))
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        assert db.table("t").count_rows() == db.table("t").scan().to_table().num_rows == MISSED
+    assert not any(behind)
+
+
+@pytest.mark.parametrize("back", [None], indirect=True)
+def test_a_transfer_to_it_is_put_off(back: Return) -> None:
+    leader = back.cluster.servers[back.cluster.leader()]
+    backlog = leader.backend.node.requests()._backlog_of
+    eventually(lambda: backlog(back.node), "the leader to hear of it")
+    with pytest.raises(UnavailableError, match=r"still leads: try again when it has applied \d+ more entries"):
+        leader.transfer_leadership(back.node)
+    back.goes_on.set()
+    eventually(lambda: not backlog(back.node), "it to catch up")
+    leader.transfer_leadership(back.node)
+    assert back.cluster.leader() == back.node
