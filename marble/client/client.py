@@ -1146,10 +1146,8 @@ class RemoteBackend:
                 self._check_open()
                 # Its share of the time that is left: one that hangs must not use up the others'.
                 share_s = max(RETRY_WAIT_MIN_S, (deadline - time.monotonic()) / (len(candidates) - number))
-                call, share_s = (
-                    partial(at, endpoint, chooses and endpoint != candidates[-1]),
-                    min(share_s, ATTEMPT_TIMEOUT_S),
-                )
+                share_s = min(share_s, ATTEMPT_TIMEOUT_S)
+                call = partial(at, endpoint, chooses and endpoint != candidates[-1])
                 try:
                     answer = self._watchdog.ask(endpoint, call, share_s, watched) if candidates[1:] else call(share_s)
                     tracker.helped(endpoint)

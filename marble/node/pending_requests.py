@@ -390,12 +390,9 @@ class PendingRequests:
             if raft.leader == handover.target:
                 handover.future.set_result(None)
             elif raft.role is Role.LEADER and raft.transferee != handover.target and not handover.ticks_left:
-                backlog = self._backlog_of(handover.target)
-                why = (
-                    f"try again when it has applied {backlog:,} more entries"
-                    if backlog
-                    else "is it stopped, or far behind?"
-                )
+                why = "is it stopped, or far behind?"
+                if backlog := self._backlog_of(handover.target):
+                    why = f"try again when it has applied {backlog:,} more entries"
                 handover.future.set_exception(
                     UnavailableError(f"node {handover.target} did not take over, so node {raft.id} still leads: {why}")
                 )

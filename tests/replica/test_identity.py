@@ -6,6 +6,7 @@ import contextlib
 import json
 import logging
 
+import pyarrow as pa
 import pytest
 
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
@@ -22,6 +23,8 @@ from marble.replica.identity import (
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.testing.disk import DiskCrash, SimulatedFiles
+from marble.transport.link.handshake import FEATURES, FOUNDERS, Handshake
+from marble.transport.wire.codec import Codec
 
 
 def disk(seed: int = 0) -> SimulatedFiles:
@@ -247,6 +250,16 @@ def test_nodes_that_began_together_stay_so_whomever_each_meets_later(by: str) ->
     first_voter(files).meet(3, 33)
     first_voter(files).meet(2, 22, founders={3: 34})
     assert read_incarnations(files) == {2: 22, 3: 33}
+
+
+@pytest.mark.parametrize(("features", "told"), [(FEATURES, ((3, 33),)), (FEATURES & ~FOUNDERS, ())])
+def test_an_older_node_is_not_told_of_first_voters(features: int, told: object) -> None:
+    """It would take the answer for damaged."""
+    called, caller = Handshake(Codec("c", 1, 1), "", 1, Metrics()), Codec("c", 2, 1)
+    called.incarnations = first_voter(disk())
+    called.incarnations.meet(3, 33, founders={})
+    peer = called.greet(iter([(pa.py_buffer(caller.hello(1, incarnation=22, features=features)), None)]))
+    assert caller.check_hello(called.reply(peer)).founders == told
 
 
 def _fail(path: str) -> None:

@@ -19,6 +19,7 @@ from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, Una
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.transport.stream.writes import WriteStream
+from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import to_flight_error
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])
@@ -121,6 +122,23 @@ def test_an_idle_client_hears_of_new_nodes_when_its_first_one_has_gone(
     gone.shutdown()
     backend = make(gone.endpoint, there.endpoint)
     eventually(lambda: backend._refresh() or new.endpoint in backend._tracker.candidates(), "news of the other node")
+
+
+def test_a_node_that_catches_up_is_waited_for_if_no_other_helps(
+    nodes: list[Node], make: Callable[..., RemoteBackend]
+) -> None:
+    behind, other = (node.endpoint for node in nodes[:2])
+    backend, asked = make(behind, other), []
+    backend._look_around = lambda: None
+
+    def attempt(endpoint: str, left: float) -> None:
+        asked.append((endpoint, (b"marble-choice", b"1") in call_options(left).headers))
+        if asked[-1] != (behind, False):
+            raise UnavailableError("not here")
+
+    backend._watchdog.ask = lambda endpoint, call, share_s, watched: call(share_s)
+    backend._call(attempt)
+    assert asked == [(behind, True), (other, False), (behind, False)]
 
 
 def test_a_search_that_time_cut_short_does_not_say_why_there_is_no_leader(
