@@ -180,8 +180,8 @@ def _check_directories(collector: FindingCollector, statuses: Sequence[Mapping[s
             collector.problem(
                 "directories",
                 f"the nodes know node {node} by different data directories: {shown}",
-                "its directory was replaced, or they began as two clusters. Stop the writers and compare each node's rows "
-                'with consistency="local" before you remove any. If they differ, restore a backup of the right node as a new cluster',
+                "its directory was replaced, or they began as two clusters. Stop the writers and keep all directories. Back up each side "
+                "while only it runs, one without a majority by `marble backup --survivors`, and restore the right one as a new cluster",
             )
 
 

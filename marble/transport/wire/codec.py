@@ -46,9 +46,10 @@ _COVERED: Final = 16
 _MESSAGE: Final = struct.Struct("<IBBHQQQQQQ")
 """group, kind, flags, priority, term, log_index, log_term, commit, reject_hint, context."""
 _HELLO: Final = struct.Struct("<4sHHQIIQIHHH")
-_FOUNDER: Final = struct.Struct("<IQ")
-"""magic, version, zero, checksum; sender, to, incarnation, features, lane, lengths of cluster id and sender's endpoint: UTF-8,
+"""magic, version, founders, checksum; sender, to, incarnation, features, lane, lengths of cluster id and sender's endpoint: UTF-8,
 which follow."""
+_FOUNDER: Final = struct.Struct("<IQ")
+"""node, incarnation: behind those."""
 _PACKET_MAGIC: Final = b"MBLP"
 _HELLO_MAGIC: Final = b"MBLH"
 _REJECT: Final = 1
