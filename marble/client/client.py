@@ -870,11 +870,11 @@ class RemoteBackend:
     ) -> tuple[fl.FlightStreamReader, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
         ticket = fl.Ticket(encode_ticket(table.name, request))
-        # Flight's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still.
-        options = call_options(SCAN_TIMEOUT_S, definition=table.origin)
         deadline = until(self._options.timeout_s)
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
+            # Flight's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still.
+            options = call_options(SCAN_TIMEOUT_S, definition=table.origin)
             return endpoint, self._do_get(endpoint, ticket, options, left, deadline)
 
         nodes = self._replicas(request.consistency)

@@ -158,4 +158,4 @@ def _quiesce(state: State, message: Message) -> None:
         state.quiesced = True
     else:
         # Any answer wakes the leader.
-        state.send(MessageKind.HEARTBEAT_RESPONSE, message.sender)
+        state.send(MessageKind.HEARTBEAT_RESPONSE, message.sender, reject_hint=state.backlog)

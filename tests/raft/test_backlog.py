@@ -60,6 +60,7 @@ def test_what_has_yet_to_come_counts_too() -> None:
     follower.step(append(2, 1, MANY, 1, commit=MANY))
     assert carry_out(follower)[0].reject
     assert follower.backlog == told(follower, heartbeat(0)) == MANY
+    assert told(follower, message(MessageKind.QUIESCE, 2, 1, log_index=MANY, log_term=1, commit=MANY)) == MANY
 
 
 @pytest.mark.parametrize("applied", [False, True])

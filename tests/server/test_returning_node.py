@@ -10,6 +10,8 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.client.endpoints import EndpointTracker
+from marble.database import Table
 from marble.errors import UnavailableError
 from marble.raft.follower import BACKLOG_MIN
 from marble.replica import driver
@@ -17,7 +19,8 @@ from marble.replica.driver import Driver
 from marble.replica.jobs import ApplyJob, MachineJob
 from marble.web import observer
 
-MISSED = 2 * BACKLOG_MIN
+MISSED = 5 * BACKLOG_MIN
+"""The first few may have waited for the node in a queue, and are applied before it hears of the rest."""
 
 
 class Return(NamedTuple):
@@ -55,7 +58,7 @@ def back(
     monkeypatch.setattr(Driver, "take_apply", held_up)
     monkeypatch.setattr(observer, "LEVEL_LOOKS", 1000)
     server = cluster.start_node(node)
-    eventually(lambda: server.get_cluster_status()["unapplied"] >= MISSED, "its backlog")
+    eventually(lambda: server.get_cluster_status()["unapplied"] >= BACKLOG_MIN, "its backlog")
     return made
 
 
@@ -69,7 +72,12 @@ def test_it_is_ready_when_it_has_caught_up_step_by_step(back: Return, monkeypatc
     assert max(back.steps) == 7
 
 
-def test_a_new_client_reads_at_the_others(back: Return, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "read", [Table.count_rows, lambda table: table.scan().to_table().num_rows], ids=["count", "scan"]
+)
+def test_a_new_client_reads_at_the_others(
+    back: Return, read: Callable[[Table], int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     endpoints, node = back.cluster.config.endpoints, back.cluster.servers[back.node].backend.node
     confirm, behind = node.confirm_quickly, []
 
@@ -78,9 +86,10 @@ def test_a_new_client_reads_at_the_others(back: Return, monkeypatch: pytest.Monk
         return confirm(group, lease)
 
     monkeypatch.setattr(node, "confirm_quickly", watched)
+    monkeypatch.setattr(EndpointTracker, "refused", lambda *_: None)  # So that each call comes there first.
     url = "grpc://" + ",".join(dict.fromkeys([endpoints[back.node], *endpoints.values()]))
     with marble.connect(url, timeout_s=WAIT_S) as db:
-        assert db.table("t").count_rows() == db.table("t").scan().to_table().num_rows == MISSED
+        assert read(db.table("t")) == MISSED
     assert not any(behind)
 
 
