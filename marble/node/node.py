@@ -514,6 +514,10 @@ class Node:
         machine = self.machines.get(group)
         return machine is None or self.answered(group) <= machine.applied_index
 
+    def is_behind(self, group: int) -> bool:
+        """Whether `group` has a `Raft.backlog` here. A hint, for any thread: the engine is not asked."""
+        return self.requests(group).driver.raft.backlog > 0
+
     def catch_up(self, group: int = GROUP, index: int | None = None) -> None:
         """Wait until `is_caught_up`, or entry `index` is applied here. Raises UnavailableError if it can't in time."""
         if index is None and self.is_caught_up(group):

@@ -128,7 +128,7 @@ class GroupServices:
             self._check_known(headers)
             group = headers.group()
             service, node = self.main if group == GROUP else self._service(group), self._backend.node
-            if headers.has_choice and node.requests(group).driver.raft.backlog:
+            if headers.has_choice and node.is_behind(group):
                 raise UnavailableError(f"node {node.options.node_id} has yet to catch up")
             return service
         except MarbleError as error:

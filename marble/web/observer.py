@@ -42,7 +42,7 @@ FRESH_S: Final = 0.2
 ANSWER_WAIT_S: Final = 0.5
 """How long a look waits for the engine, which answers within milliseconds; after that what was known before has to do."""
 
-LEVEL_LOOKS: Final = 5
+CAUGHT_UP_LOOKS: Final = 5
 """Who had a leader and no backlog at so many looks has caught up. Its partitions' leaders may reach it later than that of group 0."""
 
 USUAL_S: Final = 15.0
@@ -125,7 +125,7 @@ class Observer:
         self._asked_at = 0.0
         self._history = History()
         self._past: deque[tuple[float, int, int]] = deque(maxlen=64)
-        self._level_looks = 0
+        self._caught_up_looks = 0
         """When, the commit index, and the end of the log if this node led: one a second."""
         self._turns: deque[float] = deque(maxlen=round(USUAL_S / INTERVAL_S))
         """How long the engine took for its answers, one a second."""
@@ -215,7 +215,7 @@ class Observer:
         written = status["last_index"] if status["role"] == "leader" else 0
         self._past.append((now, status["commit_index"], written))
         self._turns.append(self._turn_s)
-        self._level_looks += bool(status["leader_id"]) and not status.get("unapplied")
+        self._caught_up_looks += bool(status["leader_id"]) and not status.get("unapplied")
 
     # -- what was seen -----------------------------------------------------------------------------------------------
 
@@ -257,7 +257,7 @@ class Observer:
             working=self._node.working(),
             status=status,
             committed_before=committed,
-            missed=status.get("unapplied", 0) if self._level_looks < LEVEL_LOOKS else 0,
+            missed=status.get("unapplied", 0) if self._caught_up_looks < CAUGHT_UP_LOOKS else 0,
             written_before=written,
             sync_usual_s=_usual(moment.sync_p50 for moment in lately),
             commit_usual_s=_usual(moment.commit_p50 for moment in lately),

@@ -56,7 +56,7 @@ def back(
         return job
 
     monkeypatch.setattr(Driver, "take_apply", held_up)
-    monkeypatch.setattr(observer, "LEVEL_LOOKS", 1000)
+    monkeypatch.setattr(observer, "CAUGHT_UP_LOOKS", 1000)
     server = cluster.start_node(node)
     eventually(lambda: server.get_cluster_status()["unapplied"] >= BACKLOG_MIN, "its backlog")
     return made

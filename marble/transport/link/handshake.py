@@ -81,7 +81,7 @@ class PeerIncarnations(Protocol):
 
 
 @runtime_checkable
-class PeerLevels(Protocol):
+class Acquaintances(Protocol):
     """`PeerIncarnations` that also keep, over restarts, which level each node has told last, and compare whom they began with."""
 
     def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None: ...
@@ -173,7 +173,7 @@ class Handshake:
     def reply(self, caller: IncomingPeer) -> bytes:
         """What to answer `caller`."""
         said, own = caller.hello, self.incarnations
-        founders = [*own.founders().items()] if said.features & FOUNDERS and isinstance(own, PeerLevels) else []
+        founders = [*own.founders().items()] if said.features & FOUNDERS and isinstance(own, Acquaintances) else []
         answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, self.features, founders)
         return caller.proof.answer(answer)
 
@@ -239,13 +239,13 @@ class Handshake:
 
     def level_of(self, node: int) -> int | None:
         """As in `levels`, or from before this node's start."""
-        if node not in self.levels and isinstance(self.incarnations, PeerLevels):
+        if node not in self.levels and isinstance(self.incarnations, Acquaintances):
             return self.incarnations.level_of(node)
         return self.levels.get(node)
 
     def _keep(self, hello: Hello, founders: Mapping[int, int] | None = None) -> None:
         level = hello.features >> LEVEL_SHIFT
-        if isinstance(self.incarnations, PeerLevels):
+        if isinstance(self.incarnations, Acquaintances):
             self.incarnations.meet(hello.sender, hello.incarnation, level, founders)
         else:
             self.incarnations.meet(hello.sender, hello.incarnation)
