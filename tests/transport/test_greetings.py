@@ -20,8 +20,12 @@ import pytest
 from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
 from marble.commands.certs import issue
+from marble.commands.demo.processes import find_free_ports
+from marble.transport.link.detours import is_detour
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials
+from marble.transport.wire.channel import CONNECT_MS
+from marble.transport.wire.errors import STREAM_ERRORS
 
 TOKEN = "a-token-for-the-node-alone"
 BEGINNINGS = {False: struct.pack("<IBBH", 256, 2, 0, 0), True: b"\x16\x03\x03\x10\x00"}
@@ -122,6 +126,52 @@ def test_who_answers_at_the_port_in_the_place_of_the_node_hears_no_token(tmp_pat
                 assert carrier(node.endpoint, client(token=lambda: TOKEN))[0] == "grpc"
             finally:
                 assert heard.result() == b""
+
+
+def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it_is_back() -> None:
+    """They took gRPC for a second or more, and stayed there for good."""
+    (port,) = find_free_ports(1)
+    endpoint = f"127.0.0.1:{port}"
+    with program_at(("127.0.0.1", port), lambda connection: connection.recv(4096)):
+        with pytest.raises(fl.FlightUnavailableError):
+            carrier(endpoint, PLAIN)
+    is_tried_again = is_detour(endpoint)
+    with node_at(endpoint, "tcp", False):
+        assert carrier(endpoint, PLAIN)[0] == "tcp"
+    assert is_tried_again
+
+
+def test_a_socket_that_was_not_reached_says_nothing_of_the_next_node_at_that_place() -> None:
+    port, closed = find_free_ports(2)
+    with Echo(f"grpc://127.0.0.1:{port}", tcp=str(closed), name="n", key="k" * 64) as former:
+        assert carrier(former.endpoint, PLAIN)[0] == "grpc"
+    with node_at(former.endpoint, "tcp", False):
+        assert carrier(former.endpoint, PLAIN)[0] == "tcp"
+
+
+def test_a_slow_answer_to_the_question_leaves_the_greeting_its_time() -> None:
+    """A busy node was taken for one behind a firewall."""
+
+    def dawdle() -> None:
+        threading.Event().wait(0.55 * CONNECT_MS / 1000)
+
+    class Busy(Echo):
+        def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
+            dawdle()
+            yield from super().do_action(context, action)
+
+    def greet(connection: socket.socket) -> bytes:
+        connection.recv(4096)
+        dawdle()
+        connection.sendall(struct.pack("<IBBH", 64, 2, 0, 0) + b"k" * 64)
+        return connection.recv(4096)
+
+    with program_at(("127.0.0.1", 0), greet) as ((_, port), call):
+        with Busy("grpc://127.0.0.1:0", tcp=str(port), name="n", key="k" * 64) as node:
+            with pytest.raises(STREAM_ERRORS):  # Nothing serves the call.
+                carrier(node.endpoint, PLAIN)
+        assert PLAIN.way_to(node.endpoint) == ("tcp", "")
+        assert call.result()
 
 
 def test_who_asked_for_tls_takes_no_socket_without() -> None:

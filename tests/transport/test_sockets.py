@@ -16,6 +16,7 @@ import pyarrow.flight as fl
 import pytest
 from machine import need_ucx
 
+from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
 from marble.testing.relay import RelayProcess
 from marble.transport.http2._client import way_to
@@ -43,7 +44,8 @@ class Node:
     """A server and its limits, which may be started anew at the same port."""
 
     def __init__(self, sockets: str) -> None:
-        self.port, self.sockets = 0, sockets
+        self.sockets = sockets
+        (self.port,) = find_free_ports(1)  # One of the system's choice may go to another between two starts.
         self.start()
 
     def start(self) -> None:
@@ -52,7 +54,6 @@ class Node:
             LIMIT, sockets="auto" if ucx else self.sockets, ucx="on" if ucx else "off", slow_reader_s=SLOW_S
         )
         self.server = Echo(self.limits.location(f"127.0.0.1:{self.port}", tls=False))
-        self.port = self.server.port
 
     def stop(self) -> None:
         self.server.shutdown()
@@ -110,11 +111,12 @@ def test_headers_are_limited_as_those_of_grpc(node: Node) -> None:
 def test_a_node_that_was_started_anew_is_found_again(node: Node) -> None:
     endpoint = f"127.0.0.1:{node.port}"
     assert echo(endpoint, b"1") == b"1"
-    quick = node.way()
+    quick = {"tcp": "tcp", "auto": "unix", "ucx": "ucx"}[node.sockets]
+    assert node.way() == quick, PLAIN.way_to(endpoint)
     node.stop()
     node.start()
     assert echo(endpoint, b"2") == b"2"
-    assert node.way() == quick == {"tcp": "tcp", "auto": "unix", "ucx": "ucx"}[node.sockets]
+    assert node.way() == quick, PLAIN.way_to(endpoint)
 
 
 def test_a_node_that_comes_back_with_sockets_gets_its_streams_there() -> None:

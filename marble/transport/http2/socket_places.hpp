@@ -2,7 +2,7 @@
 //
 // Thread safety: all of it.
 // Invariants:
-//  1. A call that finds no plain socket goes over gRPC, and loses no more time than an attempt to connect may take.
+//  1. A call that finds no plain socket goes over gRPC, and loses no more time than an attempt to connect may take, beside the question.
 //  2. Who does not answer in time is not called over gRPC either: it is busy or stands still, and a stream that waited for it there would stay.
 //  3. Only who reaches a node directly is told of its sockets (`Gate::DoAction`): what stands in between was put there to be passed.
 #pragma once
@@ -70,7 +70,7 @@ class SocketPlaces {
     SocketOffer offer{};
     Clock::time_point ask_again{};
     std::chrono::milliseconds pause = kPauseMin;
-    bool has_none = false;  // by its own word
+    std::string unreached{};  // the port that the pause is for, if the node has one
     Way way{};
     Clock::time_point kept{};
   };
@@ -78,11 +78,12 @@ class SocketPlaces {
   arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
                                                       std::chrono::milliseconds timeout) {
     const std::chrono::milliseconds most(place.connect_ms);
-    const auto begun = Clock::now(), end = begun + (timeout.count() > 0 ? std::min(timeout, most) : most);
+    const auto begun = Clock::now(), call_end = timeout.count() > 0 ? begun + timeout : Clock::time_point::max();
+    auto end = std::min(call_end, begun + most);
     Known known = Find(place);
-    // An exchange may stay for days where it begins, and who had none may be back with some, as in an upgrade.
-    const bool worth_asking = known.has_none && request.method == SocketCall::kExchange;
-    if (known.offer.empty() && begun < known.ask_again && !worth_asking) return nullptr;
+    const bool pauses = known.offer.empty() && begun < known.ask_again;
+    // An exchange may stay for days where it begins, so it asks whether what is known still holds.
+    if (pauses && request.method != SocketCall::kExchange) return nullptr;
     if (!known.offer.empty() && begun < known.ask_again) {
       // Perhaps only the way to them is closed: then there must be time to ask.
       const auto half = begun + (end - begun) / 2;
@@ -95,9 +96,10 @@ class SocketPlaces {
     const auto asked = Clock::now();
     bool says = false;
     ARROW_ASSIGN_OR_RAISE(known.offer, ask(place, request.headers, Left(end), &says));
-    known.has_none = says && known.offer.empty();
+    if (pauses && !known.unreached.empty() && known.offer.port == known.unreached) return nullptr;
     known.way = {"grpc", known.offer.why};
     const auto took = Clock::now() - asked;
+    end = std::min(call_end, end + took);  // What a slow answer has left would make a busy node look like a firewall.
     std::shared_ptr<MessageLink> link;
     if (!known.offer.empty()) link = Greet(place, known.offer, request, std::min(end, Clock::now() + kConnectMin + 4 * took), end, end, &known.way);
     if (link != nullptr) {
@@ -106,7 +108,8 @@ class SocketPlaces {
     } else {
       if (!known.offer.empty()) known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall?"};
       // That there are none seldom changes. That none is reached may: the node was busy.
-      known.pause = known.has_none ? kPauseMax : std::min(2 * known.pause, kPauseMax);
+      known.pause = says && known.offer.empty() ? kPauseMax : std::min(2 * known.pause, kPauseMax);
+      known.unreached = known.offer.port;
       known.offer = {};
       known.ask_again = Clock::now() + known.pause;
     }

@@ -22,7 +22,8 @@ TRY_MAX_S: Final = 3600.0
 
 def is_detour(endpoint: str) -> bool:
     """Whether the last stream of this process to that node is one."""
-    return any("was not reached" in PLAIN.way_to(address)[1] for address in addresses_of(endpoint))
+    whys = (PLAIN.way_to(address)[1] for address in addresses_of(endpoint))
+    return any("was not reached" in why or "gave no answer" in why for why in whys)
 
 
 @contextlib.contextmanager
