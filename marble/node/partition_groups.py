@@ -699,7 +699,8 @@ class PartitionGroups:
         if new is not None:
             progress = raft.progress.get(new)
             # Who comes back without its files does not acknowledge that it is taken in. With a vote it would hold up all writes.
-            needed = max([raft.last_index - LAG_MAX, *raft.log.changes])
+            # That entry may have been purged.
+            needed = max(raft.last_index - LAG_MAX, raft.log.first_index - 1, *raft.log.changes)
             if progress is None or not progress.recent_active or progress.match_index < needed:
                 return []
             return [Change(ChangeKind.ADD_VOTER, new), *(Change(ChangeKind.ADD_LEARNER, node) for node in gone[:1])]

@@ -176,6 +176,8 @@ class Driver:
         """Whether files are missing since before this node had a vote, as when it had left the group and comes back."""
         self._incomplete_since = self._withheld = 0
         """Where the log ended then, and the first change of members behind that, if there is one."""
+        self._owed: Message | None = None
+        """The last acknowledgement that was lowered for that. A leader that has sent a snapshot does not ask for it again."""
         self._note_missing()
         self._again = 0
         """Where the entries end that the machine could not apply to the end. They come again, no fewer: some of them were done."""
@@ -360,7 +362,9 @@ class Driver:
 
     def _note_missing(self) -> None:
         if not self.lacks_files:
-            self._incomplete, self._withheld = False, 0
+            owed, self._owed, self._incomplete, self._withheld = self._owed, None, False, 0
+            if owed is not None and owed.term == self.raft.term:
+                self._post([owed])
         elif not self._incomplete and self.raft.id not in self.raft.voters:
             self._incomplete, self._incomplete_since = True, self.raft.last_index
         if self.lending is not None:
@@ -373,14 +377,15 @@ class Driver:
         """
         if self._incomplete:
             changes = (index for index in self.raft.log.changes if index > self._incomplete_since)
-            withheld = self._withheld = self._withheld or next(changes, 0)
-            messages = [
-                replace(each, log_index=withheld - 1)
-                if _acknowledges(each) and 0 < withheld <= each.log_index
-                else each
-                for each in messages
-            ]
+            self._withheld = self._withheld or next(changes, 0)
+            messages = [*map(self._withhold, messages)]
         self._sender.post(self._clocks.tell(messages))
+
+    def _withhold(self, message: Message) -> Message:
+        if not (_acknowledges(message) and 0 < self._withheld <= message.log_index):
+            return message
+        self._owed = message
+        return replace(message, log_index=self._withheld - 1)
 
     def enter(self) -> None:
         """Something is to be given to this driver: see `marble.replica.lending.Lending.enter`."""

@@ -88,6 +88,9 @@ class Rebuilder:
         self._first_index = 0
         self._ticks = 0
         self._rest = 0
+        self._brief_rest = 1
+        self._is_promised = False
+        """Whether one of those who were asked this time takes a newer snapshot."""
 
     def ask(self, peers: Sequence[int], term: int, first_index: int) -> None:
         """Ask `peers` for their newest snapshot, one after the other, unless that is being done or was done a moment ago.
@@ -95,7 +98,7 @@ class Rebuilder:
         `first_index` is where the log begins here: a snapshot that does not reach so far is of no use.
         """
         if not self._sources and not self._rest and peers:
-            self._sources, self._first_index = list(peers), first_index
+            self._sources, self._first_index, self._is_promised = list(peers), first_index, False
             self._ask(term)
 
     def _ask(self, term: int) -> None:
@@ -114,17 +117,24 @@ class Rebuilder:
         """Whether `message` is the answer to the question that is out."""
         return bool(self._sources) and message.sender == self._sources[0] and message.context == DESCRIPTION
 
-    def next_source(self, term: int) -> None:
+    def too_old(self, term: int) -> None:
+        """The peer that was asked has no snapshot that reaches far enough, and takes one now."""
+        self._is_promised = True
+        self._next_source(term)
+
+    def _next_source(self, term: int) -> None:
         """The peer that was asked cannot help: ask the next one, or all of them again after a while."""
         self._sources = self._sources[1:]
         if self._sources:
             self._ask(term)
-        else:
-            self.rest()
+            return
+        self.rest()
+        if self._is_promised:
+            self._rest = self._brief_rest = min(2 * self._brief_rest, self._rest)
 
     def found(self) -> None:
         """An answer is of use: nobody else is asked."""
-        self._sources = []
+        self._sources, self._brief_rest = [], 1
 
     def rest(self) -> None:
         """Nothing came of it: not again at once."""
@@ -141,4 +151,4 @@ class Rebuilder:
         if self._sources:
             self._ticks += 1
             if self._ticks > self._patience_ticks:
-                self.next_source(term)
+                self._next_source(term)

@@ -117,7 +117,7 @@ class Repair:
         if busy:
             self._rebuilder.rest()
         elif not useful:
-            self._rebuilder.next_source(raft.term)
+            self._rebuilder.too_old(raft.term)
         else:
             info = described(self._group, envelope)
             self._rebuilder.found()

@@ -13,6 +13,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 from marble.node import partition_groups
 from marble.replica.repair import Repair
+from marble.replica.snapshot_transfer import SnapshotTransfer
 
 ROWS = 20_000
 """More than a snapshot has in itself."""
@@ -65,11 +66,13 @@ def test_the_only_copy_stays_until_its_files_are_fetched(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("purges", [False, True], ids=["", "the log is purged"])
 def test_writes_go_on_while_a_node_that_was_removed_fetches_its_files(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, purges: bool
 ) -> None:
     # To notice that it has stopped takes longer than to fall asleep.
-    cluster = make_cluster(3, heartbeat_interval_ms=50, election_timeout_ms=1500)
+    short_log = {"snapshot_distance": 20, "changes_bytes_max": 0} if purges else {}
+    cluster = make_cluster(3, heartbeat_interval_ms=50, election_timeout_ms=1500, **short_log)
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=1, replicas=1)
         table.write(rows(0, ROWS))
@@ -87,8 +90,14 @@ def test_writes_go_on_while_a_node_that_was_removed_fetches_its_files(
 
         fetches, fetch = threading.Event(), Repair._fetch_damaged
         monkeypatch.setattr(Repair, "_fetch_damaged", lambda *given: fetches.is_set() and fetch(*given))
+        offered = SnapshotTransfer.offered
+        monkeypatch.setattr(SnapshotTransfer, "offered", lambda *given: offered(*given) if fetches.is_set() else None)
         cluster.servers[first].database.partitions("t", prefer=[0])
         eventually(lambda: first in members().all, "its return")
+        if purges:
+            log = cluster.servers[other].backend.node.requests(group).driver.raft.log
+            taken_in = log.last_index
+            eventually(lambda: table.write(rows(0, 1)) and log.first_index > taken_in, "the purge")
         fetches.wait(TIME_S / 3)
         assert first not in members().voters
         table.write(rows(ROWS, ROWS + 1))

@@ -17,6 +17,7 @@ from marble.lsm.store import StorePolicy
 from marble.model.machine import HealingMachine, StoredMachine
 from marble.raft.messages import MessageKind
 from marble.replica.jobs import Due
+from marble.replica.repair import Repair
 from marble.testing.disk import SimulatedFiles
 from marble.types import Change, ChangeKind, EntryKind, Members
 
@@ -250,6 +251,33 @@ def test_who_has_the_rows_stays_until_who_comes_back_has_them() -> None:
     ring.tick(100)
     assert ring[1].raft.members == Members((1, 3), learners=(2,))
     assert ring[3].rows() == expected(50)
+
+
+def test_who_comes_back_without_files_acknowledges_the_snapshot_that_brings_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its leader sent it nothing more until it gave that snapshot up."""
+    ring = stored_ring(50)
+    ring[1].driver.propose_membership([Change(ChangeKind.ADD_LEARNER, 3)])
+    ring[1].turn()
+    ring.tick(20)
+    ring.crash(3)
+    for name in ring[3].files.list("tables"):
+        ring[3].files.delete(f"tables/{name}")
+    monkeypatch.setattr(Repair, "_fetch_damaged", lambda *_: None)
+    ring.restart(3)
+    ring.tick(3)
+    ring[1].driver.propose_membership([Change(ChangeKind.ADD_VOTER, 3)])
+    ring[1].turn()
+    ring.tick(3)
+    assert ring[1].raft.progress[3].match_index < ring[3].raft.last_index
+    ring.drop = lambda sender, to, envelope: to == 3
+    ring.write(50, first=50)
+    assert ring[1].raft.log.first_index > ring[3].raft.last_index + 1
+    ring.drop = lambda *_: False
+    ring.tick(20)
+    assert ring[1].raft.progress[3].match_index == ring[1].raft.last_index
+    assert ring[3].rows() == expected(100)
 
 
 def test_a_node_alone_says_what_is_damaged_and_serves_the_rest() -> None:

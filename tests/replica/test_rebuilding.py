@@ -16,7 +16,7 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.raft.messages import Message, MessageKind
-from marble.replica.rebuilding import ASK_AGAIN_FACTOR, DESCRIPTION, describe, described
+from marble.replica.rebuilding import ASK_AGAIN_FACTOR, DESCRIPTION, Rebuilder, describe, described
 from marble.replica.snapshots import GARBAGE_TICKS
 from marble.testing.disk import SimulatedFiles
 from marble.transport.wire.codec import Envelope
@@ -197,6 +197,18 @@ def test_a_peer_that_is_silent_is_passed_over() -> None:
     ring.tick(TICKS)
     assert ring[2].rows() == expected(57)
     assert {message.to for message in ring[2].sent if message.context == DESCRIPTION} == {1, 3}
+
+
+def test_a_peer_that_takes_a_snapshot_is_asked_again_soon_and_then_ever_more_seldom() -> None:
+    questions: list[Message] = []
+    rebuilder, asked_at = Rebuilder(1, questions.append, patience_ticks=2), []
+    for tick in range(80):
+        rebuilder.tick(term=1)
+        rebuilder.ask([2], term=1, first_index=10)
+        if len(questions) > len(asked_at):
+            asked_at.append(tick)
+            rebuilder.too_old(term=1)
+    assert asked_at == [0, 2, 6, 14, 30, 50, 70]
 
 
 def test_nobody_to_ask_costs_a_question_now_and_then() -> None:
