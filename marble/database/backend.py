@@ -370,6 +370,10 @@ class LeadingBackend(Protocol):
         """
         ...
 
+    def find_here(self, name: str) -> TableInfo | None:
+        """The table of this name, as far as this node knows, while it runs."""
+        ...
+
     def leads(self, table: TableInfo, number: int) -> bool:
         """Whether this node leads that partition of `table`, as far as it knows."""
         ...

@@ -285,18 +285,22 @@ class Database:
     def led_partitions(self, name: str) -> list[int]:
         """The numbers of those partitions of table `name` that the node in this process leads now, as far as it knows.
 
-        It asks no other node. To have one process at a time do something for each partition, let it be the one that leads, and have the
-        transactions there require what it builds on: another one may lead by the time they take effect.
+        It asks no other node, unless this one has not heard of the table. To have one process at a time do something for each partition,
+        let it be the one that leads, and have the transactions there require what it builds on: another one may lead by the time they take
+        effect.
 
         Raises
         ------
         UsageError
             There is no such table, or it has no partitions, or this is a client of the cluster.
         """
-        info = self.table(name).info
+        check_table_name(name)
+        backend = self._backend
+        info = backend.find_here(name) if isinstance(backend, LeadingBackend) else None
+        if info is None or info.partitioning is None:
+            info = self.table(name).info
         if info.partitioning is None:
             raise UsageError(f"table {name!r} has no partitions that a node could lead")
-        backend = self._backend
         if not isinstance(backend, LeadingBackend):
             raise UsageError(
                 f"table {name!r}: no node runs in this process, which is a client of the cluster: partitions() says who leads"

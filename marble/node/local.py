@@ -12,7 +12,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
@@ -312,21 +312,30 @@ class LocalBackend:
         replicated, own = self.machine.catalog, None if self.own is None else self.own.catalog
         of_replicated, of_own, tables = self._listed
         if of_replicated is not replicated or of_own is not own:
-            placed = {} if own is None else {name: _placed(info, True) for name, info in own.by_name.items()}
-            # Others cannot see which names this node's tables have, and may give them, too. Here they mean what they did.
-            known = {**replicated.by_name, **placed}
-            tables = [known[name] for name in sorted(known)]
+            tables = self._with_own(replicated.by_name.values())
             self._listed = replicated, own, tables
         return [*tables]
 
+    def _with_own(self, replicated: Iterable[TableInfo]) -> list[TableInfo]:
+        own = [] if self.own is None else [_placed(info, True) for info in self.own.catalog.by_name.values()]
+        # Others cannot see which names this node's tables have, and may give them, too. Here they mean what they did.
+        known = {info.name: info for info in (*replicated, *own)}
+        return [known[name] for name in sorted(known)]
+
     def find(self, name: str) -> TableInfo | None:
         # A table of this node is found without asking others, who may not be there.
+        if (known := self.find_here(name)) is not None and known.local:
+            return known
+        self.confirm()
+        return self.machine.catalog.by_name.get(name)
+
+    def find_here(self, name: str) -> TableInfo | None:
+        """See `marble.database.backend.LeadingBackend`."""
         self._check_open()
         mine = None if self.own is None else self.own.catalog.by_name.get(name)
         if mine is not None:
             return _placed(mine, True)
-        self.confirm()
-        return self.machine.catalog.by_name.get(name)
+        return self.machine.catalog.by_name.get(name) if self.node.is_running and not self.node.is_elsewhere else None
 
     def view(
         self, table: TableInfo, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None
@@ -354,12 +363,17 @@ class LocalBackend:
             view = self.view(table, consistency)
             return view.get_row(names, key) if view.info.id == table.id else False
         if consistency == "linearizable" and not self.replica.alone:
+            if self.node.is_behind(self.group):
+                return False  # Another node may have to answer.
             index = self._read_index(self.group)
         else:
             index = 0 if self._replicator is None else self._replicator.answered
         if index > self.machine.applied_index:
             self.node.catch_up(self.group, self._last_write(table, key, index))
-        view = self.machine.read(table.id)
+        try:
+            view = self.machine.read(table.id)
+        except UsageError:
+            return False  # Another node may know the table.
         if view.info.id != table.id:
             # Writes in the present columns are noted under another id.
             if index > view.index:

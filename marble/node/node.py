@@ -516,7 +516,8 @@ class Node:
 
     def is_behind(self, group: int) -> bool:
         """Whether `group` has a `Raft.backlog` here. A hint, for any thread: the engine is not asked."""
-        return self.requests(group).driver.raft.backlog > 0
+        requests = self._requests.get(group)
+        return requests is not None and requests.driver.raft.backlog > 0
 
     def catch_up(self, group: int = GROUP, index: int | None = None) -> None:
         """Wait until `is_caught_up`, or entry `index` is applied here. Raises UnavailableError if it can't in time."""

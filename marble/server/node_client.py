@@ -65,6 +65,8 @@ class Replicas:
     def __init__(self, backend: LocalBackend | None = None) -> None:
         self._backend = backend
         self._known: dict[int, tuple[object, PartitionBackend]] = {}
+        self._awaited_in_vain: int | None = None
+        """A group whose backlog has outlasted a read."""
 
     @property
     def backend(self) -> LocalBackend | None:
@@ -91,6 +93,24 @@ class Replicas:
             except UnavailableError:
                 return None  # It has just gone.
         return known[1]
+
+    def read_failed(self, group: int) -> None:
+        """The node's replica of `group` could not answer."""
+        if self._is_behind(group):
+            self._awaited_in_vain = group
+
+    def is_far_behind(self, group: int) -> bool:
+        """Whether no read should wait for `group` here. Most backlogs are gone sooner than another node has sent the rows."""
+        if (late := self._awaited_in_vain) is None:
+            return False
+        if not self._is_behind(late):
+            self._awaited_in_vain = None
+            return False
+        return self._is_behind(group)
+
+    def _is_behind(self, group: int) -> bool:
+        backend = self._backend
+        return backend is not None and backend.node.is_behind(group)
 
 
 class NodeClient(RemoteBackend):
@@ -139,6 +159,8 @@ class NodeClient(RemoteBackend):
                 return None  # It may lack much, or hear nothing.
             if standing.leader != own and replica.node.is_stalled:
                 return None  # It applies nothing that it has not written.
+            if self._near.is_far_behind(self._group):
+                return None
         return replica
 
     def _read(
@@ -159,7 +181,7 @@ class NodeClient(RemoteBackend):
             with within(left_s(timeout_s) / 2):
                 return here(replica)
         except (NotLeaderError, UnavailableError):
-            pass  # It has gone, or is cut off.
+            self._near.read_failed(self._group)  # It has gone, is cut off, or catches up.
         except CorruptionError:
             with contextlib.suppress(UnavailableError):
                 return client()  # Others may have the file.
@@ -312,6 +334,8 @@ class NodeClient(RemoteBackend):
         return self._read("linearizable", lambda here: here.find(name), partial(super().find, name))
 
     def status(self) -> dict[str, Any]:
+        if self._near.is_far_behind(self._group) and (own := self._here()) is not None:
+            return own.status()  # It tells how far.
         return self._read("linearizable", lambda here: here.status(), super().status)
 
     def get_row(

@@ -108,7 +108,7 @@ class PartitionClients:
     ) -> None:
         self._options = options
         self.timeout_s = options.timeout_s
-        self._replicas = replicas
+        self.replicas = replicas
         self._endpoints = endpoints
         self._lock = threading.Lock()
         self._partitions: dict[int, NodePartition] | None = {}
@@ -133,7 +133,7 @@ class PartitionClients:
             if found is None:
                 ended = partial(self._forget, group)
                 found = self._partitions[group] = NodePartition(
-                    self._replicas, group, self._others(), self._presence, self._clients, self._options, ended
+                    self.replicas, group, self._others(), self._presence, self._clients, self._options, ended
                 )
                 found.share(self._streams, group)
             return found
@@ -145,7 +145,7 @@ class PartitionClients:
 
     def _others(self) -> Collection[str]:
         """The nodes elsewhere, if there are any."""
-        backend, every = self._replicas.backend, self._endpoints()
+        backend, every = self.replicas.backend, self._endpoints()
         own = None if backend is None else backend.node.endpoints.get(backend.node.options.node_id)
         return [each for each in every if each != own] or every
 

@@ -1,6 +1,7 @@
 """The tables for the process that embeds a server: read here, and changed by whoever leads.
 
 Rule 1: what nobody else could lead, the node's own tables and those of a cluster of one, is changed here as in `marble.open`.
+Rule 2: others are read only when this node has been too far behind for a read, or has yet to hear of the table.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ import pyarrow as pa
 from marble.client.client import RemoteBackend, known_to_leader
 from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
-from marble.errors import MarbleError, NotLeaderError
+from marble.errors import ForbiddenError, MarbleError, NotLeaderError, UnauthenticatedError, UnavailableError
 from marble.lsm.machine import TableMachine
+from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
-from marble.model.requests import TableChange, TableCondition
+from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
@@ -99,8 +101,9 @@ def _of_catalog(method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[C
         except NotLeaderError:
             done: T = getattr(self._anywhere, method.__name__)(*args, **kwargs)
         # Reads that ask nobody are to find it, too.
-        with contextlib.suppress(MarbleError):
-            self.confirm()
+        if not self._partitions.replicas.is_far_behind(GROUP):
+            with contextlib.suppress(MarbleError):
+                self.confirm()
         return done
 
     return change
@@ -160,6 +163,69 @@ class ServerTables(LeaderTables):
         if not table.local:
             self._anywhere.forget(table)
         return index
+
+    # -- reads ---------------------------------------------------------------------------------------------------------
+
+    def _read(
+        self,
+        consistency: str,
+        tables: Sequence[TableInfo],
+        here: Callable[..., T],
+        afar: Callable[..., T],
+        *args: object,
+    ) -> T:
+        """What `here` makes of `args`, or `afar`: see rule 2."""
+        replicas, waits = self._partitions.replicas, consistency == "linearizable"
+        passes = replicas.is_far_behind(GROUP) if waits else any(map(self._is_unheard_of, tables))
+        if not passes:
+            try:
+                return here(*args)
+            except UnavailableError:
+                replicas.read_failed(GROUP)
+                if not replicas.is_far_behind(GROUP):
+                    raise
+        if not any(table.local for table in tables):
+            with contextlib.suppress(UnauthenticatedError, ForbiddenError):  # Who only reads needs no token.
+                return afar(*args)
+        return here(*args)
+
+    def _is_unheard_of(self, table: TableInfo) -> bool:
+        return not table.local and table.id >= self.machine.catalog.next_id
+
+    def is_prompt(self, table: TableInfo, consistency: str) -> bool:
+        return super().is_prompt(table, consistency) and not self._is_unheard_of(table)
+
+    def tables(self) -> Sequence[TableInfo]:
+        return self._read("linearizable", (), super().tables, lambda: self._with_own(self._anywhere.tables()))
+
+    def find(self, name: str) -> TableInfo | None:
+        known = self.find_here(name)
+        return self._read("linearizable", [known] if known else [], super().find, self._anywhere.find, name)
+
+    def count_rows(self, table: TableInfo, consistency: str) -> int | None:
+        return self._read(consistency, [table], super().count_rows, self._anywhere.count_rows, table, consistency)
+
+    def get_many(
+        self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
+    ) -> pa.RecordBatch:
+        here, afar = super().get_many, self._anywhere.get_many
+        return self._read(consistency, [table], here, afar, table, keys, consistency, at_index)
+
+    def get_many_indexed(
+        self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
+    ) -> tuple[pa.RecordBatch, int]:
+        here, afar = super().get_many_indexed, self._anywhere.get_many_indexed
+        return self._read(consistency, [table], here, afar, table, keys, consistency, at_index)
+
+    def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
+        return self._read(request.consistency, [table], super().scan, self._anywhere.scan, table, request)
+
+    def hold(
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None
+    ) -> Callable[[TableInfo, ScanRequest], Batches]:
+        if query is None:
+            return super().hold(tables)  # Nobody would let go of them elsewhere.
+        return self._read("linearizable", tables, super().hold, self._anywhere.hold, tables, query)
 
 
 class _Writer:

@@ -110,6 +110,11 @@ class WorkerTables(NodeClient):
             # That passes, or the worker gets another node.
             raise UnavailableError(str(error)) from error
 
+    def find_here(self, name: str) -> TableInfo | None:
+        """See `marble.database.backend.LeadingBackend`."""
+        node = self._near.backend
+        return None if node is None else node.find_here(name)
+
     def leads(self, table: TableInfo, number: int) -> bool:
         """See `marble.database.backend.LeadingBackend`."""
         node = self._near.backend

@@ -221,3 +221,16 @@ def test_what_clients_send_is_looked_at(cluster: Cluster) -> None:
         cluster.act(cluster.follower(), "prefer_partitions", {"name": "orders", "node": 1, "partitions": [1]})["index"],
         int,
     )
+
+
+def test_a_node_tells_what_it_leads_without_a_majority(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3)
+    db = cluster.servers[1].database
+    db.create_table("t", SCHEMA, ["id"], partitions=3, replicas=1)
+    eventually(lambda: len(db.led_partitions("t")) == 1, "its share")
+    cluster.stop_node(2)
+    cluster.stop_node(3)
+    assert len(db.led_partitions("t")) == 1
+    cluster.stop_node(1)
+    with pytest.raises(marble.UnavailableError):
+        db.led_partitions("t")

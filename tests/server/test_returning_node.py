@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import pytest
@@ -91,6 +91,35 @@ def test_a_new_client_reads_at_the_others(
     with marble.connect(url, timeout_s=WAIT_S) as db:
         assert read(db.table("t")) == MISSED
     assert not any(behind)
+
+
+def test_its_own_process_waits_for_it_once_and_then_reads_at_the_others(
+    back: Return, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = back.cluster.servers[back.node]
+    db, node = server.database, server.backend.node
+    assert db.table("t").count_rows() == MISSED
+    confirm, behind = node.confirm_each, []
+
+    def watched(groups: Sequence[int], lease: bool) -> Mapping[int, int]:
+        behind.extend(map(node.is_behind, groups))
+        return confirm(groups, lease)
+
+    monkeypatch.setattr(node, "confirm_each", watched)
+    db.create_table("own", SCHEMA, ["id"], replicated=False).write(rows(0, 1))
+    db.create_table("new", SCHEMA, ["id"]).write(rows(0, 2))
+    assert {each.name: db.table(each.name).count_rows() for each in db.tables()} == {"new": 2, "own": 1, "t": MISSED}
+    table = db.table("t")
+    assert table.get(MISSED - 1) == rows(MISSED - 1, MISSED).to_pylist()[0]
+    assert table.get_many([0, MISSED - 1])["id"].to_pylist() == [0, MISSED - 1]
+    assert table.scan().to_table().num_rows == db.sql("SELECT id FROM t").num_rows == MISSED
+    eventually(lambda: db.table("new").get(1, consistency="local"), "a replica to have the row")
+    assert not any(behind)
+    back.goes_on.set()
+    eventually(lambda: not server.get_cluster_status()["unapplied"], "it to catch up")
+    behind.clear()
+    assert table.count_rows() == MISSED
+    assert behind, "it is read again"
 
 
 @pytest.mark.parametrize("back", [None], indirect=True)
