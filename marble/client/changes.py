@@ -20,10 +20,12 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
 from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
+from marble.client.turns import Turns
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
 from marble.runtime import forks
+from marble.runtime.deadlines import within
 from marble.runtime.threads import Event
 from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
@@ -77,6 +79,8 @@ class RemoteChanges:
         Lets `tracker` know who leads, if that can be found out within so many seconds.
     check_end
         Raises if the client was closed for a reason that is not to look like the end of the changes.
+    turns
+        Shared with the others who follow this group.
     """
 
     def __init__(
@@ -91,6 +95,7 @@ class RemoteChanges:
         applied: Callable[[str], int] = lambda _: 0,
         seek: Callable[[float], None] = lambda _: None,
         check_end: Callable[[], None] = lambda: None,
+        turns: Turns | None = None,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -107,6 +112,7 @@ class RemoteChanges:
         self._applied = applied
         self._seek = seek
         self._check_end = check_end
+        self._turns, self._called = turns or Turns(), Event()
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
@@ -160,6 +166,7 @@ class RemoteChanges:
         if forks.is_grpc_lost():
             return
         self._closed.set()
+        self._called.set()
         reader, waiting, self._reader = self._reader, self._waiting, None  # It has its socket for as long as it lives.
         if reader is not None:
             reader[1].cancel()
@@ -175,10 +182,9 @@ class RemoteChanges:
                     return step
                 continue
             try:
-                endpoint, reader = self._reader or self._begin()
-                with self._watched(reader, SILENCE_S, endpoint):
-                    chunk = reader.read_chunk()
-                step = decode_step(self._request.tables, chunk.data, chunk.app_metadata)
+                if (found := self._reader) is not None:
+                    return self._read(*found)
+                return self._go_on() if self._begun else self._read(*self._begin())
             except StopIteration:
                 self._closed.set()
                 return None
@@ -191,15 +197,34 @@ class RemoteChanges:
                     if self._closed.is_set():
                         return None
                     raise
-                continue
-            self.index, self._backoff = step.index, None
-            self._waits()  # Now: nobody may ask for the next step for long.
-            return step
         was_open = not self._closed.is_set()
         self.close()
         if was_open:
             self._check_end()
         return None
+
+    def _read(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
+        with self._watched(reader, SILENCE_S, endpoint):
+            chunk = reader.read_chunk()
+        step = decode_step(self._request.tables, chunk.data, chunk.app_metadata)
+        self.index, self._backoff = step.index, None
+        with contextlib.suppress(MarbleError):  # The step is not to be lost: the next one meets that again.
+            self._waits()  # Now: nobody may ask for the next step for long.
+        return step
+
+    def _go_on(self) -> ChangeStep:
+        """The first step of another stream."""
+        self._called.clear()
+        self._check_open()
+        with self._turns.take(self._called, self._timeout_s) as timeout_s:
+            self._check_open()
+            with within(timeout_s):
+                found = self._begin()
+            return self._read(*found)
+
+    def _check_open(self) -> None:
+        if self._closed.is_set():
+            raise UsageError("the changes are closed")
 
     def _waits(self) -> bool:
         """Whether a call waits for what comes next. If a stream is open, it ends only when the node says that it lets the call wait."""

@@ -51,6 +51,7 @@ from marble.client.leader_client import (
 )
 from marble.client.small_reads import PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
+from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
@@ -207,6 +208,7 @@ class RemoteBackend:
         """Of a partition: the table with which it ends."""
         self._catalog_decoder = CatalogDecoder()
         self._shapes: dict[int, tuple[TableInfo, Sequence[IndexShape]]] = {}
+        self._turns = Turns()
         self._refreshed = self._sought = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
@@ -955,6 +957,7 @@ class RemoteBackend:
             self._applied,
             self._seek_now_and_then,
             self._check_not_dropped,
+            self._turns,
         )
 
     def _check_not_dropped(self) -> None:

@@ -228,11 +228,11 @@ class StreamWatchdog:
         """What is to be found out now, and done about it."""
         owed = [(wait.endpoint, wait.since, reader.cancel) for reader, wait in waits.items() if wait.deadline > now]
         owed += [(endpoint, now - calls.silent_s, calls.cancel) for endpoint, calls in self._silent()]
-        questions: list[Callable[[], None]] = [
-            partial(self._cancel_if_gone, endpoint, cancel)
-            for endpoint, since, cancel in owed
-            if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint)
-        ]
+        cancels: dict[str, list[Callable[[], None]]] = {}
+        for endpoint, since, cancel in owed:
+            if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint):
+                cancels.setdefault(endpoint, []).append(cancel)
+        questions: list[Callable[[], None]] = [partial(self._cancel_if_gone, *each) for each in cancels.items()]
         questions += [partial(self._give_up_if_lost, put, client, now) for put in puts if (client := put.suspect(now))]
         if self._refresh is not None and now >= self._refreshed + REFRESH_S:
             self._refreshed = now
@@ -246,13 +246,14 @@ class StreamWatchdog:
         with self._lock:
             self._probe = None
 
-    def _cancel_if_gone(self, endpoint: str, cancel: Callable[[], None]) -> None:
+    def _cancel_if_gone(self, endpoint: str, cancels: Sequence[Callable[[], None]]) -> None:
         """End what waits for a node that does not even say that it is there."""
         try:
             if not self._tracker.is_fresh(endpoint):
                 self.ping(endpoint, PROBE_TIMEOUT_S)
         except UnavailableError:
-            cancel()
+            for cancel in cancels:
+                cancel()
         except MarbleError:
             pass  # It is there, and has something against this client, which the call itself will be told.
 

@@ -7,9 +7,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, 
 
 import marble
 from marble.client.client import RemoteBackend
+from marble.client.endpoints import EndpointTracker
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
 from marble.config import TransportConfig
@@ -114,6 +116,19 @@ def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytes
             assert db._backend._call(answer) == (first if node == "slow" else second)
     short = [left_s <= PROBE_AFTER_S for endpoint, left_s in asked if endpoint == first]
     assert short == ([True, False, False] if node == "slow" else [True])
+
+
+def test_a_silent_node_is_asked_once_for_all_who_wait_for_it() -> None:
+    watchdog = StreamWatchdog(EndpointTracker(["a:1"]), Mock(), threading.Event(), list, None, list, bool)
+    watchdog.ping = Mock(side_effect=UnavailableError("it is silent"))
+    readers = [Mock() for _ in range(20)]
+    with ExitStack() as waits:
+        for reader in readers:
+            waits.enter_context(watchdog.watched(reader, math.inf, "a:1"))
+        for question in watchdog._questions(time.monotonic() + 2 * PROBE_AFTER_S, watchdog._waits, []):
+            question()
+    assert watchdog.ping.call_count == 1
+    assert all(reader.cancel.called for reader in readers)
 
 
 def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

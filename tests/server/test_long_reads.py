@@ -213,7 +213,7 @@ def test_an_export_leaves_a_silent_node(
 ) -> None:
     over, file = threading.Event(), tmp_path / "rows.parquet"
     break_scans(monkeypatch, 1, lambda: over.wait(2 * WAIT_S))
-    monkeypatch.setattr(StreamWatchdog, "_cancel_if_gone", lambda _, endpoint, cancel: cancel())
+    monkeypatch.setattr(StreamWatchdog, "_cancel_if_gone", lambda _, endpoint, cancels: [each() for each in cancels])
     try:
         assert main(["export", url_of(cluster), "t", str(file)]) == 0
     finally:
@@ -243,7 +243,11 @@ def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(
     over = threading.Event()
     break_scans(monkeypatch, 1, lambda: over.wait(2 * WAIT_S))
     # What the question comes to whether it is there.
-    monkeypatch.setattr(StreamWatchdog, "_cancel_if_gone", lambda _, endpoint, cancel: node == "silent" and cancel())
+    monkeypatch.setattr(
+        StreamWatchdog,
+        "_cancel_if_gone",
+        lambda _, endpoint, cancels: node == "silent" and [each() for each in cancels],
+    )
     try:
         if node == "silent":
             assert WHOLE[read](db, db.table("t")).num_rows == ROWS
