@@ -122,6 +122,7 @@ class Replicator final : public GroupEnd {
     if (const Questions* questions = Asking()) last_question_ = questions->last();
     leader_.reset();
     follower_.reset();
+    for (auto& [node, way] : ways_) way.stream.reset();  // One that has ended keeps its socket.
     TellReaders();
     followers_.Call(RecentEntries::kAnyTable);
     while (!unapplied_.empty()) EndChange(unapplied_.begin(), {0, 0, kFailed, 0, 0}, EncodeUnknown(1));

@@ -43,15 +43,17 @@ def play(cluster: Cluster) -> None:
             assert next(changes)["id"].to_pylist() == [1]
 
         def streams() -> set[object]:
-            """Those to the leader, and of its fast path."""
+            """Those to the leader, of its fast path, and of its heartbeats."""
             leader = cluster.leader()
-            of_nodes = cluster.servers[leader].backend.node.fast_path._streams.copy()
-            return {db._backend._call_streams.at(cluster.config.endpoints[leader]), *of_nodes.values()} - {None}
+            node = cluster.servers[leader].backend.node
+            found = {db._backend._call_streams.at(cluster.config.endpoints[leader])}
+            found |= {link._control._stream for link in node._transport._peers.links.values()}
+            return {*found, *node.fast_path._streams.copy().values()} - {None}
 
         with Writer(table) as writer:
             writer.wait_for_more()
             # A read finds out about the streams of questions, which are idle.
-            slow = eventually(lambda: table.get(0) and len(found := streams()) == 5 and found, "streams over gRPC", 60)
+            slow = eventually(lambda: table.get(0) and len(found := streams()) == 7 and found, "streams over gRPC", 60)
             subprocess.run(["nft", "delete table inet wall"], check=True)
             eventually(lambda: table.get(0) and not streams() & slow, "other streams", 90)
             writer.wait_for_more()

@@ -450,7 +450,7 @@ def test_tables_that_others_drop_leave_nothing_of_their_writes(shared: Cluster) 
         assert kept.count_rows() == 40
 
 
-CLOSED = """
+SOCKETS_LEFT = """
 import contextlib, os, sys, threading, marble, pyarrow as pa
 
 def sockets():
@@ -460,6 +460,15 @@ def sockets():
             found += os.readlink(f"/proc/self/fd/{each}").startswith("socket")
     return found
 
+%s
+left = 1000  # gRPC ends connections on threads of its own.
+while sockets() and left:
+    left -= 1
+    threading.Event().wait(0.02)
+print(sockets())
+"""
+
+CLOSED = """
 with marble.connect(sys.argv[1]) as db:
     table = db.create_table("left", pa.schema([("id", "int64")]), key=["id"], exist_ok=True)
     table.write({"id": 1})
@@ -467,11 +476,19 @@ with marble.connect(sys.argv[1]) as db:
     assert table.get(1) is None
     assert sockets() > 0
 assert [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
-left = 1000  # gRPC ends connections on threads of its own.
-while sockets() and left:
-    left -= 1
-    threading.Event().wait(0.02)
-print(sockets())
+"""
+
+STOPPED = """
+import pathlib
+sys.path.append(sys.argv[2])
+from server.cluster import SCHEMA, Cluster, rows
+
+cluster = Cluster(pathlib.Path(sys.argv[1]))
+kept = [*cluster.servers.values()]
+with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
+    table = db.create_table("t", SCHEMA, ["id"])
+    cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+cluster.stop()
 """
 
 
@@ -594,8 +611,14 @@ def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -
 
 
 def test_nothing_is_left_of_a_connection_that_was_closed(shared: Cluster) -> None:
-    command = [sys.executable, "-P", "-c", CLOSED, "grpc://" + shared.config.endpoints[shared.leader()]]
+    command = [sys.executable, "-P", "-c", SOCKETS_LEFT % CLOSED, "grpc://" + shared.config.endpoints[shared.leader()]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.stdout == "0\n", done.stderr
+
+
+def test_no_socket_is_left_of_nodes_that_have_stopped(tmp_path: Path) -> None:
+    command = [sys.executable, "-P", "-c", SOCKETS_LEFT % STOPPED, tmp_path, Path(__file__).parents[1]]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.stdout == "0\n", done.stderr
 
 

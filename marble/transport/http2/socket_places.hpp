@@ -106,7 +106,9 @@ class SocketPlaces {
       known.pause = kPauseMin;
       known.ask_again = asked + std::chrono::seconds(SocketOffer::kHoldsS - 60);
     } else {
-      if (!known.offer.empty()) known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall?"};
+      if (!known.offer.empty()) {
+        known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall, or the node is short of file descriptors?"};
+      }
       // That there are none seldom changes. That none is reached may: the node was busy.
       known.pause = says && known.offer.empty() ? kPauseMax : std::min(2 * known.pause, kPauseMax);
       known.unreached = known.offer.port;

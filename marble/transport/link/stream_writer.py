@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections.abc import Callable, Iterator
@@ -27,7 +28,8 @@ from marble.runtime.env import Clock, Random
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import Thread, has_begun, is_lacking
-from marble.transport.link.carrier import Carrier, Stream
+from marble.transport.link.carrier import Carrier, FlightStream, Stream
+from marble.transport.link.detours import until_direct
 from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
@@ -233,6 +235,8 @@ class StreamWriter:
         except BaseException as error:
             # A broken invariant here must stop the node, not only this thread.
             self._context.failed(error)
+        finally:
+            self._heard = None  # Its traceback has the last stream, and that its socket.
 
     def _serve(self) -> None:
         pause_s = self._options.backoff_min_s
@@ -244,7 +248,8 @@ class StreamWriter:
                 stream = self._open()
                 opened_at = self._context.clock.monotonic()
                 try:
-                    self._write_all(stream)
+                    with self._until_direct(stream):
+                        self._write_all(stream)
                 finally:
                     self._connected.clear()
                     lasted_s = self._context.clock.monotonic() - opened_at
@@ -269,6 +274,13 @@ class StreamWriter:
                 self.queue.give_up()
                 self._pause(pause_s)
                 pause_s = min(2 * pause_s, self._options.backoff_max_s)
+
+    def _until_direct(self, stream: Stream) -> contextlib.AbstractContextManager[None]:
+        """Raft sends again what a change of streams loses. Other lanes change when they have been idle."""
+        if not isinstance(stream, FlightStream) or self._lane not in (Lane.CONTROL, Lane.LOG):
+            return contextlib.nullcontext()
+        end = partial(self.break_off, "its stream goes back to a plain socket")
+        return until_direct(self.endpoint, lambda: self._connect(self._options.connect_timeout_s).close(), end)
 
     def _wait_until_needed(self, gate: Callable[[], bool]) -> bool:
         """Whether there is something to send, and a peer that could be reached; if not, look again."""
@@ -312,15 +324,14 @@ class StreamWriter:
             level, "node %d lost node %d at %s: %s", self._node, self.peer, self.endpoint, self.trouble, extra=where
         )
 
+    def _connect(self, timeout_s: float) -> Stream:
+        carrier = self._context.carrier
+        return carrier.open(self.endpoint, self._schema, connect_timeout_s=timeout_s, silent_peer_s=self._silent_s)
+
     def _open(self) -> Stream:
         self._attempts += 1
         self._broken_off = ""
-        stream = self._context.carrier.open(
-            self.endpoint,
-            self._schema,
-            connect_timeout_s=self._connect_s(self._attempts),
-            silent_peer_s=self._silent_s,
-        )
+        stream = self._connect(self._connect_s(self._attempts))
         with self._lock:
             self._stream = stream
         try:
