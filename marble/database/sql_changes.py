@@ -10,9 +10,8 @@ import contextlib
 import dataclasses
 import itertools
 import math
-import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -21,6 +20,7 @@ from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend, KeysApartError
 from marble.database.entries import fits, limit_of
 from marble.database.sql_adjustments import adjustment
+from marble.database.sql_attempts import attempted, first_row
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
@@ -36,9 +36,6 @@ from marble.sql.calls import begin_change
 from marble.sql.engine import Ask, Parameters
 from marble.sql.statements import ROW, Delete, Rows, Update, quoted
 from marble.types import EntryKind
-
-UPDATE_ATTEMPTS: Final = 100
-"""To change rows that others change at the same time. Each one that fails means that another writer got on."""
 
 
 class AlteredError(Exception):
@@ -199,7 +196,7 @@ class _Change:
             return None if fewer else make(self._backend, plans, self._asking)
 
         try:
-            index = attempted(self._backend, change)
+            index = attempted(self._backend, change, first_row(self._info, parts))
             if not fewer:
                 return index
         except UsageError as error:
@@ -288,23 +285,6 @@ def read_parts(backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch
             assert isinstance(backend, DividingBackend)
             found += read_parts(backend, info, backend.divide(info, part))
     return found
-
-
-def attempted(backend: Backend, change: Callable[[], int | None]) -> int | None:
-    """What `change` returns, which reads, and then writes if nobody has written meanwhile; else it is called again while there is time."""
-    attempts, deadline = 0, time.monotonic() + (getattr(backend, "timeout_s", None) or math.inf)
-    while True:
-        try:
-            return change()
-        except ConditionError as error:
-            attempts += 1
-            if attempts == UPDATE_ATTEMPTS or time.monotonic() >= deadline:
-                raise ConditionError(
-                    f"others were quicker to write the statement's rows in each attempt, {attempts} in all: change fewer rows at a "
-                    f"time, or run it again when they pause. In the last one: {error}",
-                    error.condition,
-                    error.row,
-                ) from None
 
 
 def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:

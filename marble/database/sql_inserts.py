@@ -17,11 +17,11 @@ from marble._core.key_codec import KeyCodec
 from marble.database.arguments import key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.entries import fits, piece_bytes_max
+from marble.database.sql_attempts import attempted, first_row
 from marble.database.sql_changes import (
     Asking,
     Plan,
     Read,
-    attempted,
     changeable,
     judged,
     last_of,
@@ -166,7 +166,9 @@ class _Conflicting:
             steps = [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
         if len(steps) > 1 and isinstance(self._backend, GatheringBackend):
             self._backend.apart()
-        return last_of([attempted(self._backend, partial(self._write, step)) for step in steps])
+        return last_of(
+            [attempted(self._backend, partial(self._write, step), first_row(self._info, step)) for step in steps]
+        )
 
     def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
         try:

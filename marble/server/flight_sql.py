@@ -23,7 +23,7 @@ from marble.config.sql import SqlConfig
 from marble.database import Backend
 from marble.database.rows import check_valid
 from marble.database.sql import described, read, run, run_each
-from marble.database.sql_changes import UPDATE_ATTEMPTS
+from marble.database.sql_attempts import UPDATE_ATTEMPTS, one_turn
 from marble.database.values import pieces
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
@@ -209,24 +209,26 @@ class FlightSql:
 
     def _run_counting(self, context: Any, text: str, rows: pa.Table | None) -> tuple[pa.Table, int]:
         """Run a statement, once for each row of parameters; changes are all made at one index."""
-        for left in reversed(range(UPDATE_ATTEMPTS)):
-            with self._caller(context) as caller:
-                backend, ask = cast(Backend, caller), self._asker(context)
-                if rows:
-                    found = run_each(backend, text, rows, ask, RETURNED_BYTES_MAX)
-                else:
-                    found = [run(backend, text, None, ask, RETURNED_BYTES_MAX)]
-                returns = not is_query(text) and has_rows(text)
-                if returns:
-                    _handle("", pa.concat_tables(found))  # It must fit before anything is done.
-                count = caller.rows_written
-                try:
-                    index = caller.flush()
-                    break
-                except ConditionError:
-                    # Another writer was faster: the new values are computed again.
-                    if left == 0:
-                        raise
+        with one_turn(self._backend) as turn:
+            for left in reversed(range(UPDATE_ATTEMPTS)):
+                with self._caller(context) as caller:
+                    backend, ask = cast(Backend, caller), self._asker(context)
+                    if rows:
+                        found = run_each(backend, text, rows, ask, RETURNED_BYTES_MAX)
+                    else:
+                        found = [run(backend, text, None, ask, RETURNED_BYTES_MAX)]
+                    returns = not is_query(text) and has_rows(text)
+                    if returns:
+                        _handle("", pa.concat_tables(found))  # It must fit before anything is done.
+                    count = caller.rows_written
+                    try:
+                        index = caller.flush()
+                        break
+                    except ConditionError:
+                        # Another writer was faster: the new values are computed again.
+                        turn.overtaken()
+                        if left == 0:
+                            raise
         if index is not None and not returns:
             return pa.table([[index]], schema=_CHANGED), count
         return (found[0] if len(found) == 1 else pa.concat_tables(found)), count

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import pytest
 import marble
 import marble.database.sql_changes as sql_changes
 from marble.commands.cli import main
+from marble.database import sql_attempts
 from marble.database.backend import Backend
 
 ORDERS = pa.schema(
@@ -169,6 +171,24 @@ def test_returning(db: marble.Database) -> None:
     assert db.sql("delete from orders returning id").num_rows == db.table("orders").count_rows() + 8
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update orders set price = abs(price) + 1 where id = 0",
+        "insert into orders (id) values (0) on conflict do update set price = abs(price) + 1",
+    ],
+)
+def test_threads_that_change_one_row_take_turns(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    read, attempts = sql_changes.read_rows, []
+    monkeypatch.setattr(sql_changes, "read_rows", lambda *args: attempts.append(1) or read(*args))
+    with ThreadPoolExecutor(30) as pool:
+        list(pool.map(db.sql, [text] * 120))
+    assert rows(db)[0]["price"] == 120
+    assert 120 <= len(attempts) < 2.5 * 120
+
+
 def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     make, failures = sql_changes.make, []
 
@@ -179,7 +199,7 @@ def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, mon
         return make(backend, plans, asking)
 
     monkeypatch.setattr(sql_changes, "make", disturbed)
-    monkeypatch.setattr(sql_changes, "UPDATE_ATTEMPTS", 3)
+    monkeypatch.setattr(sql_attempts, "UPDATE_ATTEMPTS", 3)
     monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", 100)
     with pytest.raises(marble.ConditionError, match="somebody else"):
         db.sql("update orders set price = price + 10 where price >= 0")

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.database import sql, sql_changes
+from marble.database import sql, sql_attempts
 from marble.sql.engine import Parameters, query
 from marble.sql.statements import ROW
 
@@ -54,12 +54,12 @@ def test_each_row_gets_its_own_values(text: str) -> None:
     assert outcome(8) == outcome(None)
 
 
-@pytest.mark.parametrize(("timeout_s", "attempts"), [(5, 3), (None, sql_changes.UPDATE_ATTEMPTS)])
+@pytest.mark.parametrize(("timeout_s", "attempts"), [(5, 3), (None, sql_attempts.UPDATE_ATTEMPTS)])
 def test_attempts_end_with_the_time(monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, attempts: int) -> None:
     def overtaken() -> None:
         raise marble.ConditionError("it was written", row={"id": 1})
 
-    monkeypatch.setattr(sql_changes, "time", SimpleNamespace(monotonic=itertools.count(0, 2).__next__))
+    monkeypatch.setattr(sql_attempts, "time", SimpleNamespace(monotonic=itertools.count(0, 2).__next__))
     with pytest.raises(marble.ConditionError, match=f" {attempts} in all.*it was written") as caught:
-        sql_changes.attempted(SimpleNamespace(timeout_s=timeout_s), overtaken)
+        sql_attempts.attempted(SimpleNamespace(timeout_s=timeout_s), overtaken)
     assert caught.value.row == {"id": 1}

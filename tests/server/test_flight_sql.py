@@ -8,6 +8,7 @@ import random
 import struct
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -267,6 +268,23 @@ def test_updates_of_several_writers_all_count(cluster: Cluster, connection: adbc
         for thread in threads:
             thread.join()
         assert numbers.scan().to_table().to_pylist() == [{"id": 1, "n": 30}, {"id": 2, "n": 300}]
+
+
+def test_connections_that_change_one_row_take_turns(
+    cluster: Cluster, connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def append(_: int) -> None:
+        with adbc.connect(f"grpc://{cluster.config.endpoints[1]}", autocommit=True) as own, own.cursor() as cursor:
+            for _ in range(4):
+                cursor.executemany("update people set name = name || ? where id = ?", [("a", 1)])
+
+    read, attempts = sql_changes.read_rows, []
+    monkeypatch.setattr(sql_changes, "read_rows", lambda *args: attempts.append(1) or read(*args))
+    with ThreadPoolExecutor(20) as pool, connection.cursor() as cursor:
+        list(pool.map(append, range(20)))
+        cursor.execute("select length(name) from people where id = 1")
+        assert cursor.fetchone() == (81,)
+    assert 80 <= len(attempts) < 2.5 * 80
 
 
 def test_ingestion(connection: adbc.Connection) -> None:
