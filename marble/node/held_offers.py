@@ -12,15 +12,34 @@ The engine thread owns it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from marble._core.entry_batch import Proposal
 from marble.lsm import payload
 from marble.lsm.held_keys import wanted_by
 from marble.lsm.machine import TableMachine
 from marble.model.features import LEVEL_OF
-from marble.model.joint_changes import HeldPart, StepKind, holders
+from marble.model.joint_changes import HeldPart, Keys, StepKind, holders
 from marble.replica.futures import Offer
 from marble.types import EntryKind
+
+
+@dataclass(slots=True)
+class _Wish:
+    """What an offer was found to say. Hundreds may wait for one row, and all are looked at whenever that is let go.
+
+    ``holder``: the transaction for which it is to hold rows. ``keys``: those that it wants; empty if they are not known.
+    """
+
+    offer: Offer
+    holder: int | None
+    keys: dict[int, Keys]
+
+    @staticmethod
+    def of(offer: Offer) -> _Wish:
+        entry = offer.proposal
+        step = payload.decode_step(entry.payload) if entry.kind == EntryKind.JOINT else None
+        return _Wish(offer, step.transaction if step is not None and step.kind is StepKind.HOLD else None, {})
 
 
 class HeldOffers:
@@ -41,6 +60,8 @@ class HeldOffers:
         """What will be held by entries that are on their way, with their indexes; 0: not proposed yet."""
         self._seen: tuple[object, int, bool] | None = None
         """What was held when it was last looked at."""
+        self._wishes: dict[int, _Wish] = {}
+        """Of those that wait, by their identity. They stay true: no table changes its key or its first id."""
 
     @property
     def may_go(self) -> bool:
@@ -73,6 +94,7 @@ class HeldOffers:
         self.looked = machine is not None and bool(self._term) and (steps or bool(self.waiting) or seen is not None)
         if self.waiting:
             offers, self.waiting = [*self.waiting, *offers], []
+        wishes, self._wishes = self._wishes, {}
         if machine is None or not self.looked:
             return offers, []
         self._coming = [each for each in self._coming if each[1] > machine.applied_index]
@@ -82,15 +104,16 @@ class HeldOffers:
         stopped: set[int] = set()
         awaited: list[HeldPart] = []
         for offer in offers:
-            entry = offer.proposal
-            step = payload.decode_step(entry.payload) if entry.kind == EntryKind.JOINT else None
-            holder = step.transaction if step is not None and step.kind is StepKind.HOLD else None
+            wish = wishes.get(id(offer)) or _Wish.of(offer)
+            entry, holder = offer.proposal, wish.holder
             if holder is not None and any(part.transaction == holder for part in held):
                 free.append(offer)  # Its answer was lost.
                 continue
-            waits = step is None and ((seen is not None and seen[2]) or entry.session in stopped)
-            wanted = {} if waits else wanted_by(entry.kind, entry.table, entry.payload, machine.catalog)
-            part = HeldPart(holder or 0, 0, 0, entry.payload, wanted)
+            is_step = entry.kind == EntryKind.JOINT
+            waits = not is_step and ((seen is not None and seen[2]) or entry.session in stopped)
+            if not waits and not wish.keys:
+                wish.keys = wanted_by(entry.kind, entry.table, entry.payload, machine.catalog)
+            part = HeldPart(holder or 0, 0, 0, entry.payload, {} if waits else wish.keys)
             if not (waits or _meets(part, held) or (holder is not None and _meets(part, awaited))):
                 free.append(offer)
                 if holder is not None:
@@ -98,8 +121,9 @@ class HeldOffers:
                     self._coming.append((entry, 0, part))
             elif self._may_wait(offer, now):
                 self.waiting.append(offer)
+                self._wishes[id(offer)] = wish
                 awaited.append(part)
-                if step is None:
+                if not is_step:
                     stopped.add(entry.session)
             else:
                 late.append(offer)
