@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Concatenate, ParamSpec, TypeVar
@@ -20,7 +21,7 @@ from marble.database.backend import Begun, TableWriter
 from marble.errors import ForbiddenError, MarbleError, NotLeaderError, UnauthenticatedError, UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest
+from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -110,7 +111,7 @@ def _of_catalog(method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[C
 
 
 class ServerTables(LeaderTables):
-    """All are changed whoever leads, in the order of the calls."""
+    """All are changed whoever leads, each in the order of the calls."""
 
     def __init__(self, running: RunningServer, machine: TableMachine) -> None:
         super().__init__(running, machine)
@@ -219,6 +220,20 @@ class ServerTables(LeaderTables):
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         return self._read(request.consistency, [table], super().scan, self._anywhere.scan, table, request)
+
+    def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> ChangeStream:  # type: ignore[override]
+        here: Callable[..., ChangeStream] = functools.partial(super().changes, beat_s=beat_s)
+        afar = functools.partial(RemoteBackend.changes, self._anywhere)
+        return self._read("linearizable", request.tables, here, afar, request)
+
+    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+        begun = time.monotonic()
+
+        def afar() -> bool:
+            spent_s = time.monotonic() - begun
+            return RemoteBackend.await_lease(self._anywhere, name, max(0.0, free_s - spent_s), timeout_s - spent_s)
+
+        return self._read("linearizable", (), functools.partial(super().await_lease, name, free_s, timeout_s), afar)
 
     def hold(
         self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None

@@ -113,6 +113,11 @@ def test_its_own_process_waits_for_it_once_and_then_reads_at_the_others(
     assert table.get(MISSED - 1) == rows(MISSED - 1, MISSED).to_pylist()[0]
     assert table.get_many([0, MISSED - 1])["id"].to_pylist() == [0, MISSED - 1]
     assert table.scan().to_table().num_rows == db.sql("SELECT id FROM t").num_rows == MISSED
+    with db.table("new").changes() as changes:
+        db.table("new").write(rows(2, 3))
+        assert next(changes)["id"].to_pylist() == [2]
+    with db.lease("a", ttl_s=600), pytest.raises(marble.UnavailableError, match="held by another"):
+        db.lease("a", timeout_s=1).__enter__()
     eventually(lambda: db.table("new").get(1, consistency="local"), "a replica to have the row")
     assert not any(behind)
     back.goes_on.set()
