@@ -87,6 +87,7 @@ WORK: Final = {
     "txn_refused": Work("a write if_absent of a row that is there", {1: 0, 16: 0}, beside="txn"),
     "order": Work("ten items leave their stock for an order, a tenth of them with one from elsewhere", {1: 0, 16: 0}),
     "lease": Work("taken and given back", {1: 1, 16: 2}),
+    "lock": Work("as lease, but all want the same one", {4: 0, 16: 0, 64: 0}),
     "live": Work("a write, then its change at a client that follows", {1: 1.5}),
     "history": Work("5,000 changes that were written one by one before", {1: 0}),
     "txn_history": Work("as history, written by transactions with a condition", {1: 0}, beside="history"),

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/clientv3"
+	"go.etcd.io/etcd/clientv3/concurrency"
 )
 
 const (
@@ -177,6 +178,18 @@ func lease(etcd *clientv3.Client, caller int) step {
 	}
 }
 
+func lock(etcd *clientv3.Client) step {
+	session, err := concurrency.NewSession(etcd)
+	must(err)
+	mutex := concurrency.NewMutex(session, fmt.Sprintf("lock%d", os.Getpid()))
+	return func() error {
+		if err := mutex.Lock(background); err != nil {
+			return err
+		}
+		return mutex.Unlock(background)
+	}
+}
+
 func live(etcd *clientv3.Client) step {
 	watch := etcd.Watch(background, "0", clientv3.WithRange(":"), clientv3.WithCreatedNotify())
 	<-watch
@@ -264,6 +277,8 @@ func begin(etcd *clientv3.Client, work string, caller int) step {
 		return order(etcd, caller)
 	case "lease":
 		return lease(etcd, caller)
+	case "lock":
+		return lock(etcd)
 	case "live":
 		return live(etcd)
 	case "history":

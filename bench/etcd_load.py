@@ -29,6 +29,9 @@ FIELDS: Final = {
     "Lease": "ttl=1:int64",
     "LeaseAnswer": "id=2:int64",
     "Revoke": "id=1:int64",
+    "Lock": "name=1:bytes lease=2:int64",
+    "LockAnswer": "key=2:bytes",
+    "Unlock": "key=1:bytes",
     "Empty": "",
     "StatusAnswer": "header=1:Header leader=4:uint64",
     "WatchFrom": "key=1:bytes range_end=2:bytes start_revision=3:int64 fragment=8:bool",
@@ -79,11 +82,13 @@ class Calls:
         self._txn = self.call("KV/Txn", "Txn")
         self._grant = self.call("Lease/LeaseGrant", "Lease")
         self._revoke = self.call("Lease/LeaseRevoke", "Revoke", "Empty")
+        self._lock = self.call("Lock/Lock", "Lock", package="v3lockpb")
+        self._unlock = self.call("Lock/Unlock", "Unlock", "Empty", package="v3lockpb")
         self.status = self.call("Maintenance/Status", "Empty", "StatusAnswer")
 
-    def call(self, path: str, name: str, answer: str = "") -> Any:
+    def call(self, path: str, name: str, answer: str = "", package: str = "etcdserverpb") -> Any:
         return self.channel.unary_unary(
-            f"/etcdserverpb.{path}", M[name].SerializeToString, M[answer or f"{name}Answer"].FromString
+            f"/{package}.{path}", M[name].SerializeToString, M[answer or f"{name}Answer"].FromString
         )
 
     def next_key(self) -> bytes:
@@ -176,6 +181,15 @@ class Calls:
             put = M["Put"](key=key, value=b"me", lease=lease)
             await self.transact([M["Compare"](target=CREATED, key=key)], [M["Operation"](put=put)])
             await self._revoke(M["Revoke"](id=lease))
+
+        return step
+
+    def lock(self, _: int) -> Step:
+        wanted = M["Lock"](name=b"lock%d" % os.getpid())
+
+        async def step() -> None:
+            wanted.lease = wanted.lease or (await self._grant(M["Lease"](ttl=3600))).id
+            await self._unlock(M["Unlock"](key=(await self._lock(wanted)).key))
 
         return step
 

@@ -260,6 +260,9 @@ class Calls:
 
         return step
 
+    def lock(self, _: int) -> Step:
+        return self.lease(0)
+
     def live(self, _: int) -> Step:
         changes = self.table.changes()
 

@@ -20,7 +20,7 @@ from marble.aio.calls import Calls
 from marble.aio.forgotten import AsyncOnly
 from marble.database.lease import LeaseKeeper, place_of
 from marble.errors import UsageError
-from marble.model.leases import LeaseRequest
+from marble.model.leases import LeaseAction, LeaseRequest
 from marble.runtime.deadlines import carried, within
 
 WAIT_S: Final = 2.0
@@ -42,13 +42,18 @@ class _Waiting:
         return place_of(self._backend)
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
+        if request.action is LeaseAction.TAKE:
+            self._check_wanted()
         return self._backend.lease(request, timeout_s)
 
     def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+        self._check_wanted()
+        return self._backend.await_lease(name, free_s, min(timeout_s, WAIT_S))
+
+    def _check_wanted(self) -> None:
         self._calls.check_open()  # All give up at once, and not each when closing comes to it.
         if self.given_up.is_set():
             raise UsageError(f"lease {self._name!r}: nobody waits for it any more")
-        return self._backend.await_lease(name, free_s, min(timeout_s, WAIT_S))
 
 
 class Lease(AsyncOnly):

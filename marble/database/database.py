@@ -397,8 +397,9 @@ class Database:
         ttl_s
             How long others wait for a holder of which nothing is heard, 1 second to 7 days, by the log's time. It is renewed all the while.
         timeout_s
-            How long entering the block waits for the lease; then it raises UnavailableError. None: until it is there. ``wait_s`` is its
-            former name.
+            How long entering the block waits for the lease; then it raises UnavailableError. If the question had no answer by then it
+            raises OutcomeUnknownError, and what was granted is given back. None: until it is free, and for a cluster that does not answer
+            as long as any call. ``wait_s`` is its former name.
         on_lost
             Called on the lease's own thread when it is lost.
         table, partition

@@ -4,11 +4,13 @@ Rule 1: the log decides who has a lease, by its own time. What a holder knows of
 it takes the lease for lost before others take it for free, as far as clocks go at the same rate. Where that is not enough (a process that
 was paused), `marble.database.Transaction.require` fences it off.
 Rule 2: who waits asks again only when the lease may be free: the nodes say so, or its time is over.
+Rule 3: who has just given it back lets those who wait ask first. He knows before them that it is free, and would win each time.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import math
@@ -44,7 +46,18 @@ ANSWER_S: Final = 10.0
 ONCE_S: Final = 0.5
 """How long it may take to ask for it once, and to give back what was perhaps granted, however short the time to wait is."""
 
+GIVE_BACK_S: Final = 120.0
+"""For how long a thread goes on trying to give back what was perhaps granted, unless the lease is shorter."""
+
+YIELD_SHARE: Final = 0.05
+YIELD_MIN_S: Final = 0.001
+YIELD_MAX_S: Final = 0.01
+"""For rule 3 he pauses for that share of the time that he has had it. Less is not worth it: others then get many chances."""
+
 logger = logging.getLogger("marble.client")
+
+_yielded: dict[str, float] = {}
+"""Until when leases are left to others, by their names."""
 
 
 class LeaseKeeper(Protocol):
@@ -63,6 +76,43 @@ def place_of(keeper: LeaseKeeper) -> tuple[int, int] | None:
     """Which partition it is; see `marble.model.requests.TableCondition.place`."""
     found: tuple[int, int] | None = getattr(keeper, "place", None)
     return found
+
+
+def _leave_to_others(name: str, held_s: float) -> None:
+    global _yielded
+    now, pause_s = time.monotonic(), min(held_s * YIELD_SHARE, YIELD_MAX_S)
+    if pause_s >= YIELD_MIN_S:
+        _yielded = {each: until for each, until in _yielded.items() if until > now} | {name: now + pause_s}
+
+
+def _new_holder() -> int:
+    return secrets.randbits(63) + 1
+
+
+def _insist(keeper: LeaseKeeper, request: LeaseRequest, deadline: float) -> tuple[float, int]:
+    """When `request` was last asked, and the answer. It is repeated until `deadline`, if there is one, while nobody answers."""
+    if deadline == math.inf:
+        return time.monotonic(), keeper.lease(request, None)
+    unknown: OutcomeUnknownError | None = None
+    while True:
+        asked = time.monotonic()
+        try:
+            return asked, keeper.lease(request, min(max(ONCE_S, deadline - asked), ANSWER_S))
+        except MarbleError as error:
+            unknown = error if isinstance(error, OutcomeUnknownError) else unknown
+            now = time.monotonic()
+            # What fails at once, as a node does that has stopped, would do so again.
+            was_silence = isinstance(error, UnavailableError | OutcomeUnknownError) and now - asked >= AGAIN_S
+            if was_silence and deadlines.left_s(deadline - now) > ONCE_S:
+                continue
+            if unknown is None or unknown is error:
+                raise
+            raise unknown from error
+
+
+def _give_back(keeper: LeaseKeeper, release: LeaseRequest) -> None:
+    with contextlib.suppress(MarbleError):  # It ends by itself.
+        _insist(keeper, release, time.monotonic() + min(GIVE_BACK_S, release.ttl_us / 1_000_000))
 
 
 class Lease:
@@ -100,12 +150,12 @@ class Lease:
         self._ttl_s = float(ttl_s)
         self._timeout_s = wait_s
         self._on_lost = on_lost
-        self._held_until = 0.0
+        self._held_since = self._held_until = 0.0
         self._stop = Event()
         self._thread: Thread | None = None
         self._process = os.getpid()
         owner = f"{socket.gethostname()}:{self._process}"
-        self._request = LeaseRequest(LeaseAction.TAKE, name, secrets.randbits(63) + 1, int(ttl_s * 1_000_000), owner)
+        self._request = LeaseRequest(LeaseAction.TAKE, name, _new_holder(), int(ttl_s * 1_000_000), owner)
         check_request(self._request)
 
     @property
@@ -123,8 +173,10 @@ class Lease:
             raise UsageError(f"lease {self.name!r} is used once: ask for another one")
         try:
             self._take()
+            self._held_since = time.monotonic()
             self._thread = Thread(f"marble-lease-{self.name}", self._renew)
-            later.add(self._thread, self._ttl_s / RENEWALS, self._go_unrenewed)
+            # It counts from the question, whose answer may have been long in coming.
+            later.add(self._thread, (self._held_until - self._held_since) / RENEWALS, self._go_unrenewed)
         except BaseException as error:
             if isinstance(error, OutcomeUnknownError) or not isinstance(error, MarbleError):
                 self._give_up()
@@ -148,8 +200,10 @@ class Lease:
         if not later.cancel(thread) and has_begun(thread):  # `_end` may have called it off.
             thread.join(deadlines.left_s(threading.TIMEOUT_MAX))
         if not self.lost.is_set():
+            now = time.monotonic()
             try:
-                self._ask(LeaseAction.RELEASE, max(AGAIN_S, self._held_until - time.monotonic()))
+                self._ask(LeaseAction.RELEASE, max(AGAIN_S, self._held_until - now))
+                _leave_to_others(self.name, now - self._held_since)
             except MarbleError as failure:
                 # It ends by itself.
                 logger.info("lease %r could not be given back and ends by itself: %s", self.name, failure)
@@ -169,19 +223,27 @@ class Lease:
         if thread is not None:
             self._stop.set()
             later.cancel(thread)
-        with contextlib.suppress(MarbleError):
-            self._ask(LeaseAction.RELEASE, ONCE_S)
+        release = dataclasses.replace(self._request, action=LeaseAction.RELEASE)
+        # That may arrive late, and is not to take away what another attempt has got by then.
+        self._request = dataclasses.replace(self._request, holder=_new_holder())
+        try:
+            self._backend.lease(release, ONCE_S)
+        except MarbleError:
+            Thread(
+                f"marble-lease-{self.name}", functools.partial(_give_back, self._backend, release)
+            ).start_if_possible()
 
     def _ask(self, action: LeaseAction, timeout_s: float) -> int:
         request = self._request
         asked = LeaseRequest(action, request.name, request.holder, request.ttl_us, request.owner)
-        return self._backend.lease(asked, None if timeout_s == math.inf else min(timeout_s, ANSWER_S))
+        return self._backend.lease(asked, min(timeout_s, ANSWER_S))
 
     def _take(self) -> None:
         deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
+        if (pause_s := min(_yielded.get(self.name, 0.0), deadline) - time.monotonic()) > 0:
+            self._stop.wait(pause_s)
         while True:
-            asked = time.monotonic()
-            answer = self._ask(LeaseAction.TAKE, max(ONCE_S, deadline - asked))
+            asked, answer = _insist(self._backend, self._request, deadline)
             if answer > 0:
                 self.token, self._held_until = answer, asked + self._ttl_s
                 if self._held_until > time.monotonic():

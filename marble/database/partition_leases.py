@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from typing import Final
 
 from marble.database.partitions import Partitions
 from marble.database.single_rows import Part
 from marble.errors import UsageError
 from marble.model.leases import LeaseRequest
 from marble.model.schema import TableInfo
+from marble.runtime.deadlines import within
+
+FIND_S: Final = 1.0
+"""How long it may take to find the table and its partition, however short the time to wait is."""
 
 
 class PartitionLeases:
@@ -62,7 +68,9 @@ class PartitionLeases:
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         """See `marble.database.Backend.lease`."""
-        return self._part.backend.lease(request, timeout_s)
+        with within(math.inf if timeout_s is None else max(timeout_s, FIND_S)):
+            part = self._part
+        return part.backend.lease(request, timeout_s)
 
     def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
         """See `marble.database.Backend.await_lease`."""

@@ -69,6 +69,7 @@ from marble.model.sessions import Head, Sessions
 from marble.model.table_options import TableOptions, expired_until
 from marble.model.together import partitioning_beside
 from marble.model.whole_numbers import ALTERED_BY_OTHERS, FloatPromise
+from marble.runtime.waiting_lines import WaitingLines
 from marble.types import CREATIONS, EntryKind
 
 LEASE_HELD_US: Final = 10_000
@@ -141,6 +142,8 @@ class TableMachine:
         self._touched: set[int] = set()
         self._sessions = Sessions()
         self._leases, self._watchers = Leases(), LeaseWatchers()
+        self.lease_lines = WaitingLines(by_lot=True)
+        """Of those who wait for leases; see `marble.node.leases`."""
         self.outcomes = Outcomes()
         """For who reads changes out of the log."""
         self.joint = JointChanges(

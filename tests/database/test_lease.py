@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import queue
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from marble.database import Lease, lease
-from marble.errors import UnavailableError, UsageError
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.leases import LeaseAction, LeaseRequest
 
 
@@ -47,6 +49,90 @@ class Faulty:
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         return 7 if request.action is LeaseAction.TAKE else {}[request.name]
+
+
+class Absent:
+    """Leaves so many questions without an answer for their whole time, and grants what is asked after that."""
+
+    def __init__(self, *errors: type[Exception]) -> None:
+        self.errors = [*errors]
+        self.unanswered: list[LeaseRequest] = []
+        self.answered: queue.Queue[LeaseRequest] = queue.Queue()
+
+    def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
+        if self.errors:
+            self.unanswered.append(request)
+            threading.Event().wait(timeout_s)
+            raise self.errors.pop(0)("no answer in time")
+        self.answered.put(request)
+        return 7
+
+
+@pytest.fixture
+def brief(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in (("AGAIN_S", 0.01), ("ONCE_S", 0.02), ("ANSWER_S", 0.03)):
+        monkeypatch.setattr(lease, name, seconds)
+
+
+@pytest.mark.usefixtures("brief")
+def test_a_lease_is_asked_for_during_all_of_its_timeout() -> None:
+    backend: Any = Absent(UnavailableError, OutcomeUnknownError, UnavailableError)
+    with Lease(backend, "a", 60.0, 60.0, None):
+        assert backend.unanswered == [backend.answered.get_nowait()] * 3
+
+
+@pytest.mark.usefixtures("brief")
+def test_a_question_that_may_have_arrived_is_not_forgotten_over_one_that_was_refused() -> None:
+    backend: Any = Absent(OutcomeUnknownError, UsageError)
+    with pytest.raises(OutcomeUnknownError):
+        Lease(backend, "a", 60.0, 60.0, None).__enter__()
+    assert backend.answered.get_nowait().action is LeaseAction.RELEASE
+
+
+@pytest.mark.usefixtures("brief")
+def test_what_was_perhaps_granted_is_given_back_later_and_what_was_granted_since_is_not() -> None:
+    backend: Any = Absent(*[OutcomeUnknownError] * 4)
+    wanted = Lease(backend, "a", 60.0, 0, None)
+    with pytest.raises(OutcomeUnknownError):
+        wanted.__enter__()
+    release = backend.answered.get(timeout=30)
+    assert (release.action, release.holder) == (LeaseAction.RELEASE, backend.unanswered[0].holder)
+    with wanted:
+        assert backend.answered.get_nowait().holder != release.holder
+
+
+def test_a_lease_that_was_granted_late_is_renewed_before_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, renewals = [0.0], []
+
+    def grant(request: LeaseRequest, timeout_s: float | None) -> int:
+        now[0] += 24
+        if now[0] == 24:
+            raise UnavailableError("no answer in time")
+        return 7
+
+    monkeypatch.setattr(lease, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(lease, "_yielded", {})
+    monkeypatch.setattr(lease, "later", SimpleNamespace(add=lambda thread, after_s, _: renewals.append(after_s)))
+    Lease(SimpleNamespace(lease=grant), "a", 30.0, 600.0, None).__enter__()
+    assert (now, renewals) == ([48.0], [2.0])
+
+
+@pytest.mark.parametrize(
+    ("held_s", "name", "timeout_s", "pauses"),
+    [(0.1, "a", None, [0.005]), (9, "a", 5, [0.01]), (0.001, "a", None, []), (9, "b", None, []), (9, "a", 0, [])],
+)
+def test_who_gave_it_back_lets_others_ask_first(
+    monkeypatch: pytest.MonkeyPatch, held_s: float, name: str, timeout_s: float | None, pauses: list[float]
+) -> None:
+    now, waited = [1.0], []
+    monkeypatch.setattr(lease, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(lease, "_yielded", {})
+    with Lease(Absent(), "a", 600.0, None, None):
+        now[0] += held_s
+    again = Lease(Absent(), name, 600.0, timeout_s, None)
+    again._stop.wait = waited.append
+    with again:
+        assert waited == pytest.approx(pauses)
 
 
 def test_a_holder_hears_of_the_loss_whatever_kept_it_from_renewing() -> None:

@@ -5,16 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
 
 import marble
-from marble.client.client import ClientOptions
+from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.server.serving import WorkerTables
 from marble.transport.security.files import PLAIN
@@ -76,3 +79,51 @@ def test_a_worker_that_only_follows_a_partition_goes_on_with_its_next_leader(tmp
                 pool.submit(follow).result(DEADLINE_S)
             finally:
                 os.kill(node, signal.SIGCONT)
+
+
+def test_followers_of_a_paused_leader_go_on_a_few_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    searching, counts, follow = set(), [], RemoteBackend._follow
+
+    def counted(*args: Any) -> Any:
+        searching.add(threading.get_ident())
+        counts.append(len(searching))
+        try:
+            return follow(*args)
+        finally:
+            searching.remove(threading.get_ident())
+
+    monkeypatch.setattr(RemoteBackend, "_follow", counted)
+    with (
+        limited(tmp_path, 3, "1000") as (nodes, url),
+        ThreadPoolExecutor(50) as pool,
+        marble.connect(url, timeout_s=DEADLINE_S) as db,
+    ):
+        table = db.create_table("t", SCHEMA, ["id"])
+        followers = [table.changes() for _ in range(50)]
+        batches = pool.map(next, followers, timeout=DEADLINE_S)
+        node = nodes.processes[wait_for(lambda: db.status()["leader_id"])].pid
+        os.kill(node, signal.SIGSTOP)
+        os.waitpid(node, os.WUNTRACED)
+        try:
+            table.write([{"id": 7, "value": b""}])
+            assert [batch["id"].to_pylist() for batch in batches] == [[7]] * 50
+        finally:
+            os.kill(node, signal.SIGCONT)
+    assert max(counts) <= TURNS_MAX
+
+
+def test_the_time_for_a_lease_holds_for_finding_its_partition(tmp_path: Path) -> None:
+    with (
+        limited(tmp_path, 1, "1000") as (nodes, url),
+        marble.connect(url, timeout_s=DEADLINE_S) as db,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        db.create_table("t", SCHEMA, ["id"], partitions=2)
+        node = nodes.processes[1].pid
+        os.kill(node, signal.SIGSTOP)
+        os.waitpid(node, os.WUNTRACED)
+        try:
+            with pytest.raises(UnavailableError):
+                pool.submit(db.lease("a", table="t", partition=1, timeout_s=0.1).__enter__).result(DEADLINE_S / 3)
+        finally:
+            os.kill(node, signal.SIGCONT)

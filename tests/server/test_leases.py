@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 import threading
@@ -9,6 +10,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -18,7 +20,9 @@ import marble
 from marble.client.client import ClientOptions
 from marble.database import Database, Lease
 from marble.errors import ConditionError, UnavailableError, UsageError
+from marble.lsm.machine import TableMachine
 from marble.model.leases import LeaseAction, LeaseRequest
+from marble.node import leases
 from marble.runtime.later import later
 
 ROWS = pa.schema([("k", pa.int64()), ("v", pa.int64())])
@@ -106,6 +110,75 @@ def test_who_waits_asks_once_and_is_woken(db: Database, monkeypatch: pytest.Monk
     assert time.monotonic() - begun < 20, "it was woken, and did not wait for the end of the lease"
     thread.join()
     assert asked.count(LeaseAction.TAKE) == 3, "once each, and once more when it was free"
+
+
+def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers, plain, waiters = [], type(db._backend).lease, 30
+
+    def lease(*arguments: Any) -> int:
+        answers.append(answer := plain(*arguments))
+        return answer
+
+    def wait() -> None:
+        with db.lease("wanted", ttl_s=600):
+            pass
+
+    monkeypatch.setattr(type(db._backend), "lease", lease)
+    monkeypatch.setattr(leases, "HEAD_START_S", WAIT_S)
+    with ThreadPoolExecutor(waiters) as pool, db.lease("wanted", ttl_s=600):
+        waits = [pool.submit(wait) for _ in range(waiters)]
+        eventually(lambda: len(answers) > waiters, "the questions of all")
+    assert [each.result() for each in waits] == [None] * waiters
+    assert sum(answer < 0 for answer in answers) < 3 * waiters
+
+
+@pytest.mark.parametrize("first", ["never asks", "never leaves"])
+def test_nobody_depends_on_who_waits_before_him(tmp_path: Path, first: str) -> None:
+    with marble.open(tmp_path) as db, ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+        lines = db._backend.machine.lease_lines
+        with db.lease("a", ttl_s=600):
+            if first == "never asks":
+                pool.submit(db._backend.await_lease, "a", 600, 2 * WAIT_S)
+            else:
+                stack.enter_context(lines.join(threading.Event(), "a"))
+            eventually(lambda: lines.first("a"), "the first")
+            second = pool.submit(db._backend.await_lease, "a", 600, 2 * WAIT_S)
+            eventually(lambda: len(lines._lines["a"]) == 2, "the second")
+        assert second.result(WAIT_S)
+    assert not lines._lines
+
+
+def test_who_waits_in_short_calls_is_not_passed_over_for_good() -> None:
+    lines, patient = TableMachine().lease_lines, {}
+
+    def join() -> None:
+        place = patient[called := threading.Event()] = contextlib.ExitStack()
+        place.enter_context(lines.join(called, "a"))
+
+    def is_called_next() -> bool:
+        join()
+        with lines.join(hasty := threading.Event(), "a"):
+            patient.pop(lines.first("a")).close()
+            return hasty.is_set()
+
+    join()
+    assert any(is_called_next() for _ in range(100))
+    patient.popitem()[1].close()
+
+
+def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not that of the one before, although nothing moves the log's time on, and each call ends before the lease does."""
+    plain = type(db._backend).await_lease
+
+    def await_lease(backend: Any, name: str, free_s: float, timeout_s: float) -> bool:
+        if first.is_held:
+            first.release()
+            silence(db.lease(name, ttl_s=1).__enter__())
+        return plain(backend, name, free_s, min(timeout_s, 0.2))
+
+    monkeypatch.setattr(type(db._backend), "await_lease", await_lease)
+    with db.lease("handed on", ttl_s=600) as first, db.lease("handed on", timeout_s=WAIT_S) as third:
+        assert third.token > first.token
 
 
 def test_a_holder_that_stood_still_is_fenced_off(db: Database, request: pytest.FixtureRequest) -> None:
