@@ -75,6 +75,9 @@ KEEP_TICKS: Final = 100
 """For how long a node keeps a lead that it has just got before it gives it to who is first in the plan: that one may be about to stop, and
 have given it away for that, or it may have been started a moment ago."""
 
+KEEP_IN_SPLIT_TICKS: Final = 3
+"""The same before it gives it to who has keys for that partition, whose writes wait. One that stops has given away both by then."""
+
 SILENT_TICKS: Final = 30
 """Who has not been heard for so long has stopped, or is away."""
 
@@ -609,12 +612,13 @@ class PartitionGroups:
             return False
         if set(members.all) == set(voters) == set(members.voters):
             giver = self._giver(group)
-            if voters[0] == raft.id or (raft.quiesced and giver in (NO_NODE, raft.id)):
+            if giver is None and (voters[0] == raft.id or raft.quiesced):
                 return True
-            if self._ticks - since >= KEEP_TICKS:
-                # There is no hurry, and calls would wait there until the backlog is applied.
-                ready = {node for node, peer in raft.progress.items() if node != raft.id and not peer.backlog}
-                self._hand_over(group, *(node for node in (voters[0], giver) if node in ready))
+            heir, ticks = (voters[0], KEEP_TICKS) if giver is None else (giver, KEEP_IN_SPLIT_TICKS)
+            # Calls would wait there until the backlog is applied.
+            is_ready = heir != raft.id and heir in raft.progress and not raft.progress[heir].backlog
+            if is_ready and self._ticks - since >= ticks:
+                self._hand_over(group, heir)
             return False
         if raft.quiesced:
             self._host.use(group).wake()  # Nobody who sleeps is known to be there.
@@ -641,17 +645,15 @@ class PartitionGroups:
                 self._host.use(group).transfer_leadership(node)
                 return
 
-    def _giver(self, group: int) -> int:
-        """Who leads the partition that gives a part of its keys to this one, if one does: while the first of their nodes is away, it is to
-        lead both.
-        """
+    def _giver(self, group: int) -> int | None:
+        """Who leads the partition that gives a part of its keys to this one, and is to lead both meanwhile. None: none here does."""
         origin, number = partition_of(group)
         info = self._ranged.get(origin)
         ranges = None if info is None or info.partitioning is None else info.partitioning.ranges
         if ranges is None or ranges.split is None or ranges.split.target != number:
-            return NO_NODE
+            return None
         source = group_of(origin, ranges.split.source)
-        return self._host.core(source).leader if source in self._running else NO_NODE
+        return self._host.core(source).leader if source in self._running else None
 
     def _leave(self, group: int, raft: Raft, voters: tuple[int, ...]) -> bool:
         """End a group that is to be elsewhere, if it can do without this node. Returns whether it has ended."""

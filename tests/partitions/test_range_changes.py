@@ -23,6 +23,8 @@ from marble.commands.cli import main
 from marble.errors import UsageError
 from marble.model.changes import ChangeStep
 from marble.model.followed_ranges import FollowedRanges
+from marble.model.partitioning import group_of
+from marble.node import partition_groups
 from marble.node.range_splits import RangeSplits
 from marble.server import service
 from marble.transport.wire import changes as wire
@@ -211,6 +213,29 @@ def test_a_split_that_stands_still_keeps_nobody_waiting(db: marble.Database, mon
     for batch in table.changes(middle, timeout_s=0):
         copy.take(batch)
     assert copy.seen == {0: [2], 399: [2]}
+
+
+@pytest.mark.parametrize("end", [0, 1], ids=["source", "target"])
+def test_a_split_goes_on_at_once_when_one_end_gets_another_leader(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, end: int
+) -> None:
+    monkeypatch.setattr(partition_groups, "KEEP_TICKS", 1_000_000)
+    db, fill, terms = cluster.servers[1].database, RangeSplits._fill, []
+    table = create(db, 2)
+
+    def fill_in_a_later_term(splits: RangeSplits, target: int, copy: Any) -> None:
+        raft = splits._host.core(group_of(table.info.origin, end))
+        if not terms:
+            terms.append(raft.term)
+        if raft.term > terms[0]:
+            fill(splits, target, copy)
+        elif not raft.transferee:
+            splits._host.use(group_of(table.info.origin, end)).transfer_leadership(raft.id % 3 + 1)
+
+    monkeypatch.setattr(RangeSplits, "_fill", fill_in_a_later_term)
+    table.write(some_rows([*range(400)], 1))
+    eventually(lambda: is_split(db, 2), "the end of the split", WAIT_S)
+    assert table.count_rows() == 400
 
 
 @pytest.mark.long
