@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import gc
 import os
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from node.holdings import holdings
 
 import marble
 from marble.errors import UnavailableError, UsageError
@@ -159,10 +159,6 @@ def test_an_open_waits_for_who_has_the_directory_and_names_it(tmp_path: Path) ->
 
 @pytest.mark.long
 def test_a_hundred_opens_and_closes_leave_nothing(tmp_path: Path) -> None:
-    def held() -> tuple[int, int]:
-        gc.collect()
-        return len(os.listdir("/proc/self/fd")), threading.active_count()
-
     def resident() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
@@ -174,9 +170,10 @@ def test_a_hundred_opens_and_closes_leave_nothing(tmp_path: Path) -> None:
 
     for _ in range(10):
         use()
-    before, memory = held(), resident()
+    before, memory = holdings(), resident()
     for _ in range(100):
         use()
-    assert held() == before
+    assert not holdings() - before
+    assert not [each for each in before if str(tmp_path) in str(each)]
     # A thread's stack or a log's buffers, kept a hundred times, would be more.
     assert resident() - memory < 32 << 20
