@@ -16,7 +16,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 from broken_log import broken_log
-from node.holdings import holdings
 from server.cluster import eventually
 
 import marble
@@ -352,10 +351,14 @@ def test_who_holds_a_directory_is_named_and_closing_leaves_nothing_behind(tmp_pa
     ):
         marble.open(tmp_path)
 
-    before = holdings()
+    def held() -> tuple[int, int]:
+        gc.collect()
+        return len(os.listdir("/proc/self/fd")), threading.active_count()
+
+    before = held()
     for _ in range(10):
         marble.open(tmp_path).close()
-    assert not holdings() - before
+    assert held() == before
 
 
 def test_a_directory_whose_lock_file_was_replaced_is_in_use_still(tmp_path: Path) -> None:

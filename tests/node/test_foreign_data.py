@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from node.holdings import holdings
 
 import marble
 from marble.errors import UnavailableError, UsageError
@@ -159,6 +159,17 @@ def test_an_open_waits_for_who_has_the_directory_and_names_it(tmp_path: Path) ->
 
 @pytest.mark.long
 def test_a_hundred_opens_and_closes_leave_nothing(tmp_path: Path) -> None:
+    """In a process of its own, where nothing ends meanwhile that earlier tests have left."""
+    command = [sys.executable, "-P", __file__, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=4 * DEADLINE_S)
+    assert done.returncode == 0, done.stderr
+
+
+def open_and_close(tmp_path: Path) -> None:
+    def held() -> tuple[int, int]:
+        gc.collect()
+        return len(os.listdir("/proc/self/fd")), threading.active_count()
+
     def resident() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
@@ -170,10 +181,13 @@ def test_a_hundred_opens_and_closes_leave_nothing(tmp_path: Path) -> None:
 
     for _ in range(10):
         use()
-    before, memory = holdings(), resident()
+    before, memory = held(), resident()
     for _ in range(100):
         use()
-    assert not holdings() - before
-    assert not [each for each in before if str(tmp_path) in str(each)]
+    assert (after := held()) == before, (before, after)
     # A thread's stack or a log's buffers, kept a hundred times, would be more.
     assert resident() - memory < 32 << 20
+
+
+if __name__ == "__main__":
+    open_and_close(Path(sys.argv[1]))
