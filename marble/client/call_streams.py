@@ -120,7 +120,7 @@ class CallStreams:
             return None, AGAIN_S if passes else WITHOUT_S
         try:
             stream = CallStream(writer, reader)
-            way = until_direct(endpoint, lambda: _end(*begin()), stream.cancel)
+            way = until_direct(lambda: _end(*begin()), stream.cancel)
             thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, way, writer, reader))
             thread.start()
             with self._lock:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.commands.columns import in_columns
+from marble.commands.ways import peers_of, way_lines
 from marble.config import parse_url
 from marble.errors import MarbleError
 from marble.transport.security.credentials import credentials_for
@@ -177,12 +178,6 @@ def ago(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s ago"
 
 
-def peers_of(picture: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """What a node says of all nodes, itself included."""
-    found = picture.get("peers")
-    return [peer for peer in found if isinstance(peer, Mapping)] if isinstance(found, list) else []
-
-
 def ask_through(backend: RemoteBackend) -> Callable[[str, bytes], Mapping[str, Any]]:
     """How a `StatusBoard` asks the nodes of a cluster."""
     return lambda endpoint, body: backend.ask_one(endpoint, "picture", body)
@@ -219,7 +214,6 @@ PARTITIONS: Final = "partitions"
 WRITES: Final = "writes/s"
 """Stands in the place of ``entries/s`` there: entries are counted in the log of plain tables alone."""
 
-CARRIERS: Final = {"unix": "Unix sockets", "tcp": "TCP sockets", "ucx": "UCX", "grpc": "gRPC"}
 LAGS: Final = "lags"
 SCREEN: Final = (*HEADER[: HEADER.index("behind") + 1], LAGS, *HEADER[HEADER.index("behind") + 1 :])
 """What a screen has beside: how far behind a peer was at the last looks, as a curve."""
@@ -282,7 +276,7 @@ def table_of(board: StatusBoard) -> list[str]:
     names = _divided(HEADER, found)
     rows = [[row.get(name, DASH) for name in names] for row in found]
     faults = fault_words(faults_of(most_informed([seen.node for seen in board.answering])), FAULTS_SHOWN)
-    ends, ways = _first_end(board), _ways(board)
+    ends, ways = _first_end(board), way_lines((seen.node.get("node_id"), seen.picture) for seen in board.answering)
     return [
         board.headline(),
         "",
@@ -290,22 +284,6 @@ def table_of(board: StatusBoard) -> list[str]:
         *(["", *faults] if faults else []),
         *(["", *ways] if ways else []),
         *(["", ends] if ends else []),
-    ]
-
-
-def _ways(board: StatusBoard) -> list[str]:
-    """What carries the streams between nodes, and where it is not the quickest, why."""
-    pairs: dict[str, list[str]] = {}
-    for seen in board.answering:
-        for peer in peers_of(seen.picture):
-            if peer.get("way"):
-                carrier, colon, why = str(peer["way"]).partition(":")
-                pairs.setdefault(CARRIERS.get(carrier, carrier) + colon + why, []).append(
-                    f"{seen.node.get('node_id')}-{peer.get('node')}"
-                )
-    return [
-        f"streams between nodes: {way}" + ("" if len(pairs) == 1 else f" (nodes {', '.join(who)})")
-        for way, who in sorted(pairs.items())
     ]
 
 

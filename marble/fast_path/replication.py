@@ -323,5 +323,4 @@ class FastPathReplication:
                 self._dismissed.add((peer, lane))
             stream.cancel()
 
-        places = transport.reached_at(peer)
-        return until_direct(places[0], try_another, end) if places else contextlib.nullcontext()
+        return until_direct(try_another, end)

@@ -12,6 +12,7 @@ from process.netns import NamespacesForbidden, network
 from server.cluster import SCHEMA, Cluster, Writer, eventually, rows
 
 import marble
+from marble.commands.doctor import examine
 from marble.config import TransportConfig, parse_endpoint
 from marble.transport.link import detours
 
@@ -50,15 +51,20 @@ def play(cluster: Cluster) -> None:
             found |= {link._control._stream for link in node._transport._peers.links.values()}
             return {*found, *node.fast_path._streams.copy().values()} - {None}
 
+        def ways() -> list[str]:
+            report = examine([*cluster.config.endpoints.values()])
+            return [finding.words for finding in report.findings if finding.check == "ways"]
+
         with Writer(table) as writer:
             writer.wait_for_more()
             # A read finds out about the streams of questions, which are idle.
             slow = eventually(lambda: table.get(0) and len(found := streams()) == 7 and found, "streams over gRPC", 60)
+            eventually(lambda: any("gRPC" in way and "a firewall" in way for way in ways()), "the doctor's word")
             subprocess.run(["nft", "delete table inet wall"], check=True)
             eventually(lambda: table.get(0) and not streams() & slow, "other streams", 90)
             writer.wait_for_more()
         assert table.count_rows() == writer.written
-        assert not detours.is_detour(cluster.config.endpoints[cluster.leader()])
+        eventually(lambda: ways() == ["streams between nodes: TCP sockets"], "no stream over gRPC", 60)
         cluster.await_fast_path(lambda: table.write(rows(0, 1)))
 
 

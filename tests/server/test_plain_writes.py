@@ -159,14 +159,17 @@ def test_streams_on_a_detour_stay_until_there_is_another_way_and_no_write_notice
     closed, tries = True, []
     monkeypatch.setattr("marble.transport.link.detours.TRY_MIN_S", 0.1)
     monkeypatch.setattr("marble.transport.link.detours.TRY_MAX_S", 0.1)
-    monkeypatch.setattr("marble.transport.link.detours.is_detour", lambda endpoint: tries.append(endpoint) or closed)
+    monkeypatch.setattr(
+        "marble.transport.link.detours.own_way", lambda: tries.append(closed) or ("grpc" if closed else "tcp", closed)
+    )
     cluster = make_cluster()
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
         table = db.create_table("t", SCHEMA, ["id"])
         follower = cluster.config.endpoints[cluster.follower()]
         idle = db._backend._call_streams.at(follower)
         with Writer(table) as writer:
-            eventually(lambda: tries.count(follower) >= 20, "some tries of each stream")
+            tries.clear()
+            eventually(lambda: len(tries) >= 60, "some tries of each stream")
             writer.wait_for_more()
             assert not idle.ended
             of_nodes = cluster.servers[cluster.leader()].backend.node.fast_path._streams

@@ -21,7 +21,8 @@ from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
-from marble.transport.link.detours import is_detour
+from marble.transport.http2._client import own_way
+from marble.transport.link.detours import slowest_way
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.channel import CONNECT_MS
@@ -135,7 +136,7 @@ def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it
     with program_at(("127.0.0.1", port), lambda connection: connection.recv(4096)):
         with pytest.raises(fl.FlightUnavailableError):
             carrier(endpoint, PLAIN)
-    is_tried_again = is_detour(endpoint)
+    _, is_tried_again = own_way()
     with node_at(endpoint, "tcp", False):
         assert carrier(endpoint, PLAIN)[0] == "tcp"
     assert is_tried_again
@@ -147,6 +148,52 @@ def test_a_socket_that_was_not_reached_says_nothing_of_the_next_node_at_that_pla
         assert carrier(former.endpoint, PLAIN)[0] == "grpc"
     with node_at(former.endpoint, "tcp", False):
         assert carrier(former.endpoint, PLAIN)[0] == "tcp"
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_stream_over_grpc_is_known_for_as_long_as_it_is_open(tls: bool) -> None:
+    with (
+        node_at("127.0.0.1:0", "off", tls) as (endpoint, _),
+        (client() if tls else PLAIN).client(endpoint) as made,
+    ):
+        writer, _reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
+        with writer:
+            assert slowest_way([endpoint]) == ("grpc", "the node offers no plain sockets")
+            assert own_way() == ("grpc", False)
+        assert slowest_way([endpoint]) == ("", "")
+
+
+def test_a_quick_stream_does_not_hide_a_slow_one_that_began_before_it() -> None:
+    def greet(connection: socket.socket) -> None:
+        connection.recv(4096)
+        connection.sendall(struct.pack("<IBBH", 64, 2, 0, 0) + b"k" * 64)
+        while connection.recv(4096):
+            continue
+
+    (closed,) = find_free_ports(1)
+    with (
+        Echo("grpc://127.0.0.1:0", tcp=str(closed), name="n", key="k" * 64) as node,
+        program_at(("127.0.0.1", 0), greet) as ((_, port), _),
+        program_at(f"\0marble-test-{port}".encode(), lambda connection: None),
+        PLAIN.client(node.endpoint) as made,
+        contextlib.ExitStack() as streams,
+    ):
+
+        def begin() -> tuple[Any, tuple[str, bool]]:
+            writer, reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
+            streams.callback(pytest.raises, fl.FlightCancelledError, writer.close)
+            streams.callback(reader.cancel)
+            return reader, own_way()
+
+        slow, _ = begin()
+        node._offer |= {"tcp": str(port), "unix": f"marble-test-{port}"}
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(begin).result()[1] == ("tcp", True)
+        assert own_way() == ("grpc", True)
+        way, why = slowest_way([node.endpoint])
+        assert (way, why.split(",")[0]) == ("grpc", f"1 of 2 streams: its port {closed}")
+        slow.cancel()
+        assert slowest_way([node.endpoint]) == ("tcp", "its Unix socket did not answer when the stream began")
 
 
 def test_a_slow_answer_to_the_question_leaves_the_greeting_its_time() -> None:

@@ -15,7 +15,7 @@ from server.cluster import WAIT_S, Cluster, eventually
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.config import TransportConfig
 from marble.database import Database
-from marble.transport.http2._client import way_to
+from marble.transport.http2._client import own_way, way_to
 from marble.transport.port.connections import sockets
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.errors import STREAM_ERRORS
@@ -39,7 +39,7 @@ def break_ucx(known: set[int]) -> int:
 
 
 def carrier(endpoint: str) -> str:
-    """What carries a stream that begins now. On a busy machine the first ones may have gone without UCX, and stay so."""
+    """What carries a stream that begins now. On a busy machine the first ones may have gone without UCX."""
     with PLAIN.client(endpoint) as client:
         writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
         reader.cancel()
@@ -78,6 +78,8 @@ def main(directory: Path) -> None:
         assert sums["id"].to_pylist() == list(range(-1, ROUNDS * WRITES))
         assert set(sums["sum"].to_pylist()) == {1}
         ways = {way_to(host, int(port)) for host, _, port in ends}
+        carrier(cluster.config.endpoints[cluster.leader()])
+        assert own_way() == ("unix", True), "UCX is not tried again"
     cluster.stop()
     assert sum(cuts) > 0
     assert any(way == "unix" and "UCX broke off there a moment ago" in why for way, why in ways), ways

@@ -34,6 +34,9 @@ ENDPOINTS_MAX: Final = 64
 MUCH_BYTES: Final = (1 << 20) + 1
 """Of a request: web servers take a megabyte by default."""
 
+NO_MOMENTS: Final = b'{"after": 1e12}'
+"""Asks for a node's picture without its past."""
+
 PROXIES: Final = "docs/deploy/proxies.md says what proxies, ingresses and meshes in front of nodes need"
 
 _ERRORS: Final = (fl.FlightError, pa.ArrowException, OSError)
@@ -195,7 +198,8 @@ def _ask_status(
         with _client(endpoint, encrypted, credentials) as client:
             status = _act(client, "status", options)
             answered_us = _wall_us()
-            health = _ask_health(client, options)
+            health = _ask_more(client, "health", options)
+            picture = _ask_more(client, "picture", options, NO_MOMENTS)
             _send_much(collector, client, options)
             _see_streams(collector, client, endpoint, fl.FlightCallOptions(headers=headers))
         if not isinstance(status.get("cluster_id"), str) or not isinstance(status.get("node_id"), int):
@@ -203,7 +207,7 @@ def _ask_status(
     except (MarbleError, *_ERRORS) as error:
         _explain(collector, error, credentials, timeout_s)
         return Probe(endpoint)
-    return Probe(endpoint, status, asked_us, answered_us, health)
+    return Probe(endpoint, status, asked_us, answered_us, health, picture)
 
 
 def _send_much(collector: FindingCollector, client: fl.FlightClient, options: fl.FlightCallOptions) -> None:
@@ -243,10 +247,12 @@ def _act(client: fl.FlightClient, name: str, options: fl.FlightCallOptions, body
     return as_object(bytes(answers[0].body.to_pybytes()))
 
 
-def _ask_health(client: fl.FlightClient, options: fl.FlightCallOptions) -> dict[str, Any] | None:
-    """What the node says of its components; None from a version that does not, or from one that has gone meanwhile."""
+def _ask_more(
+    client: fl.FlightClient, name: str, options: fl.FlightCallOptions, body: bytes = b""
+) -> dict[str, Any] | None:
+    """What the node says beside its status; None from a version that does not, or from one that has gone meanwhile."""
     try:
-        return _act(client, "health", options)
+        return _act(client, name, options, body)
     except (MarbleError, *_ERRORS):
         return None
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from marble.commands.doctor.findings import Finding, FindingCollector
 from marble.commands.doctor.partitions import check_partitions
 from marble.commands.doctor.refusals import check_refusals
+from marble.commands.ways import way_lines
 from marble.transport.security.validity import RENEW
 
 SKEW_S_MAX: Final = 1.0
@@ -49,7 +50,7 @@ class Probe:
     """What came of asking one endpoint for its status.
 
     - ``status``: None if it could not be asked.
-    - ``health``: what it says of its components; None: it does not say.
+    - ``health``, ``picture``: what it says of its components, and what its page shows; None: it does not say.
     - ``asked_us``, ``answered_us``: wall clock of this machine around the question, in microseconds since 1970.
     """
 
@@ -58,6 +59,7 @@ class Probe:
     asked_us: int = 0
     answered_us: int = 0
     health: Mapping[str, Any] | None = None
+    picture: Mapping[str, Any] | None = None
 
 
 def check_identity(collector: FindingCollector, probe: Probe, cluster_id: str | None, expected: int | None) -> None:
@@ -129,6 +131,8 @@ def check_cluster(probes: Sequence[Probe]) -> list[Finding]:
     refused = check_refusals(collector, statuses)
     _check_leader(collector, statuses, bool(refused))
     _check_peers(collector, probes, refused)
+    for line in way_lines((probe.status.get("node_id"), probe.picture or {}) for probe in probes if probe.status):
+        collector.good("ways", line)
     check_partitions(collector, statuses)
     return collector.findings
 

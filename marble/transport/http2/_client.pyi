@@ -25,5 +25,11 @@ def way_to(host: str, port: int) -> tuple[str, str]:
     Both are empty if there was none.
     """
 
+def open_ways(host: str, port: int) -> list[tuple[str, str]]:
+    """The same for each exchange that this process has open there."""
+
+def own_way() -> tuple[str, bool]:
+    """What this thread's last stream took, and whether it is a detour: something quicker has failed, and may not the next time."""
+
 def spin_ucx(microseconds: int) -> None:
     """How long this process's clients ask UCX for a message again and again before they sleep."""

@@ -4,6 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t
 from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
+from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 
 from marble._core.arrow_face cimport raise_status
@@ -18,12 +19,17 @@ cdef extern from "flight_client.hpp" namespace "marble" nogil:
         void Expect(const shared_ptr[CBeginning]& beginning)
         void Cancel()
 
-    cdef cppclass CWay "marble::SocketPlaces::Way":
+    cdef cppclass CWay "marble::Way":
         string carrier, why
+        bint detour
+
+    vector[CWay] OpenWays "marble::ListedStream::To"(const string& host, const string& port)
 
     cdef cppclass CSocketPlaces "marble::SocketPlaces":
         @staticmethod
         CSocketPlaces& Get()
+        @staticmethod
+        CWay Own()
         CWay To(const string& host, const string& port)
 
 
@@ -51,9 +57,22 @@ cdef class Beginning:
             self.core.get().Cancel()
 
 
-def way_to(str host, int port):
-    cdef CWay way = CSocketPlaces.Get().To(host.encode(), str(port).encode())
+cdef tuple in_words(const CWay& way):
     return way.carrier.decode(), way.why.decode("utf-8", "replace")
+
+
+def way_to(str host, int port):
+    return in_words(CSocketPlaces.Get().To(host.encode(), str(port).encode()))
+
+
+def open_ways(str host, int port):
+    cdef vector[CWay] ways = OpenWays(host.encode(), str(port).encode())
+    return [in_words(way) for way in ways]
+
+
+def own_way():
+    cdef CWay way = CSocketPlaces.Own()
+    return way.carrier.decode(), way.detour
 
 
 def spin_ucx(int64_t microseconds):

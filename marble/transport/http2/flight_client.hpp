@@ -127,15 +127,8 @@ class PromptClient final : public fl::internal::ClientTransport {
   arrow::Status Close() override { return others_ == nullptr ? arrow::Status::OK() : others_->Close(); }
 
   arrow::Status DoExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
-    const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoExchange);
-    ARROW_ASSIGN_OR_RAISE(auto call, OverSocket(options, {SocketCall::kExchange, "", headers}));
-    if (call == nullptr && (tls_ || options.timeout.count() > 0)) return others_->DoExchange(options, stream);
-    if (call == nullptr) {
-      auto over_grpc = GrpcCall::Open(place_, ForGrpc(headers));
-      if (!over_grpc.ok()) return Unavailable(over_grpc.status());
-      call = std::make_unique<GrpcExchange>(std::move(*over_grpc));
-    }
-    *stream = std::make_unique<ExchangeStream>(std::move(call));
+    ARROW_RETURN_NOT_OK(BeginExchange(options, stream));
+    *stream = std::make_unique<ListedStream>(std::move(*stream), place_.host, place_.port, SocketPlaces::Own());
     return arrow::Status::OK();
   }
   arrow::Status DoGet(const fl::FlightCallOptions& options, const fl::Ticket& ticket, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
@@ -201,6 +194,18 @@ class PromptClient final : public fl::internal::ClientTransport {
       if (each != nullptr) each->SendingHeaders(&added);
     }
     return added.headers;
+  }
+  arrow::Status BeginExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) {
+    const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoExchange);
+    ARROW_ASSIGN_OR_RAISE(auto call, OverSocket(options, {SocketCall::kExchange, "", headers}));
+    if (call == nullptr && (tls_ || options.timeout.count() > 0)) return others_->DoExchange(options, stream);
+    if (call == nullptr) {
+      auto over_grpc = GrpcCall::Open(place_, ForGrpc(headers));
+      if (!over_grpc.ok()) return Unavailable(over_grpc.status());
+      call = std::make_unique<GrpcExchange>(std::move(*over_grpc));
+    }
+    *stream = std::make_unique<ExchangeStream>(std::move(call));
+    return arrow::Status::OK();
   }
   // Null: gRPC is to carry it.
   arrow::Result<std::unique_ptr<Exchange>> OverSocket(const fl::FlightCallOptions& options, const SocketCall::Request& request) const {

@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <chrono>
 #include <cstddef>
 #include <map>
@@ -27,6 +28,7 @@
 #include "../ucx/link.hpp"
 #include "asking.hpp"
 #include "connecting.hpp"
+#include "ways.hpp"
 
 namespace marble {
 
@@ -40,16 +42,17 @@ class SocketPlaces {
   // Null: gRPC is to carry the call. An error: nobody is there. `timeout`: of the whole call, if it is not negative.
   arrow::Result<std::unique_ptr<Exchange>> Open(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
                                                 std::chrono::milliseconds timeout) {
-    ARROW_ASSIGN_OR_RAISE(auto socket, Connect(place, ask, request, timeout));
+    Known known = Find(place);
+    own_ = {};
+    ARROW_ASSIGN_OR_RAISE(auto socket, Connect(place, ask, request, timeout, known));
+    own_ = std::move(known.way);
     if (socket == nullptr) return nullptr;
     if (timeout.count() > 0) socket->ReadUntil(Clock::now() + timeout);
     return std::make_unique<SocketCall>(std::move(socket));
   }
 
-  struct Way {
-    // "unix", "tcp" or "grpc", and why nothing quicker, or "ucx", and what it uses. All empty if nobody has called there.
-    std::string carrier, why;
-  };
+  // What this thread's last stream has taken.
+  static Way Own() { return own_; }
   // What the last stream there has taken, of whomever.
   Way To(const std::string& host, const std::string& port) {
     const std::lock_guard lock(mutex_);
@@ -76,11 +79,10 @@ class SocketPlaces {
   };
 
   arrow::Result<std::shared_ptr<MessageLink>> Connect(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
-                                                      std::chrono::milliseconds timeout) {
+                                                      std::chrono::milliseconds timeout, Known& known) {
     const std::chrono::milliseconds most(place.connect_ms);
     const auto begun = Clock::now(), call_end = timeout.count() > 0 ? begun + timeout : Clock::time_point::max();
     auto end = std::min(call_end, begun + most);
-    Known known = Find(place);
     const bool pauses = known.offer.empty() && begun < known.ask_again;
     // An exchange may stay for days where it begins, so it asks whether what is known still holds.
     if (pauses && request.method != SocketCall::kExchange) return nullptr;
@@ -97,7 +99,7 @@ class SocketPlaces {
     bool says = false;
     ARROW_ASSIGN_OR_RAISE(known.offer, ask(place, request.headers, Left(end), &says));
     if (pauses && !known.unreached.empty() && known.offer.port == known.unreached) return nullptr;
-    known.way = {"grpc", known.offer.why};
+    known.way = {"grpc", known.offer.why, !says};
     const auto took = Clock::now() - asked;
     end = std::min(call_end, end + took);  // What a slow answer has left would make a busy node look like a firewall.
     std::shared_ptr<MessageLink> link;
@@ -107,7 +109,7 @@ class SocketPlaces {
       known.ask_again = asked + std::chrono::seconds(SocketOffer::kHoldsS - 60);
     } else {
       if (!known.offer.empty()) {
-        known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall, or the node is short of file descriptors?"};
+        known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall, or the node is short of file descriptors?", true};
       }
       // That there are none seldom changes. That none is reached may: the node was busy.
       known.pause = says && known.offer.empty() ? kPauseMax : std::min(2 * known.pause, kPauseMax);
@@ -134,9 +136,10 @@ class SocketPlaces {
   // Null: there is no way to it. It must take the connection until `connect_end`, and say who it is until `hear_end`.
   static std::shared_ptr<MessageLink> Greet(const CallPlace& place, const SocketOffer& offer, const SocketCall::Request& request,
                                             Clock::time_point connect_end, Clock::time_point hear_end, Clock::time_point end, Way* way) {
+    bool is_here = false;
     for (const bool local : {true, false}) {
       if ((local ? offer.unix_name : offer.port).empty()) continue;
-      const int made = local ? ConnectLocally(offer.unix_name) : marble::Connect(place.host, offer.port, Left(connect_end)).ValueOr(-1);
+      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, Left(connect_end)).ValueOr(-1);
       if (made < 0) continue;
       if (!local) setsockopt(made, IPPROTO_TCP, TCP_USER_TIMEOUT, &place.unacknowledged_ms, sizeof(place.unacknowledged_ms));
       auto socket = std::make_shared<MessageSocket>(made, INT32_MAX);
@@ -150,6 +153,7 @@ class SocketPlaces {
       std::shared_ptr<MessageLink> link = socket;
       *way = {local ? "unix" : "tcp", offer.no_ucx};
       if (!local && offer.ucx.empty() && offer.no_ucx.empty() && HasRdma()) way->why = "this machine has a device for RDMA, and ucx is off there";
+      if (!local && is_here) *way = {"tcp", "its Unix socket did not answer when the stream began", true};
       if (!offer.ucx.empty()) Lift(socket, offer.ucx == "auto", local, end, &link, way);
       if (!socket->Send(MessageLink::kWords, Joined(request.Words()))) continue;
       socket->ReadUntil(SocketReader::kNever);
@@ -167,7 +171,7 @@ class SocketPlaces {
     }
     // The first time the library is loaded, which may take longer than an attempt to connect.
     const auto begun = Clock::now();
-    UcxWorker::Get(rdma, &way->why);
+    if (UcxWorker::Get(rdma, &way->why) != nullptr) way->detour = true;
     end += Clock::now() - begun;
     socket->ReadUntil(end);
     if (auto lifted = UcxLink::Offer(socket, rdma, INT32_MAX, end, &way->why)) {
@@ -175,7 +179,8 @@ class SocketPlaces {
       *link = std::move(lifted);
     }
   }
-  static int ConnectLocally(const std::string& name) {
+  // `is_here`: whether this machine has that socket.
+  static int ConnectLocally(const std::string& name, bool* is_here) {
     sockaddr_un address{};
     address.sun_family = AF_UNIX;
     name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
@@ -183,7 +188,9 @@ class SocketPlaces {
     // Where too many wait it says so at once.
     const int made = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
     if (made < 0) return -1;
-    if (connect(made, reinterpret_cast<const sockaddr*>(&address), size) != 0) {
+    const bool connected = connect(made, reinterpret_cast<const sockaddr*>(&address), size) == 0;
+    *is_here = connected || errno == EAGAIN;
+    if (!connected) {
       close(made);
       return -1;
     }
@@ -195,6 +202,7 @@ class SocketPlaces {
     return std::max(std::chrono::milliseconds(1), std::chrono::ceil<std::chrono::milliseconds>(end - Clock::now()));
   }
 
+  static inline thread_local Way own_;
   std::mutex mutex_;
   std::map<std::tuple<std::string, std::string, std::string>, Known> known_;  // by host, port and identity
 };

@@ -279,8 +279,8 @@ class StreamWriter:
         """Raft sends again what a change of streams loses. Other lanes change when they have been idle."""
         if not isinstance(stream, FlightStream) or self._lane not in (Lane.CONTROL, Lane.LOG):
             return contextlib.nullcontext()
-        end = partial(self.break_off, "its stream goes back to a plain socket")
-        return until_direct(self.endpoint, lambda: self._connect(self._options.connect_timeout_s).close(), end)
+        end = partial(self.break_off, "its stream goes back to a quicker way")
+        return until_direct(lambda: self._connect(self._options.connect_timeout_s).close(), end)
 
     def _wait_until_needed(self, gate: Callable[[], bool]) -> bool:
         """Whether there is something to send, and a peer that could be reached; if not, look again."""

@@ -30,6 +30,7 @@ from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
 from marble.transport.link.carrier import Arrival, Carrier, FlightCarrier, FlightStream
+from marble.transport.link.detours import slowest_way
 from marble.transport.link.handshake import BUNDLED, CONFIRMS, FAST_PATH, PACKED, Handshake, PeerIncarnations
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_receiver import MessageReceiver
@@ -308,9 +309,8 @@ class FlightTransport(Messaging):
         return None if link is None else link.round_trip_s
 
     def way_to(self, peer: int) -> tuple[str, str]:
-        """What carries the streams to `peer`, and why nothing quicker; see `Credentials.way_to`."""
-        places = self.reached_at(peer)
-        return self._peer_credentials().way_to(places[0]) if places else ("", "")
+        """What carries the slowest stream to `peer`, and why nothing quicker."""
+        return slowest_way(self.reached_at(peer))
 
     def _make_link(self, peer: int, endpoint: str) -> Peering:
         return make_link(peer, endpoint, self._codec, self._context)
