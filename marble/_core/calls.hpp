@@ -45,6 +45,7 @@ constexpr uint32_t kFollow = 129;  // Has an answer each time that tables have c
 constexpr uint32_t kScan = 130;    // small_scan.hpp
 constexpr uint32_t kDefinition = 131;
 constexpr uint32_t kIndexScan = 132;  // Its payload is a ticket.
+constexpr uint32_t kAwaitLease = 133;
 
 inline bool IsRead(const Call& call) { return call.kind == kGet || call.kind == kScan || call.kind == kDefinition || call.kind == kIndexScan; }
 

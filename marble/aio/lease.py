@@ -46,9 +46,9 @@ class _Waiting:
             self._check_wanted()
         return self._backend.lease(request, timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         self._check_wanted()
-        return self._backend.await_lease(name, free_s, min(timeout_s, WAIT_S))
+        return self._backend.await_lease(name, free_s, min(timeout_s, WAIT_S), waited_s)
 
     def _check_wanted(self) -> None:
         self._calls.check_open()  # All give up at once, and not each when closing comes to it.

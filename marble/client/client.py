@@ -625,23 +625,27 @@ class RemoteBackend:
             return self._options.timeout_s
         return timeout_s if request.action is LeaseAction.TAKE else min(timeout_s, self._options.timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         self._check_open()
         begun = time.monotonic()
         wait_s = max(0.0, min(timeout_s, LEASE_WAIT_S))
-        body = encode_json({"name": name, "free_s": free_s, "wait_s": wait_s})
-        endpoint = self._tracker.candidates()[0]
+        asked = {"name": name, "free_s": free_s, "wait_s": wait_s}
+        leader = self._tracker.leader
+        endpoint = leader or self._tracker.candidates()[0]
+        calls = None if leader is None or is_telling() else self._call_streams.at(leader, connected=True)
         try:
-            answer = interruptible(
-                lambda: self._action(endpoint, "await_lease", body, wait_s + PROBE_TIMEOUT_S), "marble-await-lease"
-            )
-            return bool(as_object(answer)["free"])
-        except RETRIED:
-            # That node has gone, or the partition from it: the time of the lease counts here, too, and another one is asked next.
+            told = calls.await_lease(self._group, encode_json(asked | {"waited_s": waited_s})) if calls else None
+            if told is not None:
+                with contextlib.suppress(UsageError):  # It knows no such call.
+                    return bool(told.result(wait_s + PROBE_TIMEOUT_S))
+            ask = partial(self._action, endpoint, "await_lease", encode_json(asked), wait_s + PROBE_TIMEOUT_S)
+            return bool(as_object(interruptible(ask, "marble-await-lease"))["free"])
+        except (*RETRIED, TimeoutError):
+            # That node has gone, or its lead. To ask for the lease finds the next one, or raises if there is none.
             self._tracker.refused(endpoint)
-            left_s = max(0.0, min(free_s, timeout_s) - (time.monotonic() - begun))
-            self._closed.wait(min(left_s, RETRY_WAIT_MAX_S))
-            return left_s == 0 and free_s <= timeout_s
+            self._closed.wait(max(0.0, min(min(free_s, timeout_s) - (time.monotonic() - begun), RETRY_WAIT_MAX_S)))
+            self._check_open()
+            return time.monotonic() - begun < timeout_s
 
     @in_time
     def tables(self) -> Sequence[TableInfo]:

@@ -102,10 +102,10 @@ class Backend(Protocol):
         """
         ...
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         """Wait until the lease may be free: it was given back, or was not renewed for `free_s` seconds.
 
-        False if it is to be called again, at the latest after `timeout_s` seconds.
+        False if it is to be called again, at the latest after `timeout_s` seconds. Who has `waited_s` longest hears of it first.
         """
         ...
 

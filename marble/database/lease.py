@@ -67,7 +67,7 @@ class LeaseKeeper(Protocol):
         """See `Backend.lease`."""
         ...
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         """See `Backend.await_lease`."""
         ...
 
@@ -239,7 +239,8 @@ class Lease:
         return self._backend.lease(asked, min(timeout_s, ANSWER_S))
 
     def _take(self) -> None:
-        deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
+        begun = time.monotonic()
+        deadline = math.inf if self._timeout_s is None else begun + self._timeout_s
         if (pause_s := min(_yielded.get(self.name, 0.0), deadline) - time.monotonic()) > 0:
             self._stop.wait(pause_s)
         while True:
@@ -250,11 +251,10 @@ class Lease:
                     return
                 continue  # The answer took longer than the lease lasts.
             # Its time goes on over several calls: one that is longer than a call may wait would never be over.
-            free = time.monotonic() - answer / 1_000_000
-            while not self._backend.await_lease(
-                self.name, max(0.0, free - time.monotonic()), deadline - time.monotonic()
-            ):
-                if time.monotonic() >= deadline:
+            now = time.monotonic()
+            free = now - answer / 1_000_000
+            while not self._backend.await_lease(self.name, max(0.0, free - now), deadline - now, now - begun):
+                if (now := time.monotonic()) >= deadline:
                     raise UnavailableError(f"lease {self.name!r} is held by another: it did not become free in time")
 
     def _renew(self) -> None:

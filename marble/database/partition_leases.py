@@ -72,6 +72,6 @@ class PartitionLeases:
             part = self._part
         return part.backend.lease(request, timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         """See `marble.database.Backend.await_lease`."""
-        return self._part.backend.await_lease(name, free_s, timeout_s)
+        return self._part.backend.await_lease(name, free_s, timeout_s, waited_s)

@@ -55,6 +55,8 @@ class Turn:
         while not called.is_set() and (first := _lines.first(line)) is not before:
             before = first
             called.wait(left_s(min(STANDSTILL_S, deadline - time.monotonic())))
+        if not called.is_set() and left_s(deadline - time.monotonic()) > 0:
+            _lines.dissolve(line)  # Its head may have been interrupted, and be kept by the traceback.
 
     def overtaken(self) -> None:
         """The others come first: they may not want the row at which this one fails."""

@@ -7,6 +7,9 @@ import pyarrow.flight as fl
 
 from marble._core.lsm import Reader
 
+AWAIT_LEASE: int
+"""The kind of such a call."""
+
 REFUSED: int
 """In place of an index: nothing was done, nor will be."""
 UNKNOWN: int

@@ -31,6 +31,7 @@ cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
 
 cdef extern from "partition_writes.hpp" namespace "marble" nogil:
     const uint64_t kRefused, kUnknown
+    const uint32_t kAwaitLease
 
     cdef cppclass CPartWrite "marble::PartWrite":
         uint64_t session, sequence
@@ -111,6 +112,7 @@ cdef extern from "client_calls.hpp" namespace "marble" nogil:
 import_pyarrow()
 
 REFUSED, UNKNOWN = kRefused, kUnknown
+AWAIT_LEASE = kAwaitLease
 
 
 cdef class _ClientStream:

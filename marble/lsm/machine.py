@@ -18,7 +18,6 @@ import math
 import threading
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -47,7 +46,7 @@ from marble.lsm.held_keys import check_whole_free
 from marble.lsm.history import PublishedState, StateHistory
 from marble.lsm.joint_changes import JointChanges, with_parts
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.lease_watchers import LeaseWatchers
+from marble.lsm.lease_lines import LeaseLines
 from marble.lsm.levels import Levels
 from marble.lsm.moments import Moment, Moments
 from marble.lsm.outcomes import Outcomes
@@ -69,7 +68,6 @@ from marble.model.sessions import Head, Sessions
 from marble.model.table_options import TableOptions, expired_until
 from marble.model.together import partitioning_beside
 from marble.model.whole_numbers import ALTERED_BY_OTHERS, FloatPromise
-from marble.runtime.waiting_lines import WaitingLines
 from marble.types import CREATIONS, EntryKind
 
 LEASE_HELD_US: Final = 10_000
@@ -141,9 +139,7 @@ class TableMachine:
         self._active_bytes = 0
         self._touched: set[int] = set()
         self._sessions = Sessions()
-        self._leases, self._watchers = Leases(), LeaseWatchers()
-        self.lease_lines = WaitingLines(by_lot=True)
-        """Of those who wait for leases; see `marble.node.leases`."""
+        self._leases, self.lease_lines = Leases(), LeaseLines(self._lease_left_s)
         self.outcomes = Outcomes()
         """For who reads changes out of the log."""
         self.joint = JointChanges(
@@ -228,9 +224,9 @@ class TableMachine:
         """The lease as the last entry about it left it; its time may be over. Any thread."""
         return self._leases.get(name)
 
-    def watch_lease(self, name: str) -> Future[None]:
-        """Ends when an entry about this lease has been applied, or a snapshot has taken the place of all. Any thread."""
-        return self._watchers.watch(name)
+    def _lease_left_s(self, name: str) -> float:
+        held = self._leases.get(name)
+        return 0.0 if held is None else (held.until_us - self.time_us) / 1_000_000
 
     @property
     def session_count(self) -> int:
@@ -375,7 +371,7 @@ class TableMachine:
         self._publish(last)
         # Whoever hears of a change may look at once.
         self.outcomes.reached(last, self._time_us)
-        self._watchers.tell()
+        self.lease_lines.tell()
         self._failed = False
         return results
 
@@ -579,7 +575,7 @@ class TableMachine:
         files = self._store.files if self._store is not None and self.outcomes.durable else None
         self.outcomes.restart(index, self._time_us, b"" if files is None else files.kept_outcomes())
         self.outcomes.replaced.restart(index, files)
-        self._watchers.tell_all()
+        self.lease_lines.tell_all()
         self.moments.begin(self._time_us)
         self.moments.forget()
         self._failed = False
@@ -1005,7 +1001,7 @@ class TableMachine:
 
     def _lease(self, index: int, table: int, data: pa.Buffer) -> int:
         request = payload.decode_lease(data)
-        self._watchers.note(request.name)
+        self.lease_lines.note(request.name)
         if request.action is LeaseAction.TAKE and self.joint.holds_lease(request.name):
             known = self._leases.get(request.name)
             if known is None or known.holder != request.holder:

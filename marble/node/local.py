@@ -51,7 +51,6 @@ from marble.model.table_options import TableOptions
 from marble.node.changes import LocalChanges
 from marble.node.checkpointing import place_whole
 from marble.node.held_reads import at_moment, read_settled
-from marble.node.leases import wait_until_free
 from marble.node.local_writes import LocalWriter
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
@@ -272,14 +271,14 @@ class LocalBackend:
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         return self._committed(self.propose(EntryKind.LEASE, 0, payload.encode_lease(request)), timeout_s).value
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         def look() -> None:
             self._check_open()
             self.node.decides_alone(self.group)  # raises if it has stopped
 
         look()
         self.confirm()
-        return wait_until_free(self.machine, name, free_s, timeout_s, look=look)
+        return self.machine.lease_lines.wait(name, free_s, timeout_s, waited_s, look)
 
     def create_table(
         self, name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, local: bool

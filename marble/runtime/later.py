@@ -1,12 +1,13 @@
-"""Threads that begin after a while, unless what they are for has ended by then: to start one, and to wait for its end, costs more than a
-small call.
+"""What begins after a while, unless what it is for has ended by then: to start a thread that waits, and to wait for its end, costs more
+than a small call.
 
 Threads: one for all ("marble-later"), while some wait. Thread-safe.
 """
 
 from __future__ import annotations
 
-import math
+import heapq
+import itertools
 import operator
 import os
 import time
@@ -18,56 +19,77 @@ from marble.runtime.uninterrupted import Condition
 
 AGAIN_S: Final = 0.2
 
+IDLE_S: Final = 5.0
+"""The thread ends within so long when all was cancelled."""
+
+_Function = Callable[[], object]
+
 
 class LaterThreads:
     """Those of one process."""
 
     def __init__(self) -> None:
         self._changed = Condition()
-        self._due: dict[Thread, tuple[float, Callable[[], object]]] = {}
-        self._next = math.inf
-        """When the starter looks again."""
+        self._count = itertools.count()
+        self._numbers: dict[Thread | _Function, int] = {}
+        self._due: dict[int, tuple[Thread | _Function, _Function]] = {}
+        self._times: list[tuple[float, int]] = []
+        """A heap, in which numbers stay that were cancelled: so the starter is not woken for each that comes and goes."""
         self._starter: Thread | None = None
 
-    def add(self, thread: Thread, delay_s: float, lacking: Callable[[], object] = lambda: None) -> None:
+    def add(self, thread: Thread, delay_s: float, lacking: _Function = lambda: None) -> None:
         """Start `thread` after so many seconds. `lacking` is called each time that the machine has none for it."""
-        at = time.monotonic() + delay_s
         with self._changed:
-            self._due[thread] = at, lacking
-            if not has_begun(self._starter):
-                self._next = at
-                self._starter = Thread("marble-later", self._run)
-                self._starter.start()
-            elif at < self._next:
-                self._next = at
-                self._changed.notify()
+            self._put(thread, delay_s, lacking, Thread.start)
 
-    def cancel(self, thread: Thread) -> bool:
-        """Do not start `thread`. False: it has begun."""
+    def call(self, function: _Function, delay_s: float) -> None:
+        """Call `function`, which must not wait, after so many seconds instead of when it was due. Later, if the machine has no thread."""
         with self._changed:
-            return self._due.pop(thread, None) is not None
+            self._put(function, delay_s, function, Thread.start_if_possible)
+
+    def cancel(self, what: Thread | _Function) -> bool:
+        """Do not begin it. False: it has begun."""
+        with self._changed:
+            return self._due.pop(self._numbers.pop(what, -1), None) is not None
+
+    def _put(self, what: Thread | _Function, delay_s: float, tell: _Function, start: Callable[[Thread], None]) -> None:
+        at, number = time.monotonic() + delay_s, next(self._count)
+        if not self._times or at < self._times[0][0]:
+            self._changed.notify()
+        if len(self._times) > 2 * len(self._due) + 256:
+            self._times = sorted(each for each in self._times if each[1] in self._due)
+        heapq.heappush(self._times, (at, number))
+        self._due.pop(self._numbers.get(what, -1), None)
+        self._numbers[what], self._due[number] = number, (what, tell)
+        if not has_begun(self._starter):
+            self._starter = Thread("marble-later", self._run)
+            start(self._starter)
 
     def _run(self) -> None:
-        while (lacking := self._start_next()) is not None:
-            for tell in lacking:
-                call_back(operator.call, tell)
+        while (functions := self._start_next()) is not None:
+            while functions:
+                call_back(operator.call, functions.pop())
 
-    def _start_next(self) -> list[Callable[[], object]] | None:
-        """Wait for those that are due next, and start them. Who is to hear that it could not be done; None: nobody waits any more."""
+    def _start_next(self) -> list[_Function] | None:
+        """Wait for those that are due next, and start them. What is to be called now; None: nobody waits any more."""
         with self._changed:
             if not self._due:
-                self._starter = None
+                self._starter, self._times = None, []
                 return None
-            self._changed.wait(max(0.0, self._next - time.monotonic()))
-            now, lacking = time.monotonic(), []
-            for thread in [thread for thread, (at, _) in self._due.items() if at <= now]:
-                thread.start_if_possible()
-                _, tell = self._due.pop(thread)
-                if not has_begun(thread):
-                    self._due[thread] = now + AGAIN_S, tell
-                    lacking.append(tell)
-            self._next = min((at for at, _ in self._due.values()), default=math.inf)
-            return lacking
+            self._changed.wait(min(max(0.0, self._times[0][0] - time.monotonic()), IDLE_S))
+            now, functions = time.monotonic(), []
+            while self._times and (self._times[0][0] <= now or self._times[0][1] not in self._due):
+                if (due := self._due.pop(heapq.heappop(self._times)[1], None)) is None:
+                    continue
+                what, tell = due
+                self._numbers.pop(what, None)
+                if isinstance(what, Thread):
+                    what.start_if_possible()
+                    if has_begun(what):
+                        continue
+                    self.add(what, AGAIN_S, tell)
+                functions.append(tell)
+            return functions
 
 
 later = LaterThreads()

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import secrets
 import threading
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 
 
 class WaitingLines:
-    """One for each name, in which the first `width` have their turn. `by_lot`: the next first one is drawn. Thread-safe."""
+    """One for each name, in which the first `width` have their turn. Thread-safe."""
 
-    def __init__(self, width: int = 1, *, by_lot: bool = False) -> None:
+    def __init__(self, width: int = 1) -> None:
         self._width = width
-        self._by_lot = by_lot
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A place that was forgotten is left by whoever collects garbage.
         self._lines: dict[Hashable, OrderedDict[threading.Event, None]] = {}
 
     @contextlib.contextmanager
@@ -28,9 +26,11 @@ class WaitingLines:
                 self._call(name)
             yield
         finally:
-            with self._lock:
-                self._lines.setdefault(name, OrderedDict()).pop(called, None)
-                self._call(name)
+            try:
+                self._leave(called, name)
+            except BaseException:  # Ctrl-C would keep him in line for ever.
+                self._leave(called, name)
+                raise
 
     def first(self, name: Hashable) -> threading.Event | None:
         """Who stands at the head of that line."""
@@ -43,11 +43,14 @@ class WaitingLines:
             for called in self._lines.pop(name, ()):
                 called.set()
 
+    def _leave(self, called: threading.Event, name: Hashable) -> None:
+        with self._lock:
+            self._lines.get(name, OrderedDict()).pop(called, None)
+            self._call(name)
+
     def _call(self, name: Hashable) -> None:
-        line = self._lines[name]
+        line = self._lines.get(name)
         if not line:
-            del self._lines[name]
-        elif self._by_lot and not next(iter(line)).is_set():
-            line.move_to_end(secrets.choice([*line]), last=False)
-        for called in itertools.islice(line, self._width):
+            self._lines.pop(name, None)
+        for called in [*itertools.islice(line or (), self._width)]:
             called.set()

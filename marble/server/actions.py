@@ -23,19 +23,17 @@ from marble.client.client import ACTIONS_OF
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import GIVEN_ID_MAX
-from marble.model.leases import TTL_US_MAX
 from marble.model.partitioning import PARTITIONS_MAX
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
-from marble.node.leases import wait_until_free
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
 from marble.server.admission import check_change
 from marble.server.backup_actions import BackupActions, Waiter
 from marble.server.bodies import stamp_of
-from marble.server.call_changes import LEASE_BYTES_MAX, check_size, checked_lease, checked_transaction
+from marble.server.call_changes import check_size, checked_lease, checked_transaction, checked_wait
 from marble.server.membership import check_node, decode_changes, members_to_json
 from marble.transport.port.authentication import authority, demand, may
 from marble.transport.port.relay import Authority, Relays
@@ -52,8 +50,6 @@ T = TypeVar("T")
 
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 """Writing a large state at a measured pace takes its time. The snapshot goes on when the wait for it has ended."""
-
-LEASE_WAIT_MAX_S: Final = 30.0
 
 ACTIONS: Final = {
     "take_step": 'Body: the payload of a JOINT (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
@@ -420,13 +416,13 @@ class Actions:
         return self._at_leader(context, "lease", body, act, repeatable=True)
 
     def _await_lease(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "await_lease", LEASE_BYTES_MAX, ("name", "free_s", "wait_s"))
-        name, seconds = asked["name"], (asked["free_s"], asked["wait_s"])
-        if not isinstance(name, str) or not all(type(each) in (int, float) and each >= 0 for each in seconds):
-            raise UsageError("await_lease needs the name of a lease, and numbers of seconds")
+        def look() -> None:
+            if self._stopped.done():
+                raise UnavailableError("this node stops: ask another one")
+
+        asked = checked_wait(body)
         self._confirm()
-        free_s, wait_s = min(seconds[0], TTL_US_MAX / 1_000_000), min(seconds[1], LEASE_WAIT_MAX_S)
-        free = wait_until_free(self._machine, name, free_s, wait_s, [self._stopped])
+        free = self._machine.lease_lines.wait(*asked, look)
         return json_values.encode_json({"free": free})
 
     def _open_session(self, context: Any, body: bytes | pa.Buffer) -> bytes:

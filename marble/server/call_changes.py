@@ -6,15 +6,15 @@ Rule 1: nothing waits here. What one message brings is offered to the log at onc
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.errors import InvariantError, MarbleError, UsageError
-from marble.fast_path._client_streams import ClientCalls
+from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
+from marble.fast_path._client_streams import AWAIT_LEASE, ClientCalls
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import StepKind
@@ -22,13 +22,18 @@ from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
+from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.server.bodies import aligned
 from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Ack, Stamp, encode_ack
+from marble.transport.wire.json_values import decode_object
 from marble.types import EntryKind
 
 LEASE_BYTES_MAX: Final = 64 * 1024
+
+LEASE_WAIT_MAX_S: Final = 30.0
+"""Of one call: its client may have gone."""
 
 CALLERS_STEPS: Final = frozenset({StepKind.HOLD, StepKind.DECIDE, StepKind.MAKE, StepKind.DROP})
 
@@ -55,12 +60,24 @@ class CallChanges:
         for number, kind, group, session, sequence, body in calls:
             stamp = Stamp(session, sequence) if session else None
             try:
-                self._begin(kind, group, stamp, body).add_done_callback(partial(_tell, stream, number))
+                if kind == AWAIT_LEASE:
+                    self._await_lease(group, body, partial(stream.done, number, value=0))
+                else:
+                    self._begin(kind, group, stamp, body).add_done_callback(partial(_tell, stream, number))
             except MarbleError as error:
                 _refuse(stream, number, error)
             except Exception as error:
                 _log.exception("a call of kind %d failed", kind)
                 _refuse(stream, number, InvariantError(f"{type(error).__name__}: {error}"))
+
+    def _await_lease(self, group: int, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
+        demand(self._context, Access.WRITE, ANYWHERE)
+        backend = self._backend if group == GROUP else self._backend.replica_of(group)
+        demand_leases(self._context, group, backend.machine)
+        asked = checked_wait(body[: LEASE_BYTES_MAX + 1].to_pybytes().rstrip(b"\0"))
+        if not backend.replica.leading_term:
+            raise UnavailableError("this node does not lead: wait for the lease where you have asked for it")
+        backend.machine.lease_lines.join(*asked, tell)
 
     def _begin(self, kind: int, group: int, stamp: Stamp | None, body: pa.Buffer) -> Future[Committed]:
         demand(self._context, Access.WRITE, ANYWHERE)
@@ -92,6 +109,16 @@ def checked_lease(context: Any, backend: LocalBackend, body: bytes | pa.Buffer) 
     """`body` as the payload of a LEASE, if its sender may."""
     demand_leases(context, backend.group, backend.machine)
     return payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
+
+
+def checked_wait(body: bytes | pa.Buffer) -> tuple[str, float, float, float | None]:
+    """`body` as what `marble.lsm.lease_lines.LeaseLines.join` begins with."""
+    asked = decode_object(body, "await_lease", LEASE_BYTES_MAX, ("name", "free_s", "wait_s"), ("waited_s",))
+    name = asked.pop("name")
+    if not isinstance(name, str) or not all(type(each) in (int, float) and each >= 0 for each in asked.values()):
+        raise UsageError("await_lease needs the name of a lease, and numbers of seconds")
+    seconds = {key: min(each, TIMEOUT_MAX_S) for key, each in asked.items()}
+    return name, seconds["free_s"], min(seconds["wait_s"], LEASE_WAIT_MAX_S), seconds.get("waited_s")
 
 
 def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:

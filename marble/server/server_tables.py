@@ -226,14 +226,17 @@ class ServerTables(LeaderTables):
         afar = functools.partial(RemoteBackend.changes, self._anywhere)
         return self._read("linearizable", request.tables, here, afar, request)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         begun = time.monotonic()
 
         def afar() -> bool:
             spent_s = time.monotonic() - begun
-            return RemoteBackend.await_lease(self._anywhere, name, max(0.0, free_s - spent_s), timeout_s - spent_s)
+            return RemoteBackend.await_lease(
+                self._anywhere, name, max(0.0, free_s - spent_s), timeout_s - spent_s, waited_s + spent_s
+            )
 
-        return self._read("linearizable", (), functools.partial(super().await_lease, name, free_s, timeout_s), afar)
+        here = functools.partial(super().await_lease, name, free_s, timeout_s, waited_s)
+        return self._read("linearizable", (), here, afar)
 
     def hold(
         self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None

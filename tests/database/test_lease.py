@@ -24,7 +24,7 @@ class Silent:
         self.asked += request.action is LeaseAction.TAKE
         return -50_000 if self.asked == 1 else 7
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float) -> bool:
         return free_s == 0 or threading.Event().wait(0.005)
 
 

@@ -55,3 +55,14 @@ def test_a_starter_that_could_not_begin_is_tried_again(monkeypatch: pytest.Monke
     assert later.cancel(refused)
     later.add(Thread("wanted", begun.set), 0)
     assert begun.wait(10)
+
+
+def test_a_call_is_due_when_it_was_asked_for_last_and_those_before_leave_nothing() -> None:
+    later, called = LaterThreads(), threading.Event()
+    for _ in range(10_000):
+        later.call(called.set, 3600)
+    assert len(later._times) < 300
+    later.call(called.set, 0)
+    assert called.wait(30)
+    assert not later.cancel(called.set)
+    assert not later._due

@@ -165,7 +165,7 @@ def test_who_waits_for_a_lease_leaves_a_node_that(
     if fault == "has gone":
         first.shutdown()
     backend = make(first.endpoint, second.endpoint)
-    assert [backend.await_lease("it", 600.0, 1.0) for _ in range(2)] == [False, True]
+    assert [backend.await_lease("it", 600.0, 0.5) for _ in range(2)] == [False, True]
 
 
 def test_nodes_that_name_one_another_do_not_keep_it_busy(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
+import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,8 @@ import marble
 from marble.client.client import ClientOptions
 from marble.database import Database, Lease
 from marble.errors import ConditionError, UnavailableError, UsageError
-from marble.lsm.machine import TableMachine
+from marble.lsm import lease_lines
 from marble.model.leases import LeaseAction, LeaseRequest
-from marble.node import leases
 from marble.runtime.later import later
 
 ROWS = pa.schema([("k", pa.int64()), ("v", pa.int64())])
@@ -63,25 +63,29 @@ def test_one_holder_at_a_time_with_growing_tokens(db: Database) -> None:
 
 
 INTERRUPTED = """
-import os, signal, sys, threading, marble
-def interrupt():
-    while not any(thread.name == "marble-await-lease" for thread in threading.enumerate()):
-        pass
-    os.kill(os.getpid(), signal.SIGINT)
-with marble.connect(sys.argv[1]) as db, db.lease("interrupted", ttl_s=600):
-    threading.Thread(target=interrupt).start()
+import sys, marble, marble.client.client
+marble.client.client.LEASE_WAIT_S = 30
+with marble.connect(sys.argv[1]) as db:
+    if sys.argv[2] == "by an action":
+        db._backend._call_streams.close()
     try:
-        db.lease("interrupted", ttl_s=600).__enter__()
+        db.lease(sys.argv[2], ttl_s=600).__enter__()
     except KeyboardInterrupt:
-        print("interrupted", any(thread.name == "marble-await-lease" for thread in threading.enumerate()))
+        print("interrupted", flush=True)
 """
 
 
-def test_ctrl_c_ends_the_wait_for_a_node(shared: Cluster) -> None:
+@pytest.mark.parametrize("name", ["by a small call", "by an action"])
+def test_ctrl_c_ends_the_wait_for_a_node(shared: Cluster, name: str) -> None:
     url = "grpc://" + ",".join(shared.config.endpoints.values())
-    done = subprocess.run([sys.executable, "-P", "-c", INTERRUPTED, url], capture_output=True, text=True)
-    # The node still waits: the program did not.
-    assert (done.returncode, done.stdout, done.stderr) == (0, "interrupted True\n", "")
+    command = [sys.executable, "-P", "-c", INTERRUPTED, url, name]
+    with marble.connect(url) as db, db.lease(name, ttl_s=600):
+        program = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        eventually(lambda: waiting(name), "the program")
+        program.send_signal(signal.SIGINT)
+        assert program.stdout.readline() == "interrupted\n"
+        assert waiting(name), "the program has waited for the node"
+    assert (*program.communicate(timeout=WAIT_S), program.returncode) == ("", "", 0)
 
 
 def test_who_waits_asks_once_and_is_woken(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +128,7 @@ def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.M
             pass
 
     monkeypatch.setattr(type(db._backend), "lease", lease)
-    monkeypatch.setattr(leases, "HEAD_START_S", WAIT_S)
+    monkeypatch.setattr(lease_lines, "HEAD_START_S", WAIT_S)
     with ThreadPoolExecutor(waiters) as pool, db.lease("wanted", ttl_s=600):
         waits = [pool.submit(wait) for _ in range(waiters)]
         eventually(lambda: len(answers) > waiters, "the questions of all")
@@ -132,49 +136,71 @@ def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.M
     assert sum(answer < 0 for answer in answers) < 3 * waiters
 
 
-@pytest.mark.parametrize("first", ["never asks", "never leaves"])
-def test_nobody_depends_on_who_waits_before_him(tmp_path: Path, first: str) -> None:
-    with marble.open(tmp_path) as db, ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
-        lines = db._backend.machine.lease_lines
-        with db.lease("a", ttl_s=600):
-            if first == "never asks":
-                pool.submit(db._backend.await_lease, "a", 600, 2 * WAIT_S)
-            else:
-                stack.enter_context(lines.join(threading.Event(), "a"))
-            eventually(lambda: lines.first("a"), "the first")
-            second = pool.submit(db._backend.await_lease, "a", 600, 2 * WAIT_S)
-            eventually(lambda: len(lines._lines["a"]) == 2, "the second")
-        assert second.result(WAIT_S)
-    assert not lines._lines
+def waiting(name: str) -> int:
+    """How many wait for that lease at the nodes of this process."""
+    ends = [each for each in later._numbers.copy() if isinstance(each, partial)]
+    return sum(getattr(each.args[0], "name", None) == name for each in ends)
 
 
-def test_who_waits_in_short_calls_is_not_passed_over_for_good() -> None:
-    lines, patient = TableMachine().lease_lines, {}
+def test_those_who_wait_get_it_in_their_order(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    order: list[int] = []
 
-    def join() -> None:
-        place = patient[called := threading.Event()] = contextlib.ExitStack()
-        place.enter_context(lines.join(called, "a"))
+    def wait(number: int) -> None:
+        with db.lease("in order", ttl_s=600):
+            order.append(number)
 
-    def is_called_next() -> bool:
-        join()
-        with lines.join(hasty := threading.Event(), "a"):
-            patient.pop(lines.first("a")).close()
-            return hasty.is_set()
+    monkeypatch.setattr(lease_lines, "HEAD_START_S", WAIT_S)
+    monkeypatch.setattr("marble.client.client.LEASE_WAIT_S", WAIT_S)
+    with ThreadPoolExecutor(8) as pool, db.lease("in order", ttl_s=600):
+        for number in range(8):
+            pool.submit(wait, number)
+            eventually(lambda count=number + 1: waiting("in order") == count, "one more in line")
+    assert order == [*range(8)]
 
-    join()
-    assert any(is_called_next() for _ in range(100))
-    patient.popitem()[1].close()
+
+def test_who_waits_costs_the_node_no_call_and_holds_up_no_other(make_cluster: Callable[..., Cluster]) -> None:
+    def wait() -> None:
+        with db.lease("quiet", ttl_s=600):
+            pass
+
+    cluster = make_cluster()
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, ThreadPoolExecutor(40) as pool:
+        with db.lease("quiet", ttl_s=600):
+            waits = [pool.submit(wait) for _ in range(40)]
+            port = cluster.servers[cluster.leader()]._running.flight
+            eventually(lambda: waiting("quiet") == 40 and port._calls < 10, "all in line, on one stream")
+            assert db._backend._call_streams.at(db._backend._tracker.leader).silent_s == 0
+        assert [each.result(WAIT_S) for each in waits] == [None] * 40
+
+
+@pytest.mark.parametrize("lost", [1, 3])
+def test_who_waits_outlasts_a_leader_and_hears_of_the_clusters_end(
+    make_cluster: Callable[..., Cluster], lost: int
+) -> None:
+    cluster = make_cluster()
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    with ThreadPoolExecutor(1) as pool, marble.connect(url, timeout_s=WAIT_S if lost == 1 else 5) as db:
+        held = db.lease(f"lost {lost}", ttl_s=600).__enter__()
+        taken = pool.submit(db.lease(held.name).__enter__)
+        eventually(lambda: waiting(held.name), "the waiter")
+        for node in [cluster.leader()] if lost == 1 else [*cluster.servers]:
+            cluster.servers[node].stop()
+        if lost == 1:
+            held.release()
+            assert taken.result(WAIT_S).token > held.token
+        else:
+            assert isinstance(taken.exception(WAIT_S), UnavailableError | marble.OutcomeUnknownError)
 
 
 def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not that of the one before, although nothing moves the log's time on, and each call ends before the lease does."""
     plain = type(db._backend).await_lease
 
-    def await_lease(backend: Any, name: str, free_s: float, timeout_s: float) -> bool:
+    def await_lease(backend: Any, name: str, free_s: float, timeout_s: float, waited_s: float) -> bool:
         if first.is_held:
             first.release()
             silence(db.lease(name, ttl_s=1).__enter__())
-        return plain(backend, name, free_s, min(timeout_s, 0.2))
+        return plain(backend, name, free_s, min(timeout_s, 0.2), waited_s)
 
     monkeypatch.setattr(type(db._backend), "await_lease", await_lease)
     with db.lease("handed on", ttl_s=600) as first, db.lease("handed on", timeout_s=WAIT_S) as third:
@@ -264,7 +290,7 @@ def test_waiting_for_what_nobody_has_ends_at_once_and_leaves_nothing(shared: Clu
     body = b'{"name": "nobody", "free_s": 1%s, "wait_s": 1%s}' % (b"0" * 400, b"0" * 400)
     assert shared.act(shared.leader(), "await_lease", body) == {"free": True}
     machines = [server._machine for server in shared.servers.values()]
-    assert not any("nobody" in machine._watchers._waiting for machine in machines)
+    assert not any("nobody" in machine.lease_lines._lines for machine in machines)
 
 
 def test_who_renews_over_the_leader_hears_of_a_loss_in_time(make_cluster: Callable[..., Cluster]) -> None:

@@ -87,6 +87,9 @@ class CallStream:
     ) -> Future[int] | None:
         """The index that `change` gives for a new stamp, later, or its error; UnavailableError for its None. None if this has ended."""
 
+    def await_lease(self, group: int, payload: bytes) -> Future[int] | None:
+        """1 when a lease may be free, 0 when the time in `payload` is up, or an error as of `change_async`. None if this has ended."""
+
     def follow(self, group: int, tables: Sequence[int], wanted: int, since: int) -> Followed:
         """Have entries behind `since` come that change one of `tables`. `wanted`: the only one of these; 0: only word of them comes."""
 

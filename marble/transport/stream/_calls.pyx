@@ -57,7 +57,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         int64_t value
         uint32_t outcome
 
-    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan
+    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan, kAwaitLease
 
     CCall NoCall "marble::Call"()
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
@@ -103,6 +103,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
         cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
         void Change(const CCall& head, const string& payload, uint64_t ticket)
+        void Park(const CCall& head, const string& payload, uint64_t ticket)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
         void Leave(const shared_ptr[CFollowed]& followed)
@@ -335,6 +336,17 @@ cdef class CallStream:
         if not self.core.get().GatherChange(head, body, ticket):
             with nogil:
                 self.core.get().Change(head, body, ticket)
+        return future
+
+    def await_lease(self, uint32_t group, string payload):
+        cdef CCall head = NoCall()
+        head.kind, head.group = kAwaitLease, group
+        future = ClientFuture()
+        cdef uint64_t ticket = self._ticket(future, None)
+        if ticket == 0:
+            return None
+        with nogil:
+            self.core.get().Park(head, payload, ticket)
         return future
 
     def follow(self, uint32_t group, vector[uint32_t] tables, uint32_t wanted, uint64_t since):

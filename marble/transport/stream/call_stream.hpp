@@ -149,6 +149,14 @@ class CallStream final : public LineStream {
     AddChange(head, payload, ticket);
     SendAll(&lock);
   }
+  // A call of somebody who has a `ticket`, and whose answer is not owed: it holds up no other, and a node that keeps it is not silent.
+  void Park(Call head, const std::string& payload, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    head.number = ++last_;
+    (parked_[last_] = std::make_shared<Asked>(Asked{head, ""}))->tickets.emplace_back(ticket, kAllRows);
+    following_.emplace_back(head, payload);
+    SendAll(&lock);
+  }
 
   // -- who follows tables
 
@@ -272,6 +280,7 @@ class CallStream final : public LineStream {
     for (const auto& [number, followed] : followed_) followed->End();
     waiting_.clear();
     sent_.clear();
+    parked_.clear();
     followed_.clear();
     lines_.clear();
     NoteOwed();
@@ -452,8 +461,9 @@ class CallStream final : public LineStream {
 
   void TakeAnswer(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> payload) {
     AskedRef asked;
-    {
-      const std::lock_guard lock(mutex_);
+    if (const std::lock_guard lock(mutex_); auto parked = parked_.extract(answer.number)) {
+      asked = std::move(parked.mapped());
+    } else {
       const auto found = sent_.find(answer.number);
       if (found == sent_.end()) return;
       asked = std::move(found->second);
@@ -488,9 +498,9 @@ class CallStream final : public LineStream {
   const std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
   std::mutex mutex_;
   std::deque<AskedRef> waiting_;
-  std::unordered_map<uint64_t, AskedRef> sent_;  // by their numbers
+  std::unordered_map<uint64_t, AskedRef> sent_, parked_;  // by their numbers
   std::unordered_map<uint64_t, FollowedRef> followed_;      // by their numbers
-  std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these
+  std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these, and of those that are parked
   const Waking waking_ = std::make_shared<Waking::element_type>(0);
   std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
   std::unordered_map<uint64_t, UnderWay> owed_;  // by line
