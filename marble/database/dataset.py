@@ -304,28 +304,15 @@ def _refusing(name: str, schema: pa.Schema) -> ds.Dataset:
     return ds.FileSystemDataset([format_.make_fragment(_Refusing(name))], schema, format_)
 
 
-class _Refusing(io.RawIOBase):
+class _Refusing(io.BytesIO):
     """A file that says what to do instead of reading it."""
 
     def __init__(self, name: str) -> None:
+        # Arrow asks for the size when it is given a file, and would swallow what Python code raises then, Ctrl-C too.
+        super().__init__(bytes(64))
         self._table = name
-        self._place = 0
 
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    # Arrow asks for the size when it is given a file, and would keep an error for ever, with all that called.
-    def seek(self, offset: int, whence: int = 0) -> int:
-        self._place = offset + (1 << 20 if whence == io.SEEK_END else 0)
-        return self._place
-
-    def tell(self) -> int:
-        return self._place
-
-    def read(self, size: int = -1) -> bytes:
+    def read(self, size: int | None = -1) -> bytes:
         raise UsageError(f"table {self._table!r}: pyarrow cannot read its dataset here: give it dataset().to_table()")
 
 

@@ -801,6 +801,7 @@ class Table:
             End with this entry; or with a snapshot, which is of the present.
         timeout_s
             After so many seconds, end with the changes that there are then, which a majority must confirm. 0: those that there are now.
+            For a cluster that does not answer it waits as long as any call.
         snapshot
             Where `since` is None, or older than what the log keeps, begin with the rows that the table has: a ``delete_range`` of
             everything, then a ``write`` for each row, all with the index of that state. Of merged columns these are the results.

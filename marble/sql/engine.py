@@ -124,9 +124,7 @@ class Session:
 
     def __init__(self, tables: Mapping[str, object]) -> None:
         self._own = _cursor()
-        with calls.under_way(self._own), _refusals():
-            for name, table in tables.items():
-                self._own.register(name, table)
+        self._untold = dict(tables)
 
     def query(self, text: str, parameters: Parameters) -> pa.Table:
         """The rows of a query."""
@@ -134,6 +132,10 @@ class Session:
 
         def ask() -> pa.Table:
             with _refusals():
+                # Not on the main thread: DuckDB calls Python for this, and would make an error of its own of Ctrl-C.
+                for name, table in self._untold.items():
+                    self._own.register(name, table)
+                self._untold = {}
                 return self._own.sql(text, params=values).to_arrow_table()
 
         return calls.wait_for(self._own, ask)

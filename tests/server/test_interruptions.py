@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import random
@@ -20,6 +21,9 @@ import marble
 from marble.database import Database, Table
 from marble.runtime.deadlines import left_s
 from marble.runtime.main_thread import beside
+from marble.runtime.threads import Event
+from marble.runtime.waiting_lines import WaitingLines
+from marble.sql import engine
 
 FRESH_SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
 
@@ -246,3 +250,30 @@ def test_changes_that_begin_again_do_so_once_and_can_be_closed_meanwhile(db: Dat
     release.set()
     eventually(lambda: "marble-changes-again" not in {each.name for each in threading.enumerate()}, "its end")
     assert not entered.acquire(blocking=False)
+
+
+def test_nobody_stays_in_a_waiting_line() -> None:
+    lines = WaitingLines()
+
+    def stand() -> None:
+        with lines.join(Event()):
+            pass
+
+    interrupt(stand, lambda: None)
+    gc.collect()
+    assert lines.first("") is None
+
+
+@pytest.mark.parametrize("way", ["embedded"])
+def test_duckdb_asks_nothing_of_a_table_on_the_main_thread(db: Database) -> None:
+    """It makes an error of its own of what is raised meanwhile, and Arrow drops what a file's methods raise."""
+    table, called = filled(db), set()
+
+    class Rows:
+        def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+            called.add(threading.current_thread().name)
+            return MANY.__arrow_c_stream__()
+
+    assert engine.query("select * from t", None, {"t": Rows()}).num_rows == MANY.num_rows
+    assert threading.main_thread().name not in called
+    interrupt(table.dataset, lambda: None)
