@@ -610,15 +610,12 @@ class PartitionGroups:
         if strangers:
             self._change(group, [Change(ChangeKind.ADD_LEARNER, min(strangers))])
             return False
+        giver = self._giver(group)
         if set(members.all) == set(voters) == set(members.voters):
-            giver = self._giver(group)
             if giver is None and (voters[0] == raft.id or raft.quiesced):
                 return True
             heir, ticks = (voters[0], KEEP_TICKS) if giver is None else (giver, KEEP_IN_SPLIT_TICKS)
-            # Calls would wait there until the backlog is applied.
-            is_ready = heir != raft.id and heir in raft.progress and not raft.progress[heir].backlog
-            if is_ready and self._ticks - since >= ticks:
-                self._hand_over(group, heir)
+            self._pass_lead(group, heir, since + ticks)
             return False
         if raft.quiesced:
             self._host.use(group).wake()  # Nobody who sleeps is known to be there.
@@ -626,9 +623,19 @@ class PartitionGroups:
         changes = self._next_changes(group, raft, voters)
         if changes:
             self._change(group, changes)
-        elif raft.id not in voters and not set(voters) - set(members.voters):
-            self._hand_over(group, *voters)
+        elif all(map(self._misses, set(voters) - set(members.voters))):  # Who is away may stay so for days.
+            if raft.id not in voters:
+                self._hand_over(group, *voters)
+            elif giver is not None and giver in voters:
+                self._pass_lead(group, giver, since + KEEP_IN_SPLIT_TICKS)
         return False
+
+    def _pass_lead(self, group: int, heir: int, from_tick: int) -> None:
+        raft = self._host.core(group)
+        # Calls would wait there until the backlog is applied.
+        is_ready = heir != raft.id and heir in raft.progress and not raft.progress[heir].backlog
+        if is_ready and self._ticks >= from_tick:
+            self._hand_over(group, heir)
 
     def _hand_over(self, group: int, *to: int) -> None:
         """Let one of these nodes lead, if it could in a moment: whoever was away has lost what it led. To be asked with each tick."""
@@ -695,7 +702,7 @@ class PartitionGroups:
         gone = [node for node in members.voters if node not in voters and node != raft.id]
         if self._host.lacks_files(group):
             gone = []
-        new = next((node for node in voters if node not in members.voters), None)
+        new = min((node for node in voters if node not in members.voters), key=self._misses, default=None)
         if new is not None and new not in members.learners:
             return [Change(ChangeKind.ADD_LEARNER, new)]
         if new is not None:
