@@ -132,6 +132,8 @@ def _backup(options: argparse.Namespace) -> int:
     if options.survivors:
         found, remains = back_up_survivors(options.source, options.target, without_lost=options.without_lost)
         print("\n".join(_table_of(remains)))
+        if len(remains) > 1 and not all(each.is_whole for each in remains):
+            print("of a transaction over several of these, a part may be missing")
     elif is_repository(options.target):
         _add_backups(options)
         return 0

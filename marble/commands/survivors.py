@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -16,12 +16,15 @@ from marble.client.client import ClientOptions, RemoteBackend
 from marble.commands.backup import PING_TIMEOUT_S, RemoteShare, tell_nobody
 from marble.config import parse_url
 from marble.errors import UnavailableError, UsageError
+from marble.model.partitioning import partition_of
+from marble.model.schema import TableInfo
 from marble.node.node import GROUP
 from marble.replica.backup import Progress
 from marble.replica.cluster_backup import Place, back_up_cluster
 from marble.replica.survivors import Copy, Remains, copy_of, has_keys, remains_of
+from marble.replica.survivors_backup import fit_together
 from marble.replica.verify import Verified
-from marble.runtime.env import SystemFiles
+from marble.runtime.env import Files, SystemFiles
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import decode_tables
@@ -58,17 +61,26 @@ def back_up_survivors(
     with contextlib.closing(RemoteBackend(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
         found = _Survivors(backend, endpoints)
         remains = found.remains
-        lost = {group: each.name for group, each in remains.items() if each.copy is None}
+        lost = {group for group, each in remains.items() if each.copy is None}
         if not found.leaderless:
             raise UsageError("every group has a leader, so nothing is lost: make a backup without --survivors")
         if remains[GROUP].copy is None:
             raise UsageError("none of the nodes that answer has the list of tables: they have just been made")
-        if lost and not without_lost:
-            raise UsageError(
-                f"no node that answers has a copy of {_enumerated(lost.values())}. Bring back a node that has, or its disk; "
-                "or let them be empty: --without-lost"
-            )
-        made = back_up_cluster(found, SystemFiles(place.parent), place.name, progress or tell_nobody, lost.keys())
+
+        def give_up(groups: Collection[int]) -> None:
+            remains.update({group: remains_of(found.name_of(group), ()) for group in groups})
+            if groups and not without_lost:
+                raise UsageError(
+                    f"no node that answers has a copy of {_enumerated(map(found.name_of, sorted(groups)))}. Bring back a node that "
+                    "has, or its disk; or let them be empty: --without-lost"
+                )
+
+        def mend(backup: Files, tables: Sequence[TableInfo]) -> None:
+            found.learn(tables)
+            give_up(fit_together(backup, tables, lost))
+
+        give_up(lost)
+        made = back_up_cluster(found, SystemFiles(place.parent), place.name, progress or tell_nobody, mend)
     return made, list(remains.values())
 
 
@@ -93,6 +105,8 @@ class _Survivors:
         tables = decode_tables(
             backend.ask_bytes(self._nodes[_best(copies, GROUP)], "tables", encode_json({"consistency": "local"}))
         )
+        self._names: dict[int, dict[str, None]] = {}
+        self.learn(tables)
         held: dict[int, list[Copy]] = {}
         for group, copy in copies:
             held.setdefault(group, []).append(copy)
@@ -101,8 +115,7 @@ class _Survivors:
             for number in range(0 if table.partitioning is None else table.partitioning.count):
                 group = table.group(number)
                 if group in held or has_keys(table, number):
-                    name = f"partition {number} of table {table.name!r}"
-                    self.remains[group] = remains_of(name, held.get(group, ()))
+                    self.remains[group] = remains_of(self.name_of(group), held.get(group, ()))
         led = {
             int(group)
             for node, groups in standings.items()
@@ -110,6 +123,16 @@ class _Survivors:
             if standing["leader_id"] == node
         }
         self.leaderless = self.remains.keys() - led
+
+    def learn(self, tables: Sequence[TableInfo]) -> None:
+        """Note what they are called."""
+        for table in tables:
+            self._names.setdefault(table.home, {})[repr(table.name)] = None
+
+    def name_of(self, group: int) -> str:
+        """A partition, with all tables that lie in it."""
+        home, number = partition_of(group)
+        return f"partition {number} of table {' and '.join(self._names[home])}"
 
     def _ask(self, endpoints: Sequence[str]) -> dict[int, Mapping[str, Mapping[str, Any]]]:
         """What each node that answers has of each group."""

@@ -30,7 +30,9 @@ class KnownCluster(NamedTuple):
     def after(self, status: Mapping[str, Any]) -> KnownCluster:
         """With what a node that took this client says of itself."""
         restores = status.get("restores")
-        known = self if restores is None or restores <= self.restores else KnownCluster(restores=restores)
+        if restores is not None and restores < self.restores:
+            return self  # A late answer of the cluster before.
+        known = self if restores is None or restores == self.restores else KnownCluster(restores=restores)
         nodes = {**status.get("incarnations", {}), **known.incarnations}
         name = known.name or ("" if restores is None else status["cluster_id"])
         return KnownCluster(dict([*nodes.items()][:NODES_KNOWN_MAX]), name, known.restores)

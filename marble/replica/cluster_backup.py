@@ -31,8 +31,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
 from marble.errors import CorruptionError, ProtocolError, UnavailableError, UsageError
 from marble.logstore import segment
 from marble.logstore.contents import ContentFiles
@@ -59,10 +57,8 @@ from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
 from marble.replica.past import OutOfReachError, check_partitions, check_reach, end_at, go_back
 from marble.replica.refounding import read_refounding, start_of
-from marble.replica.survivors import begun_anew
 from marble.replica.verify import Verified
 from marble.runtime.env import Files
-from marble.types import HardState
 
 logger = logging.getLogger("marble.client")
 
@@ -147,6 +143,9 @@ class Cluster(Protocol):
 Take = Callable[[Share, Sequence[int]], bytes]
 """Takes what a node has of some groups; returns the node's identity. Raises UnavailableError, UsageError or CorruptionError if another
 node is to be asked."""
+
+Mend = Callable[[Files, Sequence[TableInfo]], None]
+"""Changes a backup, given with its tables, before it is finished; or raises, and there is none."""
 
 
 class _RangesSplitError(Exception):
@@ -313,16 +312,15 @@ def back_up_cluster(
     parent: Files,
     name: str,
     told: Progress,
-    lost: Collection[int] = (),
+    mend: Mend | None = None,
     moment_us: int | None = None,
     only: str | None = None,
 ) -> Verified:
     """Make a backup of all groups; errors as those of `marble.commands.backup.backup`.
 
-    `lost` are groups of partitions that no node has any more: in the backup they are empty. With `moment_us` nothing later is in it,
-    and with `only` no other table than that need go back so far.
+    With `moment_us` nothing later is in it, and with `only` no other table than that need go back so far.
     """
-    return _attempted(cluster, partial(_back_up, parent, name, told, lost, moment_us, only), cuts=moment_us is None)
+    return _attempted(cluster, partial(_back_up, parent, name, told, mend, moment_us, only), cuts=moment_us is None)
 
 
 def _settled(cluster: Cluster) -> Mapping[str, tuple[int, bool]]:
@@ -354,7 +352,7 @@ def _back_up(
     parent: Files,
     name: str,
     told: Progress,
-    lost: Collection[int],
+    mend: Mend | None,
     moment_us: int | None,
     only: str | None,
     attempt: _Attempt,
@@ -374,13 +372,14 @@ def _back_up(
                 return identity
 
             identity = attempt.fetch(take)
-        if lost or moment_us is not None:
+        if mend is not None or moment_us is not None:
             tables, groups = _tables_of(target)
             if moment_us is not None:
                 wanted = [table for table in tables if only in (None, table.name)]
                 check_reach(wanted, beyond)
                 check_partitions(wanted, groups)
-            _begin_anew(begun_anew(tables, lost), target)
+            if mend is not None:
+                mend(target, tables)
         make_durable(target)
         found = unseal(identity, "identity file", IDENTITY_FILE)
         finish(target, seal({**found, "format": CLUSTER_FORMAT}))
@@ -416,14 +415,6 @@ def _tables_of(target: Files) -> tuple[Sequence[TableInfo], set[int]]:
         divided = read_refounding(target, log, infos)
         groups = {*log.groups, *(group for _, group in snapshot_paths(target))}
     return () if divided is None else divided.catalog.tables(), groups
-
-
-def _begin_anew(begun: Mapping[int, Sequence[Proposal]], target: Files) -> None:
-    """Give groups that are not in the backup their first entries."""
-    if begun:
-        with disk_errors(), contextlib.closing(Log.open(target)) as log:
-            for group, entries in begun.items():
-                log.append(group, HardState(1, 0, len(entries)), entry_batch.build(group, 1, 1, entries))
 
 
 def next_share(wanted: Mapping[int, Sequence[int]]) -> tuple[int, list[int]] | None:

@@ -3,7 +3,8 @@
 Invariants:
 - of a group that copy is taken whose log a voter would prefer (Raft §5.4.1). It has everything that was acknowledged and that any of the
   survivors knows;
-- nothing is missing from it if the survivors have a node in each majority: then one of them has each entry that was ever committed.
+- nothing is missing from it if the survivors have a node in each majority: then one of them has each entry that was ever committed;
+- in the end one partition answers for each key, and one that lacks rows from before its last entry counts as lost.
 
 Rule 1: pure. Who asks the nodes is `marble.commands.survivors`.
 """
@@ -12,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from marble._core.entry_batch import Proposal
-from marble.errors import ProtocolError, UsageError
+from marble.errors import ProtocolError
 from marble.lsm import payload
 from marble.lsm.partition_steps import creation
-from marble.model.key_ranges import KeySpan
+from marble.model.joint_changes import JointStep, StepKind
+from marble.model.key_ranges import CLOSED, RESTORING, KeyRanges, KeySpan
 from marble.model.partition_health import is_majority
 from marble.model.partition_tables import FIRST_ID
 from marble.model.schema import TableInfo
@@ -84,37 +86,77 @@ def has_keys(table: TableInfo, number: int) -> bool:
 
 
 def begun_anew(tables: Iterable[TableInfo], lost: Collection[int]) -> dict[int, list[Proposal]]:
-    """The first entries of the groups `lost`, of which nobody has a copy: each an empty partition of its table, with the keys that it had.
-
-    One that never had keys is not among them: its nodes begin it, as ever.
-
-    Raises
-    ------
-    UsageError
-        If a partition was about to get keys of another one: nobody knows any more whose they are.
-    """
+    """The first entries of the groups `lost`, of which nobody has a copy: each an empty partition. For ranges of keys see `fitted`."""
     entries: dict[int, list[Proposal]] = {}
-    in_order = sorted(tables, key=lambda table: table.origin)
-    divided = [(table, table.partitioning) for table in in_order if table.partitioning is not None]
-    for table, number, ranges in ((table, each, way.ranges) for table, way in divided for each in range(way.count)):
-        group = table.group(number)
-        if group not in lost:
-            continue
-        *_, first = table.definitions
-        made = creation(first, table.home)
-        if ranges is None:
-            # Those that lie together with the first one follow, as do later definitions.
-            entries.setdefault(group, [made])
-            continue
-        if ranges.split is not None and ranges.split.target == number:
-            raise UsageError(
-                f"partition {number} of table {table.name!r} is lost, and was about to get keys of partition {ranges.split.source}: "
-                "take that table from a backup"
-            )
-        part = ranges.part_of(number)
-        if part is not None:
-            # As after the last split that has ended: one that is under way takes its steps from there.
-            step = 2 * (ranges.splits - (ranges.split is not None)) + 1
-            span = payload.encode_span(KeySpan(step, part.lower, part.upper))
-            entries[group] = [made, Proposal(EntryKind.SET_SPAN, FIRST_ID, span)]
+    for table in sorted(tables, key=lambda table: table.origin):
+        if table.partitioning is not None and table.partitioning.ranges is None:
+            for group in {*map(table.group, range(table.partitioning.count))}.intersection(lost):
+                # Those that lie together with the first one follow, as do later definitions.
+                entries.setdefault(group, [_creation(table)])
     return entries
+
+
+class RangeCopy(NamedTuple):
+    """For which keys the copy of a partition answers, and the transactions that hold some."""
+
+    span: KeySpan
+    held: Collection[int] = ()
+
+
+class Fitting(NamedTuple):
+    """What is to follow in groups, and those that get keys whose rows nobody has."""
+
+    entries: dict[int, list[Proposal]]
+    emptied: set[int]
+
+
+def fitted(table: TableInfo, copies: Mapping[int, RangeCopy]) -> Fitting | None:
+    """Let the catalog and the `copies` of partitions, by their numbers, agree on ranges, though each has seen another number of splits.
+
+    A split that is under way goes on by itself. None: they know of one, and nobody of the one before it.
+    """
+    spans = {number: copy.span for number, copy in copies.items()}
+    if RESTORING in spans.values():
+        return Fitting({}, set())
+    if (caught_up := _caught_up(table, spans)) is None:
+        return None
+    ranges, missed = caught_up
+    split, fitting = ranges.split, Fitting({0: missed} if missed else {}, set())
+    if split is not None and spans.get(split.source, CLOSED).step > 2 * split.number:
+        ranges = ranges.ended(split.number)  # The source has forgotten the rows.
+    step = 2 * (ranges.splits - (ranges.split is not None)) + 1
+    for number, lower, upper in ranges:
+        span, held = copies.get(number, RangeCopy(CLOSED))
+        if span.closed:
+            fitting.emptied.add(table.group(number))
+        elif (span.lower, span.upper) == (lower, upper):
+            continue
+        fitting.entries[table.group(number)] = [
+            *([] if number in copies else [_creation(table)]),
+            *(Proposal(EntryKind.JOINT, 0, payload.encode_step(JointStep(StepKind.DROP, each))) for each in held),
+            Proposal(EntryKind.SET_SPAN, FIRST_ID, payload.encode_span(KeySpan(step, lower, upper))),
+        ]
+    return fitting
+
+
+def _caught_up(table: TableInfo, spans: Mapping[int, KeySpan]) -> tuple[KeyRanges, list[Proposal]] | None:
+    """The ranges of `table` with the splits of which only `spans` know, and the entries that tell the catalog."""
+    assert table.partitioning is not None
+    assert table.partitioning.ranges is not None
+    ranges, told = table.partitioning.ranges, []
+    keys = {span.step // 2: span.frozen or span.upper for span in spans.values()}
+    keys |= {number: span.lower for number, span in spans.items() if not span.closed}
+    for number in range(ranges.splits + 1, max(keys, default=0) + 1):
+        if (key := keys.get(number)) is None:
+            return None
+        if ranges.split is not None:
+            told.append(payload.encode_split(table.origin, ranges.splits, ranges.split.source, None))
+            ranges = ranges.ended(ranges.splits)
+        told.append(payload.encode_split(table.origin, number, ranges.owner_of(key), key))
+        ranges = ranges.begun(table.partitioning.count, number, ranges.owner_of(key), key)
+    return ranges, [Proposal(EntryKind.SPLIT_RANGE, 0, each) for each in told]
+
+
+def _creation(table: TableInfo) -> Proposal:
+    *_, first = table.definitions
+    return creation(first, table.home)

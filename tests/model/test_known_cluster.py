@@ -29,6 +29,7 @@ OLDER_MARBLE = {"cluster_id": "b", "incarnations": {"1": "b1"}}
         ([FIRST], ("x", 2, "x2", 5), UnavailableError),
         ([FIRST], ("b", 1, "b1", RESTORE_GAP), None),
         ([FIRST, RESTORED, FIRST], ("b", 1, "b1", RESTORE_GAP), None),
+        ([RESTORED | {"incarnations": {"2": "b2"}}, FIRST], ("b", 1, "b1", RESTORE_GAP), None),
         ([FIRST, RESTORED], ("b", 2, "b2", 0), None),
         ([FIRST, RESTORED], ("a", 1, "a1", 5), UnavailableError),
         ([FIRST, RESTORED], ("c", 1, "c1", RESTORE_GAP), UsageError),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import combinations
+from random import Random
 
 import pyarrow as pa
 import pytest
@@ -11,16 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from marble._core import entry_batch
-from marble.errors import ProtocolError, UsageError
+from marble.errors import ProtocolError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
 from marble.lsm.partition_steps import next_step
-from marble.model.key_ranges import KeyRanges, Split
+from marble.model.key_ranges import CLOSED, KeyRanges, KeySpan
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
-from marble.replica.survivors import Copy, begun_anew, copy_of, remains_of
+from marble.replica.survivors import Copy, RangeCopy, begun_anew, copy_of, fitted, remains_of
 from marble.types import EntryKind, Members
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])
@@ -65,18 +67,53 @@ def table(ranges: KeyRanges) -> TableInfo:
 def test_a_lost_partition_begins_anew_with_the_keys_that_it_had() -> None:
     ranges = KeyRanges((b"", b"\x80"), (0, 1), 1)
     found = table(ranges)
-    lost = {group_of(found.origin, number) for number in (1, 3)}
-    begun = begun_anew([found], lost)
+    begun = fitted(found, {0: RangeCopy(KeySpan(3, b"", b"\x80"))}).entries
     assert [*begun] == [group_of(found.origin, 1)], "partition 3 never had keys: its nodes begin it"
     creation, span = begun[group_of(found.origin, 1)]
     assert creation.kind == EntryKind.CREATE_TABLE
     assert payload.decode_span(span.payload).writable == (b"\x80", None)
 
 
-def test_nobody_knows_whose_the_keys_are_that_were_on_their_way() -> None:
-    found = table(KeyRanges((b"",), (0,), 1, Split(1, 0, 1, b"\x80")))
-    with pytest.raises(UsageError, match="partition 1 of table 't' is lost, and was about to get keys of partition 0"):
-        begun_anew([found], {group_of(found.origin, 1)})
+def next_steps(ranges: KeyRanges, spans: dict[int, KeySpan]) -> Iterator[tuple[KeyRanges, dict[int, KeySpan]]]:
+    """All after each step of the split that is under way, as far as it is still to be taken."""
+    number, source, target, key = ranges.split
+    _, lower, upper = ranges.part_of(source)
+    assert not spans[source].closed
+    assert not spans[target].closed or spans[source].step <= 2 * number, "nobody has the rows"
+    for who, span in (
+        (source, KeySpan(2 * number, lower, upper, key)),
+        (target, KeySpan(2 * number + 1, key, upper)),
+        (source, KeySpan(2 * number + 1, lower, key)),
+    ):
+        yield ranges, (spans := spans | {who: max(spans[who], span, key=lambda each: each.step)})
+    yield ranges.ended(number), spans
+
+
+def test_one_partition_answers_for_each_key_whichever_moment_each_copy_is_of() -> None:
+    for seed in range(2000):
+        random, none = Random(seed), dict.fromkeys(range(4), CLOSED)
+        history = [(KeyRanges(), none | {0: KeySpan()})]
+        for number, key in enumerate(random.sample([b"a", b"b", b"c"], 3), 1):
+            ranges, spans = history[-1]
+            begun = ranges.begun(4, number, ranges.owner_of(key), key), spans
+            history += [begun, *next_steps(*begun)]
+        ranges = random.choice(history)[0]
+        kept = {number: random.choice(history)[1][number] for number in range(4) if random.random() < 0.8}
+        found, spans = table(ranges), none | kept
+        fitting = fitted(found, {number: RangeCopy(span) for number, span in kept.items()})
+        if fitting is None:
+            assert max(span.step for span in kept.values()) // 2 > ranges.splits + 1, seed
+            continue
+        for entry in fitting.entries.get(0, ()):
+            _, number, source, key = payload.decode_split(entry.payload)
+            ranges = ranges.ended(number) if key is None else ranges.begun(4, number, source, key)
+        for number in range(4):
+            for entry in fitting.entries.get(found.group(number), [])[-1:]:
+                assert spans[number].closed == (found.group(number) in fitting.emptied), seed
+                spans[number] = max(spans[number], payload.decode_span(entry.payload), key=lambda each: each.step)
+        if ranges.split is not None:
+            *_, (ranges, spans) = next_steps(ranges, spans)
+        assert {(number, *span.writable) for number, span in spans.items() if not span.closed} == {*ranges}, seed
 
 
 @pytest.mark.parametrize("dropped", [None, "first", "second"])
