@@ -37,14 +37,16 @@ SCHEMA = pa.schema([("id", pa.int64()), ("text", pa.string())])
 ADMIN, TENANT = "admin-0123456789", "tenant-0123456789"
 OPS = f'[tokens.ops]\ntoken = "{ADMIN}"\naccess = "admin"\n'
 TOKENS = f'{OPS}[tokens.tenant]\ntoken = "{TENANT}"\naccess = "write"\ntables = ["mine"]\n'
-GET, FOLLOW, SCAN = 128, 129, 130
-ELSEWHERE, QUIET = 1, 4
+READER = "reader-0123456789"
+GET, FOLLOW, SCAN, AWAIT_LEASE = 128, 129, 130, 133
+ELSEWHERE, FAILED, QUIET = 1, 2, 4
 
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[marble.RaftServer]:
     files = pki.Files(tmp_path)
-    security = SecurityConfig(tokens=files.tokens(TOKENS), secret_file=files.secret())
+    tokens = f'{TOKENS}[tokens.reader]\ntoken = "{READER}"\naccess = "read"\n'
+    security = SecurityConfig(tokens=files.tokens(tokens), secret_file=files.secret())
     made = marble.create_raft_server(data_dir=tmp_path / "node", node_id=1, security=security)
     made.initialize(RaftClusterConfig("rights", free_endpoints(1)))
     made.start()
@@ -264,3 +266,22 @@ def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftSer
         db._backend.hold(both, query)
         with pytest.raises(ForbiddenError):
             read(db.table("theirs").info, ScanRequest())
+
+
+def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
+    server: marble.RaftServer, db: marble.Database
+) -> None:
+    def ask(calls: Calls, **fields: object) -> tuple[int, int, bytes]:
+        body = json.dumps({"name": "held", "free_s": 60, "wait_s": 0.01} | fields).encode()
+        calls.send(1, AWAIT_LEASE, 0, body + bytes(-len(body) % 8))
+        return calls.answer()
+
+    with db.lease("held", ttl_s=600), calls_of(server, TENANT) as calls:
+        for field in ("name", "free_s", "wait_s", "waited_s", "other"):
+            for wrong in (-1, None, True, [], float("nan")):
+                _, outcome, why = ask(calls, **{field: wrong})
+                assert (outcome, b"await_lease" in why) == (FAILED, True), why
+        assert ask(calls, waited_s=10**400) == (0, 0, b"")
+        assert ask(calls, name="free") == (1, 0, b"")
+    with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader, pytest.raises(ForbiddenError):
+        reader._backend._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
