@@ -155,6 +155,9 @@ ACTIONS_OF: Final = {
 }
 """The actions that do the same as calls of these kinds."""
 
+LEASE_SEEK_S: Final = 1.0
+"""How long who waits for a lease looks for the leader, where the others stand in line."""
+
 LEASE_WAIT_S: Final = 4.0
 """How long a node is asked to wait for a lease at a time, and so may be gone unnoticed; it answers as soon as that may be free."""
 
@@ -628,23 +631,31 @@ class RemoteBackend:
     def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
         self._check_open()
         begun = time.monotonic()
-        wait_s = max(0.0, min(timeout_s, LEASE_WAIT_S))
-        asked = {"name": name, "free_s": free_s, "wait_s": wait_s}
-        leader = self._tracker.leader
+        if self._tracker.leader is None and timeout_s > LEASE_SEEK_S:
+            with contextlib.suppress(UnavailableError):  # Other nodes have lines, too.
+                self._locate(until(LEASE_SEEK_S), False)
+        leader, spent_s = self._tracker.leader, time.monotonic() - begun
         endpoint = leader or self._tracker.candidates()[0]
-        calls = None if leader is None or is_telling() else self._call_streams.at(leader, connected=True)
-        try:
-            told = calls.await_lease(self._group, encode_json(asked | {"waited_s": waited_s})) if calls else None
-            if told is not None:
-                with contextlib.suppress(UsageError):  # It knows no such call.
-                    return bool(told.result(wait_s + PROBE_TIMEOUT_S))
-            ask = partial(self._action, endpoint, "await_lease", encode_json(asked), wait_s + PROBE_TIMEOUT_S)
+        wait_s = max(0.0, min(timeout_s - spent_s, LEASE_WAIT_S))
+        asked = {"name": name, "free_s": max(0.0, free_s - spent_s), "wait_s": wait_s}
+        body = encode_json(asked | {"waited_s": waited_s + spent_s})
+
+        def by_action(body: bytes) -> bool:
+            ask = partial(self._action, endpoint, "await_lease", body, wait_s + PROBE_TIMEOUT_S)
             return bool(as_object(interruptible(ask, "marble-await-lease"))["free"])
+
+        try:
+            with within(LEASE_SEEK_S):
+                calls = None if leader is None or is_telling() else self._call_streams.at(leader, wait_s < LEASE_SEEK_S)
+            with contextlib.suppress(UsageError):  # It is of an earlier version.
+                told = None if calls is None else calls.await_lease(self._group, body)
+                return by_action(body) if told is None else bool(told.result(wait_s + PROBE_TIMEOUT_S))
+            return by_action(encode_json(asked))
         except (*RETRIED, TimeoutError):
             # That node has gone, or its lead. To ask for the lease finds the next one, or raises if there is none.
             self._tracker.refused(endpoint)
             self._closed.wait(max(0.0, min(min(free_s, timeout_s) - (time.monotonic() - begun), RETRY_WAIT_MAX_S)))
-            self._check_open()
+            self._check_open(begins=True)
             return time.monotonic() - begun < timeout_s
 
     @in_time

@@ -2,11 +2,12 @@
 
 Rule 1: one at a time is told. All would ask for the lease, each by a log entry, and all but one in vain.
 Rule 2: it is who has waited longest. He says for how long, and so keeps his place from call to call, and from leader to leader.
-Rule 3: nobody depends on who was told before him: that one may never ask.
+Rule 3: nobody depends on who was told before him: that one may never ask. While none does, more and more are told at a time.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
 import secrets
 import threading
@@ -43,11 +44,15 @@ class _Waiter:
 
 @dataclass(slots=True)
 class _Line:
-    """``due``: when the next one is told. ``is_exact``: that follows from what was seen here, and not from what a waiter says."""
+    """``due``: when the next one is told. ``is_exact``: that follows from what was seen here, and not from what a waiter says.
+
+    ``told``: how many were since the last entry.
+    """
 
     look: Callable[[], None]
     due: float = math.inf
     is_exact: bool = False
+    told: int = 0
     waiters: set[_Waiter] = field(default_factory=set)
 
 
@@ -130,7 +135,7 @@ class LeaseLines:
     def _count_anew(self, names: Iterable[str], left_s: Callable[[str], float]) -> None:
         for name in names:
             if (line := self._lines.get(name)) is not None:
-                line.due, line.is_exact = time.monotonic() + left_s(name), True
+                line.due, line.is_exact, line.told = time.monotonic() + left_s(name), True, 0
                 self._go_on(line)
 
     @undisturbed
@@ -143,7 +148,9 @@ class LeaseLines:
         now = time.monotonic()
         if line.waiters and now >= line.due:
             line.due, line.is_exact = now + HEAD_START_S, True
-            self._answer(min(line.waiters, key=lambda each: each.since), line, True)
+            for waiter in heapq.nsmallest(1 + line.told // 2, line.waiters, key=lambda each: each.since):
+                line.told += 1
+                self._answer(waiter, line, True)
         if line.waiters:
             later.call(line.look, line.due - now)
 
@@ -153,7 +160,8 @@ class LeaseLines:
             line = self._lines.get(waiter.name)
             if line is not None and waiter in line.waiters:
                 # Another holder may have less time, which the next wait has to count.
-                self._answer(waiter, line, waiter.timeout_s > 0 and line.due < waiter.expected - LOOK_S)
+                is_sooner = waiter.timeout_s > 0 and line.due < waiter.expected - LOOK_S
+                self._answer(waiter, line, is_sooner or self._left_s(waiter.name) <= 0)
 
     def _answer(self, waiter: _Waiter, line: _Line, may_ask: bool) -> None:
         waiter.tell(may_ask)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import threading
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -86,3 +87,21 @@ def test_one_too_many_is_refused(place: Place, monkeypatch: pytest.MonkeyPatch) 
     place.join("first")
     with pytest.raises(UnavailableError, match="1 wait for leases at this node already"):
         place.join("second")
+
+
+def test_whose_time_is_up_while_nobody_has_it_may_ask(place: Place) -> None:
+    place.join("gone", 100)
+    place.join("last", free_s=60)
+    assert place.entry(0) == [("gone", True)]
+    place.ends[-1]()
+    assert place.told.get_nowait() == ("last", True)
+
+
+def test_many_who_have_gone_do_not_get_a_head_start_each(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease_lines, "HEAD_START_S", 0.05)
+    for _ in range(5000):
+        place.join("gone", 100)
+    told = threading.Event()
+    place.ends.append(place.lines.join("it", 600, 600, 0, lambda free: told.set()))
+    place.entry(0)
+    assert told.wait(WAIT_S)

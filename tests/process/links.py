@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from marble.commands.watch import CARRIERS
+from marble.commands.ways import CARRIERS
 
 
 @dataclass(frozen=True)

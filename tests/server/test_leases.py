@@ -173,6 +173,16 @@ def test_who_waits_costs_the_node_no_call_and_holds_up_no_other(make_cluster: Ca
         assert [each.result(WAIT_S) for each in waits] == [None] * 40
 
 
+def test_who_only_waits_finds_the_leader_and_hears_of_close(shared: Cluster) -> None:
+    url = f"grpc://{shared.config.endpoints[shared.follower()]}"
+    with marble.connect(url) as holder, holder.lease("sought", ttl_s=600), ThreadPoolExecutor(1) as pool:
+        with marble.connect(url) as db:
+            wait = pool.submit(lambda: any(db._backend.await_lease("sought", 600, 600) for _ in range(100)))
+            lines = shared.servers[shared.leader()]._machine.lease_lines
+            eventually(lambda: "sought" in lines._lines, "a place in the leader's line")
+        assert "closed" in str(wait.exception(WAIT_S))
+
+
 @pytest.mark.parametrize("lost", [1, 3])
 def test_who_waits_outlasts_a_leader_and_hears_of_the_clusters_end(
     make_cluster: Callable[..., Cluster], lost: int
