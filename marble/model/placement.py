@@ -6,7 +6,7 @@ Invariants:
 - a host that is away gets no replica that another could take, but of a new partition that has a majority without it;
 - else no host has two replicas more than another that is there and could take one;
 - nor could a voter lead a partition so that less is written into what the busier one of the two leads. Partitions at rest count alike;
-- who gets a part of a range is where that is, until it has it (`marble.model.key_ranges`);
+- who gets a part of a range is where that is, but for hosts that are away, until it has it (`marble.model.key_ranges`);
 - what is already so stays: no more replicas move than that takes, and none when the plan has been carried out.
 
 Rule 1: pure, and no part of the state machine: the log says what came of it.
@@ -81,7 +81,7 @@ def moves(
         else:
             load[node] += 1
             if len(voters) >= min(tables[table].replicas, len(hosts)):
-                gone = max(reversed(voters), key=load.__getitem__)
+                gone = max(reversed(voters), key=lambda host: (host in away, load[host]))
                 voters.remove(gone)
                 load[gone] -= 1
         voters.insert(0, node)
@@ -99,8 +99,14 @@ def moves(
     for at, voters in held.items():
         leads[voters[0]] += weights[at]
     _share_leads(held, leads, preferred, weights)
-    held.update({target: held[source] for target, source in with_source.items()})
+    held.update({target: _beside(held[source], old[target], load, away) for target, source in with_source.items()})
     return {at: tuple(voters) for at, voters in held.items() if set(voters) != set(old[at]) or voters[0] != old[at][0]}
+
+
+def _beside(source: Sequence[int], old: Sequence[int], load: Mapping[int, int], away: Set[int]) -> list[int]:
+    """The voters of a split's target, which were `old`: those of its `source`, and others in the place of who is away."""
+    others = sorted(load.keys() - {*source} - away, key=lambda host: (host not in old, load[host], host))
+    return sorted([*source, *others], key=away.__contains__)[: len(source)]
 
 
 def _preferred(tables: Mapping[int, Partitioning], at: Place) -> int:

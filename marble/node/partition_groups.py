@@ -407,8 +407,10 @@ class PartitionGroups:
             self._tell_loads()
         self._answer_calls()
         self._rest_early()
-        if self._ticks % CARE_TICKS == 0:
+        # The catalog puts a split's target where its source is, whoever is away. Afterwards nothing shows that he never had it.
+        if self._ticks % CARE_TICKS == 0 or self._splits.has_begun:
             self._plan()
+        if self._ticks % CARE_TICKS == 0:
             if self._host.leads(0):
                 self._joint.look(0, self._ticks)
             # Of those that sleep few have news; after a change of the catalog all are looked at.
@@ -611,10 +613,10 @@ class PartitionGroups:
             self._change(group, [Change(ChangeKind.ADD_LEARNER, min(strangers))])
             return False
         giver = self._giver(group)
+        heir, ticks = (voters[0], KEEP_TICKS) if giver is None else (giver, KEEP_IN_SPLIT_TICKS)
         if set(members.all) == set(voters) == set(members.voters):
             if giver is None and (voters[0] == raft.id or raft.quiesced):
                 return True
-            heir, ticks = (voters[0], KEEP_TICKS) if giver is None else (giver, KEEP_IN_SPLIT_TICKS)
             self._pass_lead(group, heir, since + ticks)
             return False
         if raft.quiesced:
@@ -626,8 +628,8 @@ class PartitionGroups:
         elif all(map(self._misses, set(voters) - set(members.voters))):  # Who is away may stay so for days.
             if raft.id not in voters:
                 self._hand_over(group, *voters)
-            elif giver is not None and giver in voters:
-                self._pass_lead(group, giver, since + KEEP_IN_SPLIT_TICKS)
+            elif heir in voters:
+                self._pass_lead(group, heir, since + ticks)
         return False
 
     def _pass_lead(self, group: int, heir: int, from_tick: int) -> None:

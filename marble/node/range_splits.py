@@ -126,6 +126,11 @@ class RangeSplits:
         """How many ranges of which this node leads both ends split now."""
         return len(self._copies)
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether any range splits, whoever leads it."""
+        return bool(self._splitting)
+
     def tick(self, tables: Mapping[int, TableInfo]) -> None:
         """A tick has passed. `tables`: those with ranges, by the ids that they were created with."""
         self._ticks += 1

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from marble.errors import UsageError
+from marble.model.key_ranges import KeyRanges
 from marble.model.partitioning import (
     LOAD_MAX,
     PARTITIONS_MAX,
@@ -220,3 +221,16 @@ def test_a_new_table_moves_no_rows_of_others() -> None:
         tables[number] = Partitioning(("k",), voters, voters, 2)
         for (table, partition), planned in moves(tables, range(1, 6)).items():
             assert set(planned) == set(tables[table].voters[partition])
+
+
+@pytest.mark.parametrize(("hosts", "target"), [([1, 2, 3], (2, 3, 1)), ([1, 2, 3, 4, 5], (2, 3, 4))])
+def test_a_splits_target_waits_for_nobody_whose_place_another_can_take(hosts: list[int], target: tuple[int]) -> None:
+    voters = ((1, 2, 3),) * 2
+    table = Partitioning(("k",), voters, voters, 3, ranges=KeyRanges().begun(2, 1, 0, b"k"))
+    assert moves({1: table}, hosts, {1}) == {(1, 1): target}
+    assert moves({1: table.moved({1: target})}, hosts, {1}) == {}
+
+
+def test_who_asks_to_lead_takes_the_place_of_who_is_away() -> None:
+    table = Partitioning(("k",), ((1, 2, 3),), ((1, 2, 3),), 3, preferred=(4,))
+    assert moves({1: table}, [1, 2, 3, 4], {2}) == {(1, 0): (4, 1, 3)}

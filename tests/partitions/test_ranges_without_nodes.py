@@ -25,16 +25,19 @@ def url_of(cluster: Cluster) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("away", [0, 1])
+@pytest.mark.parametrize(("away", "is_planned"), [(0, True), (1, True), (0, False)])
 def test_a_split_ends_though_its_target_cannot_get_to_a_node_of_the_source(
-    make_cluster: Callable[..., Cluster], away: int
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, away: int, is_planned: bool
 ) -> None:
+    if is_planned:  # As by a leader of an earlier version.
+        monkeypatch.setattr("marble.model.placement._beside", lambda source, *_: source)
     cluster = make_cluster(5, election_timeout_ms=2000, range_bytes_max=16 * 1024)
     with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
         table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
         table.write(some_rows([0], 0))
         source, target = table.info.partitioning.voters
-        cluster.stop_node([node for node in source if node not in target][away])
+        cluster.stop_node(gone := [node for node in source if node not in target][away])
+        eventually(lambda: all(each.backend.node.misses(gone) for each in cluster.servers.values()), "its end")
         table.write(some_rows(KEYS, 1))
         eventually(lambda: len(ranges(db).starts) == 2, "the end of the split", WAIT_S)
         assert table.scan().to_table()["id"].to_pylist() == KEYS

@@ -29,7 +29,8 @@ _ADVICE: Final = {
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
     "storage": "write less for a while, or give it a faster disk; damaged files are fetched anew from the others: test the disk",
     "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
-    "replication": "it catches up by itself if the numbers fall; else the peer's disk or network is slower than what is written",
+    "replication": "a peer that is away catches up when it is back. If it is there and the numbers do not fall, "
+    "its disk or network is slower than what is written",
     "clock": "run an NTP client (chrony, systemd-timesyncd) on all nodes",
     "certificates": RENEW,
     "descriptors": "raise its limit on open files: `ulimit -n`, LimitNOFILE of systemd, `docker run --ulimit nofile=65536`",
