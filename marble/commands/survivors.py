@@ -101,6 +101,8 @@ class _Survivors:
             (int(group), copy_of(node, standing))
             for node, groups in standings.items()
             for group, standing in groups.items()
+            # Who has given a partition away keeps its log, and none of its rows.
+            if int(group) == GROUP or not standing.get("lacks_files")
         ]
         tables = decode_tables(
             backend.ask_bytes(self._nodes[_best(copies, GROUP)], "tables", encode_json({"consistency": "local"}))
@@ -186,7 +188,7 @@ class _Survivors:
         """All that is left is wanted."""
 
     def wait(self, seconds: float) -> None:
-        raise UnavailableError("a node that had answered does not any more: try again, or leave it out of the URL")
+        raise UnavailableError("Try again; if it stays so, stop that node, and the next best copy is taken")
 
 
 def _best(copies: Sequence[tuple[int, Copy]], group: int) -> int:

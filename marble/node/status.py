@@ -119,7 +119,11 @@ def standing_of(driver: Driver) -> dict[str, Any]:
     """Who takes part in a group, and how far this node's copy of it goes: for who compares the copies of several nodes."""
     raft = driver.raft
     found = standing(raft.members, raft.log.last_term, raft.last_index)
-    return found | {"leader_id": raft.leader, "entry_time_us": getattr(driver.machine, "time_us", 0)}
+    return found | {
+        "leader_id": raft.leader,
+        "lacks_files": driver.lacks_files,
+        "entry_time_us": getattr(driver.machine, "time_us", 0),
+    }
 
 
 def standing(members: Members, last_term: int, last_index: int) -> dict[str, Any]:
@@ -128,6 +132,7 @@ def standing(members: Members, last_term: int, last_index: int) -> dict[str, Any
         "members": list(members.voters),
         "outgoing": list(members.outgoing),
         "leader_id": NO_NODE,
+        "lacks_files": False,
         "last_term": last_term,
         "last_index": last_index,
         "entry_time_us": 0,

@@ -23,6 +23,7 @@ from marble.logstore import contents, segment, snapshot_directory
 from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshots import SnapshotStore
+from marble.model.partitioning import FIRST_GROUP
 from marble.replica.identity import IDENTITY_FILE, seal, unseal
 from marble.replica.past import latest_snapshot_us
 from marble.runtime.env import Files, SystemFiles
@@ -42,7 +43,9 @@ DIRECTORIES: Final = (segment.DIRECTORY, snapshot_directory.DIRECTORY, contents.
 """Where the files of a node are, besides its identity."""
 
 
-def write_checkpoint(files: Files, log: Log, stores: Sequence[SnapshotStore], directory: str) -> dict[str, int]:
+def write_checkpoint(
+    files: Files, log: Log, stores: Sequence[SnapshotStore], directory: str, partitions: Collection[int] | None = None
+) -> dict[str, int]:
     """Make a checkpoint of a running node. Any thread.
 
     Parameters
@@ -53,6 +56,8 @@ def write_checkpoint(files: Files, log: Log, stores: Sequence[SnapshotStore], di
         Its log, and the snapshots of all its groups.
     directory
         Where, below the root of `files`; must not exist.
+    partitions
+        The groups of partitions whose snapshots are wanted, if not all. One that comes or goes may lack its files.
 
     Returns
     -------
@@ -75,7 +80,10 @@ def write_checkpoint(files: Files, log: Log, stores: Sequence[SnapshotStore], di
                 files.link(path, f"{directory}/{path}")
             files.link(checkpoint.tail, growing)
             # Groups of partitions come and go meanwhile.
-            pinned = [(store, stack.enter_context(store.pinned())) for store in [*stores]]
+            wanted = [
+                each for each in [*stores] if partitions is None or each.group < FIRST_GROUP or each.group in partitions
+            ]
+            pinned = [(store, stack.enter_context(store.pinned())) for store in wanted]
         for store, infos in pinned:
             for info in infos:
                 files.link(snapshot_path(info), f"{directory}/{snapshot_path(info)}")
@@ -112,15 +120,15 @@ class Checkpoints:
         """When the last backup was made that somebody told of, microseconds since 1970; 0 if none was."""
         files.remove_tree(CHECKPOINTS)
 
-    def make(self) -> tuple[str, dict[str, int]]:
+    def make(self, partitions: Collection[int] | None = None) -> tuple[str, dict[str, int]]:
         """A checkpoint that is kept until it is dropped, or until `KEPT_MAX` later ones are made.
 
-        Returns its name, and its files with their lengths. Raises as `write_checkpoint`.
+        Returns its name, and its files with their lengths. `partitions` and errors are those of `write_checkpoint`.
         """
         with self._lock:
             while len(self._kept) >= KEPT_MAX:
                 self._drop(next(iter(self._kept)))
-            name, listed = self._write()
+            name, listed = self._write(partitions)
             self._kept[name] = listed
             return name, listed
 
@@ -191,12 +199,12 @@ class Checkpoints:
             raise
         return sum(listed.values())
 
-    def _write(self) -> tuple[str, dict[str, int]]:
+    def _write(self, partitions: Collection[int] | None = None) -> tuple[str, dict[str, int]]:
         """A new checkpoint, which is the caller's to keep or remove. Called under the lock."""
         self._made += 1
         name = f"{self._made:08x}"
         try:
-            return name, write_checkpoint(self._files, self._log, self._stores, f"{CHECKPOINTS}/{name}")
+            return name, write_checkpoint(self._files, self._log, self._stores, f"{CHECKPOINTS}/{name}", partitions)
         except BaseException:
             self._files.remove_tree(f"{CHECKPOINTS}/{name}")
             raise

@@ -136,7 +136,7 @@ class Cluster(Protocol):
         ...
 
     def wait(self, seconds: float) -> None:
-        """Let it find a leader, or end a move."""
+        """Let it find a leader, or end a move. Raises UnavailableError if waiting does not help."""
         ...
 
 
@@ -440,13 +440,16 @@ def _gather(cluster: Cluster, places: Callable[[], Mapping[int, Place]], take: T
         identity = _ask({group: left[group].others for group in missing}, *gives, unheard) or identity
         missing = sorted(left.keys() - done)
         tries = tries + 1 if len(done) == before else 0
-        if missing and tries >= TRIES_MAX:
+        if missing:
             first = missing[0]
             others = f", and {len(missing) - 1} more" if missing[1:] else ""
-            reasons = "; ".join(why[first]) or "none is known that has it"
-            raise UnavailableError(f"no node gives {left[first].name}{others}: {reasons}")
-        if missing:
-            cluster.wait(min(WAIT_MAX_S, WAIT_MIN_S * 2**tries))
+            lack = f"no node gives {left[first].name}{others}: {'; '.join(why[first]) or 'none is known that has it'}"
+            if tries >= TRIES_MAX:
+                raise UnavailableError(lack)
+            try:
+                cluster.wait(min(WAIT_MAX_S, WAIT_MIN_S * 2**tries))
+            except UnavailableError as advice:
+                raise UnavailableError(f"{lack}. {advice}") from None
     return identity
 
 

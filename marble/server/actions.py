@@ -79,7 +79,7 @@ ACTIONS: Final = {
     "end_restore": 'Let a table answer for all rows that it got. Body {"id"}; answers {}.',
     "forget_leader": "Let this follower stop to wait for its leader, so that it grants votes at once. No body.",
     "groups": 'How this node stands in each group that it shares with others: {"groups": {group: {"members", "outgoing", "leader_id", '
-    '"last_term", "last_index", "entry_time_us"}}}. No body.',
+    '"lacks_files", "last_term", "last_index", "entry_time_us"}}}. No body.',
     "health": 'How each component of this node is: {"live", "ready", "healthy", "components": {name: {"healthy", "detail"}}}. No body.',
     "hold_tables": 'Let this node keep tables as they are now, for reads with at_index. Body {"ids": [..]}; answers {"index", "token"}. '
     f"A hold ends {UNREAD_MAX_S:g} s after the last such read began, or when {HOLDS_MAX} others of its group were used since.",

@@ -104,7 +104,7 @@ class BackupActions:
         answer: dict[str, Any] = {"token": "", "files": {}}
         if applied:
             self._node.catch_up_all()
-            token, files = self._node.checkpoints.make()
+            token, files = self._node.checkpoints.make(applied)
             answer = {"token": token, "files": files}
             answer["snapshots_us"] = self._node.checkpoints.snapshots_us(token, applied)
         return json_values.encode_json(

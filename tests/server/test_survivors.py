@@ -189,6 +189,31 @@ def test_what_a_lost_majority_leaves_becomes_a_new_cluster(
             assert set(spread.scan().to_table()["name"].to_pylist()) == {f"again{number}" for number in range(ROWS)}
 
 
+@pytest.mark.long
+def test_who_has_given_a_partition_away_has_no_copy_of_it(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Though it runs that group again for a stale node that wants its vote, with a longer log than that has."""
+    cluster = make_cluster(5, election_timeout_ms=2000)
+    with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1)
+        index, group = table.write(rows(0, ROWS, "x" * 5000)), table.info.group(0)
+        _, stale, drained = table.info.partitioning.voters[0]
+        machines = cluster.servers[stale].backend.node.machines
+        eventually(lambda: group in machines and machines[group].applied_index >= index, "the rows")
+        cluster.stop_node(stale)
+    assert main(["members", url_of(cluster, *cluster.servers), "--drain", str(drained)]) == 0
+    node, files = cluster.servers[drained].backend.node, cluster.directory / str(drained) / "tables"
+    eventually(lambda: group not in node.machines and not [*files.glob(f"{group:08x}-*")], "its files' end", 60)
+    for other in cluster.servers.keys() - {drained}:
+        cluster.stop_node(other)
+    cluster.start_node(stale)
+    eventually(lambda: group in node.machines, "the question for a vote")
+    _, (catalog, partition) = back_up_survivors(url_of(cluster, stale), tmp_path / "saved")
+    assert (catalog.copy.node, partition.copy.node, partition.is_whole) == (drained, stale, False)
+    restore(tmp_path / "saved", tmp_path / "new", "embedded")
+    with marble.open(tmp_path / "new") as db:
+        assert db.table("t").count_rows() == ROWS
+
+
 def test_a_removal_gets_to_the_disk_without_further_writes(make_cluster: MakeCluster) -> None:
     """Else the last node would wait, after a crash, for the vote of one that is gone."""
     cluster = make_cluster(2, **PATIENT)
