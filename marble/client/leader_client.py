@@ -56,6 +56,9 @@ BRIEF: Final = b'{"brief":true}'
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """How long one node may take to answer a call before the next one is asked: above a node's own deadlines, which give the better error."""
 
+HASTY_S: Final = 0.5
+"""That a try with less time has no answer says nothing of the node: the reason of the one before it is told."""
+
 TOLD_AFTER_S: Final = 2.0
 """After so long the log says what a call waits for: longer than most elections."""
 
@@ -76,6 +79,8 @@ class Backoff:
         self._closed = closed
         self._wait_s = RETRY_WAIT_MIN_S
         self._begun = time.monotonic()
+        self._before_last: MarbleError | None = None
+        """Why the try before failed, if the present one has less than `HASTY_S`."""
 
     def wait(self, why: MarbleError) -> None:
         """Wait before the next try; raise `why` if there is no time for one."""
@@ -83,7 +88,12 @@ class Backoff:
         self._wait_s = min(2 * self._wait_s, RETRY_WAIT_MAX_S)
         now = time.monotonic()
         if now + wait_s >= self._deadline:
+            was_cut_short = now + RETRY_WAIT_MIN_S >= self._deadline
+            if was_cut_short and self._before_last is not None and type(self._before_last) is type(why):
+                raise self._before_last
             raise why
+        if now + wait_s + HASTY_S > self._deadline:
+            self._before_last = why
         if now - self._begun >= TOLD_AFTER_S and now - Backoff._told >= TOLD_EVERY_S:
             Backoff._told = now
             _log.warning("waits for the cluster, for up to %.0f s more: %s", self._deadline - now, why)

@@ -6,6 +6,7 @@ import itertools
 import threading
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pyarrow as pa
@@ -13,7 +14,7 @@ import pyarrow.flight as fl
 import pytest
 
 from marble.client import leader_client
-from marble.client.leader_client import LONG_BYTES, LeaderClient
+from marble.client.leader_client import LONG_BYTES, Backoff, LeaderClient
 from marble.errors import (
     ConditionError,
     ForbiddenError,
@@ -161,3 +162,19 @@ def test_an_answer_that_a_proxy_lost_is_no_refusal(monkeypatch: pytest.MonkeyPat
     with pytest.raises(OutcomeUnknownError, match="takes no request as long as this"):
         leader.change("larger", b"x" * LONG_BYTES)
     assert len(proxy.taken) == 2
+
+
+@pytest.mark.parametrize(
+    ("left_s", "last", "told"),
+    [(0.1, UnavailableError, "full"), (5, UnavailableError, "silent"), (0.1, OutcomeUnknownError, "silent")],
+)
+def test_an_attempt_that_had_no_time_hides_no_reason(
+    monkeypatch: pytest.MonkeyPatch, left_s: float, last: type[Exception], told: str
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 10 - left_s)
+    monkeypatch.setattr("marble.client.leader_client.time", clock)
+    backoff = Backoff(10, threading.Event())
+    backoff.wait(UnavailableError("full"))
+    clock.monotonic = lambda: 10
+    with pytest.raises(last, match=told):
+        backoff.wait(last("silent"))
