@@ -146,7 +146,7 @@ class LeaseLines:
 
     def _go_on(self, line: _Line) -> None:
         now = time.monotonic()
-        if line.waiters and now >= line.due:
+        if now >= line.due:
             line.due, line.is_exact = now + HEAD_START_S, True
             for waiter in heapq.nsmallest(1 + line.told // 2, line.waiters, key=lambda each: each.since):
                 line.told += 1

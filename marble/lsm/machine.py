@@ -225,7 +225,7 @@ class TableMachine:
         return self._leases.get(name)
 
     def _lease_left_s(self, name: str) -> float:
-        held = self._leases.get(name)
+        held = self.lease(name)
         return 0.0 if held is None else (held.until_us - self.time_us) / 1_000_000
 
     @property

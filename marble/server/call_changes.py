@@ -60,28 +60,26 @@ class CallChanges:
         for number, kind, group, session, sequence, body in calls:
             stamp = Stamp(session, sequence) if session else None
             try:
+                demand(self._context, Access.WRITE, ANYWHERE)
+                backend = self._backend if group == GROUP else self._backend.replica_of(group)
                 if kind == AWAIT_LEASE:
-                    self._await_lease(group, body, partial(stream.done, number, value=0))
+                    self._await_lease(backend, body, partial(stream.done, number, value=0))
                 else:
-                    self._begin(kind, group, stamp, body).add_done_callback(partial(_tell, stream, number))
+                    self._begin(kind, backend, stamp, body).add_done_callback(partial(_tell, stream, number))
             except MarbleError as error:
                 _refuse(stream, number, error)
             except Exception as error:
                 _log.exception("a call of kind %d failed", kind)
                 _refuse(stream, number, InvariantError(f"{type(error).__name__}: {error}"))
 
-    def _await_lease(self, group: int, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
-        demand(self._context, Access.WRITE, ANYWHERE)
-        backend = self._backend if group == GROUP else self._backend.replica_of(group)
-        demand_leases(self._context, group, backend.machine)
+    def _await_lease(self, backend: LocalBackend, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
+        demand_leases(self._context, backend.group, backend.machine)
         asked = checked_wait(body[: LEASE_BYTES_MAX + 1].to_pybytes().rstrip(b"\0"))
         if not backend.replica.leading_term:
             raise UnavailableError("this node does not lead: wait for the lease where you have asked for it")
         backend.machine.lease_lines.join(*asked, tell)
 
-    def _begin(self, kind: int, group: int, stamp: Stamp | None, body: pa.Buffer) -> Future[Committed]:
-        demand(self._context, Access.WRITE, ANYWHERE)
-        backend = self._backend if group == GROUP else self._backend.replica_of(group)
+    def _begin(self, kind: int, backend: LocalBackend, stamp: Stamp | None, body: pa.Buffer) -> Future[Committed]:
         if kind == EntryKind.LEASE:
             data = checked_lease(self._context, backend, body)
         elif kind in payload.TOGETHER:
