@@ -324,13 +324,13 @@ class PortListener:
         self._connections.relieve()
         with self._lock:
             servers = [self._server, *self._older]
-        refused = sum(server.server_limits.refused for server in servers)
-        if refused > self._seen:
-            self._oversized.add(refused - self._seen)
+            refused = sum(server.server_limits.refused for server in servers)
+            more, self._seen = max(0, refused - self._seen), refused
+            self._oversized.add(more)
+        if more:
             _log.warning(
                 "node %d refused messages that are too large (%d so far)", self._node_id, self._oversized.value
             )
-        self._seen = refused
         gone = sum(server.server_limits.dropped for server in servers)
         if gone > self._gone:
             self._note_slow(gone - self._gone)
