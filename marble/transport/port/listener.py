@@ -327,14 +327,14 @@ class PortListener:
             refused = sum(server.server_limits.refused for server in servers)
             more, self._seen = max(0, refused - self._seen), refused
             self._oversized.add(more)
+            gone = sum(server.server_limits.dropped for server in servers)
+            dropped, self._gone = gone - self._gone, gone
         if more:
             _log.warning(
                 "node %d refused messages that are too large (%d so far)", self._node_id, self._oversized.value
             )
-        gone = sum(server.server_limits.dropped for server in servers)
-        if gone > self._gone:
-            self._note_slow(gone - self._gone)
-        self._gone = gone
+        if dropped > 0:
+            self._note_slow(dropped)
         slow = [peer for server in servers for peer in server.server_limits.slow(self._options.slow_reader_s)]
         addresses = {address for peer in slow if (address := address_of(peer)) is not None}
         if addresses:
