@@ -31,6 +31,7 @@ from marble.errors import ConditionError, MarbleError, UnavailableError, UsageEr
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import within
+from marble.runtime.errands import Errands
 from marble.runtime.pool import Pool
 from marble.runtime.threads import ADVICE, LACKING, is_lacking
 
@@ -68,6 +69,7 @@ class Calls:
         self._long = Crews(LONG_THREADS, "marble-aio-long")
         self._looking = Crews(THREADS, "marble-aio-look-up")
         self._pools = self._pool, self._long, self._looking
+        self.lease_errands: Final = Errands("marble-aio-lease")
         self._lock = threading.Lock()
         self.patience: Final = Patience()
         self._latest = Answers(loop, self.patience)
@@ -384,6 +386,7 @@ class Calls:
             finally:
                 for pool in self._pools:
                     pool.shutdown()
+                self.lease_errands.join()
                 for lane in list(self._lanes):
                     lane.end()
                 for thread in list(self._lane_threads):

@@ -628,7 +628,9 @@ class RemoteBackend:
             return self._options.timeout_s
         return timeout_s if request.action is LeaseAction.TAKE else min(timeout_s, self._options.timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         self._check_open()
         begun = time.monotonic()
         if self._tracker.leader is None and timeout_s > LEASE_SEEK_S:
@@ -649,7 +651,9 @@ class RemoteBackend:
                 calls = None if leader is None or is_telling() else self._call_streams.at(leader, wait_s < LEASE_SEEK_S)
             with contextlib.suppress(UsageError):  # It is of an earlier version.
                 told = None if calls is None else calls.await_lease(self._group, body)
-                return by_action(body) if told is None else bool(told.result(wait_s + PROBE_TIMEOUT_S))
+                if told is None:
+                    return by_action(body)
+                return told if detached else bool(told.result(wait_s + PROBE_TIMEOUT_S))
             return by_action(encode_json(asked))
         except (*RETRIED, TimeoutError):
             # That node has gone, or its lead. To ask for the lease finds the next one, or raises if there is none.

@@ -102,10 +102,13 @@ class Backend(Protocol):
         """
         ...
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         """Wait until the lease may be free: it was given back, or was not renewed for `free_s` seconds.
 
         False if it is to be called again, at the latest after `timeout_s` seconds. Who has `waited_s` longest hears of it first.
+        `detached`: give a future where the wait needs no thread. That may fail or never end, if the node goes.
         """
         ...
 

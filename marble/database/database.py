@@ -401,7 +401,7 @@ class Database:
             raises OutcomeUnknownError, and what was granted is given back. None: until it is free, and for a cluster that does not answer
             as long as any call. ``wait_s`` is its former name.
         on_lost
-            Called on the lease's own thread when it is lost.
+            Called on a thread of its own when the lease is lost.
         table, partition
             Let this partition of a table keep it, so that transactions there can require it, and a node that leads it decides alone. Names
             of leases are its own. None: it is kept with the tables without partitions. Without `partition` it is the one that
@@ -420,7 +420,8 @@ class Database:
         if partition is None:
             partition = table._number if isinstance(table, Table) else 0
         meant = table if isinstance(table, Table) else str(table)
-        return PartitionLeases(self._partitions, lambda: self._meant(meant).whole, partition)
+        name = meant if isinstance(meant, str) else meant.name
+        return PartitionLeases(self._partitions, name, lambda: self._meant(meant).whole, partition)
 
     def _meant(self, table: Table | str) -> Table:
         """The table of this database that an argument names."""

@@ -5,6 +5,7 @@ it takes the lease for lost before others take it for free, as far as clocks go 
 was paused), `marble.database.Transaction.require` fences it off.
 Rule 2: who waits asks again only when the lease may be free: the nodes say so, or its time is over.
 Rule 3: who has just given it back lets those who wait ask first. He knows before them that it is free, and would win each time.
+Rule 4: a lease that is held costs no thread. Who has the least time left is renewed first, and a loss is told on time by a timer.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future
 from types import TracebackType
 from typing import Final, Protocol
 
@@ -30,6 +32,7 @@ from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseGoneError, LeaseRequest, check_request
 from marble.model.requests import TableCondition
 from marble.runtime import deadlines
+from marble.runtime.errands import Errands
 from marble.runtime.later import later
 from marble.runtime.threads import Event, Thread, has_begun
 from marble.runtime.uninterrupted import mended_by
@@ -47,7 +50,7 @@ ONCE_S: Final = 0.5
 """How long it may take to ask for it once, and to give back what was perhaps granted, however short the time to wait is."""
 
 GIVE_BACK_S: Final = 120.0
-"""For how long a thread goes on trying to give back what was perhaps granted, unless the lease is shorter."""
+"""For how long it is tried to give back what was perhaps granted, unless the lease is shorter."""
 
 YIELD_SHARE: Final = 0.05
 YIELD_MIN_S: Final = 0.001
@@ -59,6 +62,9 @@ logger = logging.getLogger("marble.client")
 _yielded: dict[str, float] = {}
 """Until when leases are left to others, by their names."""
 
+_errands = Errands("marble-lease")
+os.register_at_fork(after_in_child=functools.partial(Errands.__init__, _errands, "marble-lease"))
+
 
 class LeaseKeeper(Protocol):
     """What decides who has a lease: a `Backend`, or one partition."""
@@ -67,7 +73,9 @@ class LeaseKeeper(Protocol):
         """See `Backend.lease`."""
         ...
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         """See `Backend.await_lease`."""
         ...
 
@@ -76,6 +84,11 @@ def place_of(keeper: LeaseKeeper) -> tuple[int, int] | None:
     """Which partition it is; see `marble.model.requests.TableCondition.place`."""
     found: tuple[int, int] | None = getattr(keeper, "place", None)
     return found
+
+
+def keeper_id(keeper: LeaseKeeper) -> Hashable:
+    """The same for all keepers that fall silent together. Unlike `place_of` it asks nobody."""
+    return getattr(keeper, "keeper_id", id(keeper))
 
 
 def _leave_to_others(name: str, held_s: float) -> None:
@@ -110,15 +123,45 @@ def _insist(keeper: LeaseKeeper, request: LeaseRequest, deadline: float) -> tupl
             raise unknown from error
 
 
-def _give_back(keeper: LeaseKeeper, release: LeaseRequest) -> None:
-    with contextlib.suppress(MarbleError):  # It ends by itself.
-        _insist(keeper, release, time.monotonic() + min(GIVE_BACK_S, release.ttl_us / 1_000_000))
+def _give_back(keeper: LeaseKeeper, release: LeaseRequest, deadline: float) -> None:
+    if time.monotonic() < deadline:
+        with contextlib.suppress(MarbleError):  # It ends by itself.
+            _insist(keeper, release, deadline)
+
+
+@dataclasses.dataclass(slots=True)
+class LeaseWait:
+    """Somebody wants a lease. Times are of ``time.monotonic()``; ``free``: when that of its holder is over, unless he renews it."""
+
+    name: str
+    begun: float
+    deadline: float
+    free: float = 0.0
+
+    @property
+    def is_endless(self) -> bool:
+        return self.deadline == math.inf
+
+    @property
+    def pause_s(self) -> float:
+        """For how long others may ask first."""
+        return max(0.0, min(_yielded.get(self.name, 0.0), self.deadline) - time.monotonic())
+
+    def question(self, most_s: float = math.inf) -> tuple[str, float, float, float]:
+        """What `LeaseKeeper.await_lease` is asked now."""
+        now = time.monotonic()
+        return self.name, max(0.0, self.free - now), min(self.deadline - now, most_s), now - self.begun
+
+    def check_time(self) -> None:
+        """Raise UnavailableError if there is none left."""
+        if time.monotonic() >= self.deadline:
+            raise UnavailableError(f"lease {self.name!r} is held by another: it did not become free in time")
 
 
 class Lease:
     """The right to be the only one; a context manager: entering waits for it, leaving gives it back.
 
-    Once it is held for long, a thread of its own (``marble-lease-NAME``) renews it. Thread-safe, except that one thread enters and leaves.
+    It is renewed while it is held. Thread-safe, except that one thread enters and leaves.
     Made by `marble.database.Database.lease`.
 
     Attributes
@@ -152,7 +195,10 @@ class Lease:
         self._on_lost = on_lost
         self._held_since = self._held_until = 0.0
         self._stop = Event()
-        self._thread: Thread | None = None
+        self._lock = threading.RLock()
+        self._is_kept = False
+        self._messenger: Thread | None = None
+        """Tells of the loss."""
         self._process = os.getpid()
         owner = f"{socket.gethostname()}:{self._process}"
         self._request = LeaseRequest(LeaseAction.TAKE, name, _new_holder(), int(ttl_s * 1_000_000), owner)
@@ -161,7 +207,7 @@ class Lease:
     @property
     def is_held(self) -> bool:
         """Whether it is held, as far as this process can know without asking."""
-        is_own = self._thread is not None and self._process == os.getpid()
+        is_own = self._is_kept and self._process == os.getpid()
         return is_own and not self.lost.is_set() and time.monotonic() < self._held_until
 
     def _let_go(self) -> None:
@@ -169,17 +215,15 @@ class Lease:
         self._stop.set()
 
     def __enter__(self) -> Lease:
-        if self.token:
-            raise UsageError(f"lease {self.name!r} is used once: ask for another one")
+        wait = self._want()
         try:
-            self._take()
-            self._held_since = time.monotonic()
-            self._thread = Thread(f"marble-lease-{self.name}", self._renew)
-            # It counts from the question, whose answer may have been long in coming.
-            later.add(self._thread, (self._held_until - self._held_since) / RENEWALS, self._go_unrenewed)
+            if pause_s := wait.pause_s:
+                self._stop.wait(pause_s)
+            while not self._take(wait):
+                while not self._backend.await_lease(*wait.question()):
+                    wait.check_time()
         except BaseException as error:
-            if isinstance(error, OutcomeUnknownError) or not isinstance(error, MarbleError):
-                self._give_up()
+            self._give_up(error)
             raise
         return self
 
@@ -193,13 +237,10 @@ class Lease:
         """Give it back now, so that the next one need not wait for its end. Idempotent."""
         if self._process != os.getpid():
             return  # It stays the parent's.
-        self._stop.set()
-        thread, self._thread = self._thread, None
-        if thread is None or thread is threading.current_thread():
-            return
-        if not later.cancel(thread) and has_begun(thread):  # `_end` may have called it off.
-            thread.join(deadlines.left_s(threading.TIMEOUT_MAX))
-        if not self.lost.is_set():
+        was_kept, messenger = self._keep_no_longer(), self._messenger
+        if has_begun(messenger) and messenger is not threading.current_thread():
+            messenger.join(deadlines.left_s(threading.TIMEOUT_MAX))
+        if was_kept and not self.lost.is_set():
             now = time.monotonic()
             try:
                 self._ask(LeaseAction.RELEASE, max(AGAIN_S, self._held_until - now))
@@ -210,85 +251,106 @@ class Lease:
 
     def _end(self) -> None:
         """Its database is being closed. It is not given back: another thread may still work under it."""
-        thread = self._thread
-        if thread is not None and self._process == os.getpid():
-            self._stop.set()
+        if self._process == os.getpid() and self._is_kept and self._keep_no_longer():
             self.lost.set()
-            if later.cancel(thread):
-                self._thread = None
 
-    def _give_up(self) -> None:
-        """Nobody would have what was given to somebody who does not know of it."""
-        thread, self._thread = self._thread, None
-        if thread is not None:
+    def _keep_no_longer(self) -> bool:
+        """Whether it was being renewed. A renewal that is under way does no harm: it gets nothing back that was given up."""
+        with self._lock:
             self._stop.set()
-            later.cancel(thread)
+            was_kept, self._is_kept = self._is_kept, False
+            later.cancel(self._look)
+        return was_kept
+
+    def _give_up(self, error: BaseException) -> None:
+        """Taking it has ended so. Nobody would have what was given to somebody who does not know of it."""
+        if isinstance(error, MarbleError) and not isinstance(error, OutcomeUnknownError):
+            return
+        if self._is_kept:
+            self._keep_no_longer()
         release = dataclasses.replace(self._request, action=LeaseAction.RELEASE)
         # That may arrive late, and is not to take away what another attempt has got by then.
         self._request = dataclasses.replace(self._request, holder=_new_holder())
         try:
             self._backend.lease(release, ONCE_S)
         except MarbleError:
-            Thread(
-                f"marble-lease-{self.name}", functools.partial(_give_back, self._backend, release)
-            ).start_if_possible()
+            deadline = time.monotonic() + min(GIVE_BACK_S, self._ttl_s)
+            with contextlib.suppress(RuntimeError):  # Without a thread it ends by itself.
+                self._send(
+                    LeaseAction.RELEASE, deadline, functools.partial(_give_back, self._backend, release, deadline)
+                )
+
+    def _send(self, action: LeaseAction, deadline: float, errand: Callable[[], None]) -> None:
+        _errands.submit((keeper_id(self._backend), action), deadline, errand)
 
     def _ask(self, action: LeaseAction, timeout_s: float) -> int:
         request = self._request
         asked = LeaseRequest(action, request.name, request.holder, request.ttl_us, request.owner)
         return self._backend.lease(asked, min(timeout_s, ANSWER_S))
 
-    def _take(self) -> None:
-        begun = time.monotonic()
-        deadline = math.inf if self._timeout_s is None else begun + self._timeout_s
-        if (pause_s := min(_yielded.get(self.name, 0.0), deadline) - time.monotonic()) > 0:
-            self._stop.wait(pause_s)
+    def _want(self) -> LeaseWait:
+        if self.token:
+            raise UsageError(f"lease {self.name!r} is used once: ask for another one")
+        now = time.monotonic()
+        return LeaseWait(self.name, now, math.inf if self._timeout_s is None else now + self._timeout_s)
+
+    def _take(self, wait: LeaseWait) -> bool:
+        """Whether it is held from now on; else `wait` knows more. After an error `_give_up` is to follow."""
         while True:
-            asked, answer = _insist(self._backend, self._request, deadline)
-            if answer > 0:
-                self.token, self._held_until = answer, asked + self._ttl_s
-                if self._held_until > time.monotonic():
-                    return
-                continue  # The answer took longer than the lease lasts.
-            # Its time goes on over several calls: one that is longer than a call may wait would never be over.
+            asked, answer = _insist(self._backend, self._request, wait.deadline)
             now = time.monotonic()
-            free = now - answer / 1_000_000
-            while not self._backend.await_lease(self.name, max(0.0, free - now), deadline - now, now - begun):
-                if (now := time.monotonic()) >= deadline:
-                    raise UnavailableError(f"lease {self.name!r} is held by another: it did not become free in time")
+            if answer <= 0:
+                wait.free = now - answer / 1_000_000
+                return False
+            self.token, self._held_until = answer, asked + self._ttl_s
+            if self._held_until > now:  # Else the answer took longer than the lease lasts.
+                self._held_since, self._is_kept = now, True
+                later.call(self._look, (self._held_until - now) / RENEWALS, surely=True)
+                return True
+
+    def _look(self) -> None:
+        """It is to be renewed, or its time is over."""
+        if (left_s := self._held_until - time.monotonic()) <= 0:
+            self._lose()
+        elif self._look_in(left_s):
+            self._send(LeaseAction.RENEW, self._held_until, self._renew)
+
+    def _look_in(self, delay_s: float) -> bool:
+        """False: nobody keeps it any more."""
+        with self._lock:
+            return not self._stop.is_set() and later.call(self._look, delay_s)
 
     def _renew(self) -> None:
-        pause_s = 0.0
-        while not self._stop.wait(pause_s):
-            asked = time.monotonic()
-            left_s = self._held_until - asked
-            if left_s <= 0:
-                break
-            try:
-                if not self._ask(LeaseAction.RENEW, left_s):
-                    break
-                self._held_until, pause_s = asked + self._ttl_s, self._ttl_s / RENEWALS
-            except LeaseGoneError:
-                break
-            except Exception as failure:
-                if self.lost.is_set():
-                    return
-                # A fault of ours, too, must not keep the holder from hearing that the lease is lost.
+        asked = time.monotonic()
+        if self._stop.is_set() or asked >= self._held_until:
+            return
+        try:
+            is_held = bool(self._ask(LeaseAction.RENEW, self._held_until - asked))
+        except LeaseGoneError:
+            is_held = False
+        except Exception as failure:
+            if self._look_in(min(AGAIN_S, self._held_until - time.monotonic())) or self._messenger is not None:
                 known = isinstance(failure, MarbleError)
                 logger.warning("lease %r could not be renewed: %s", self.name, failure, exc_info=not known)
-                pause_s = max(0.0, min(AGAIN_S, self._held_until - time.monotonic()))
-        else:
             return
-        self._lose()
-
-    def _go_unrenewed(self) -> None:
-        """There is no thread that renews it."""
-        thread = self._thread
-        if thread is not None and time.monotonic() >= self._held_until and later.cancel(thread):
+        if is_held:
+            self._held_until = asked + self._ttl_s
+            self._look_in((self._held_until - time.monotonic()) / RENEWALS)
+        else:
             self._lose()
 
     def _lose(self) -> None:
-        self.lost.set()
+        with self._lock:
+            if self._stop.is_set():
+                return
+            self._messenger = Thread(f"marble-lease-{self.name}", self._tell_of_loss)
+            self._keep_no_longer()
+            self.lost.set()
+            self._messenger.start_if_possible()
+        if not has_begun(self._messenger):
+            self._tell_of_loss()
+
+    def _tell_of_loss(self) -> None:
         logger.error("lease %r is lost: another may have it from now on", self.name)
         if self._on_lost is not None:
             self._on_lost()

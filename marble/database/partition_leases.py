@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Final
 
 from marble.database.partitions import Partitions
@@ -24,13 +25,14 @@ class PartitionLeases:
     ----------
     partitions
         All there are.
-    find
-        Gives the table. Raises UsageError if there is none.
+    name, find
+        What the table is called, and what gives it. That raises UsageError if there is none.
     number
         Which partition of it.
     """
 
-    def __init__(self, partitions: Partitions, find: Callable[[], TableInfo], number: int) -> None:
+    def __init__(self, partitions: Partitions, name: str, find: Callable[[], TableInfo], number: int) -> None:
+        self.keeper_id = id(partitions), name, repr(number)
         self._partitions = partitions
         self._find = find
         self._number = number
@@ -72,6 +74,8 @@ class PartitionLeases:
             part = self._part
         return part.backend.lease(request, timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         """See `marble.database.Backend.await_lease`."""
-        return self._part.backend.await_lease(name, free_s, timeout_s, waited_s)
+        return self._part.backend.await_lease(name, free_s, timeout_s, waited_s, detached)

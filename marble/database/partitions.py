@@ -1005,8 +1005,10 @@ class Partitions:
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         return self._catalog.lease(request, timeout_s)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
-        return self._catalog.await_lease(name, free_s, timeout_s, waited_s)
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
+        return self._catalog.await_lease(name, free_s, timeout_s, waited_s, detached)
 
     def status(self) -> dict[str, Any]:
         return self._catalog.status()

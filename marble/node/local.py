@@ -271,14 +271,20 @@ class LocalBackend:
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         return self._committed(self.propose(EntryKind.LEASE, 0, payload.encode_lease(request)), timeout_s).value
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         def look() -> None:
             self._check_open()
             self.node.decides_alone(self.group)  # raises if it has stopped
 
         look()
         self.confirm()
-        return self.machine.lease_lines.wait(name, free_s, timeout_s, waited_s, look)
+        if not detached:
+            return self.machine.lease_lines.wait(name, free_s, timeout_s, waited_s, look)
+        told: Future[int] = Future()
+        self.machine.lease_lines.join(name, free_s, timeout_s, waited_s, told.set_result)
+        return told
 
     def create_table(
         self, name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, local: bool

@@ -106,13 +106,14 @@ class _Work:
                 return  # Who started it was interrupted.
         while (job := self.jobs.get()) is not None:
             self.busy.add(this)
-            _do(*job)
+            carry_out(*job)
             del job  # What came of it is not kept until the next one comes.
             self.busy.discard(this)
         self.jobs.put(None)
 
 
-def _do(future: Future[T], job: Callable[[], T]) -> None:
+def carry_out(future: Future[T], job: Callable[[], T]) -> None:
+    """Let `future` have what comes of `job`, unless it was cancelled."""
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(job())

@@ -226,16 +226,18 @@ class ServerTables(LeaderTables):
         afar = functools.partial(RemoteBackend.changes, self._anywhere)
         return self._read("linearizable", request.tables, here, afar, request)
 
-    def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0) -> bool:
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
         begun = time.monotonic()
 
-        def afar() -> bool:
+        def afar() -> bool | Future[int]:
             spent_s = time.monotonic() - begun
             return RemoteBackend.await_lease(
-                self._anywhere, name, max(0.0, free_s - spent_s), timeout_s - spent_s, waited_s + spent_s
+                self._anywhere, name, max(0.0, free_s - spent_s), timeout_s - spent_s, waited_s + spent_s, detached
             )
 
-        here = functools.partial(super().await_lease, name, free_s, timeout_s, waited_s)
+        here = functools.partial(super().await_lease, name, free_s, timeout_s, waited_s, detached)
         return self._read("linearizable", (), here, afar)
 
     def hold(

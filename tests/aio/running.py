@@ -11,6 +11,8 @@ from typing import Any, TypeVar
 
 from server.cluster import WAIT_S, eventually
 
+import marble.aio
+
 T = TypeVar("T")
 
 
@@ -68,3 +70,9 @@ def cancelled_at(place: int, work: Coroutine[Any, Any, Any]) -> Generator[Any, A
             except BaseException as error:
                 go_on = functools.partial(work.throw, error)
         waits += 1
+
+
+def standing(db: marble.aio.Database) -> int:
+    """How many tasks wait for leases."""
+    lines = db._calls._shared.get("lines for leases")
+    return 0 if lines is None else sum(map(len, [*lines._lines.values()]))

@@ -14,12 +14,13 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import cancelled_at, own_threads, run, wait_until
+from aio.running import cancelled_at, own_threads, run, standing, wait_until
 from server.cluster import SCHEMA, WAIT_S, rows
 
 import marble.aio
 from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX
 from marble.errors import MarbleError, UsageError
+from marble.runtime.later import later
 
 Work = Callable[[marble.aio.Database, marble.aio.Table, int], Coroutine[Any, Any, Any]]
 """Writes rows ``first`` and ``first + 1`` together, or nothing."""
@@ -214,7 +215,7 @@ def test_who_waits_for_a_lease_can_give_up(connect: Connect) -> None:
         async with connect() as db:
             async with db.lease("held", ttl_s=5) as held:
                 task = asyncio.create_task(wait(db))
-                await wait_until(lambda: "marble-aio-lease" in own_threads(), "the wait")
+                await wait_until(lambda: standing(db), "the wait")
                 task.cancel()
                 await asyncio.wait([task])
                 assert task.cancelled()
@@ -255,13 +256,13 @@ def test_closing_gives_leases_back(connect: Connect) -> None:
         async with connect() as db:
             async with db.lease("left", ttl_s=60) as lease:
                 task = asyncio.create_task(db.lease("left", ttl_s=60).__aenter__())
-                await wait_until(lambda: "marble-aio-lease" in own_threads(), "the wait")
+                await wait_until(lambda: standing(db), "the wait")
                 await db.close()
                 assert not lease.is_held
                 await wait_until(lease.lost.is_set, "its holder knows")
                 with pytest.raises(MarbleError):
                     await task
-            assert [each.name for each in threading.enumerate() if each.name == "marble-lease-left"] == []
+            assert not later.cancel(lease._plain._look), "it would be renewed"
         async with connect() as db, db.lease("left", ttl_s=60, wait_s=5):
             pass  # Nobody has to wait for its end.
 
@@ -276,7 +277,7 @@ def test_all_who_wait_for_a_lease_give_up_together_when_the_database_is_closed(
     async def main() -> None:
         async with connect() as db, db.lease("wanted", ttl_s=60):
             first, second = (asyncio.create_task(db.lease("wanted").__aenter__()) for _ in range(2))
-            await wait_until(lambda: own_threads().count("marble-aio-lease") == 2, "the waits")
+            await wait_until(lambda: standing(db) == 2, "the waits")
             both_ended, endings = threading.Event(), db._calls._endings
             # Closing comes to none of them before that.
             db._calls._endings = {"first": lambda: both_ended.wait(30), **endings}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from server.cluster import eventually
 
 from marble.database import Lease, lease
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
@@ -112,7 +114,7 @@ def test_a_lease_that_was_granted_late_is_renewed_before_its_end(monkeypatch: py
 
     monkeypatch.setattr(lease, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(lease, "_yielded", {})
-    monkeypatch.setattr(lease, "later", SimpleNamespace(add=lambda thread, after_s, _: renewals.append(after_s)))
+    monkeypatch.setattr(lease, "later", SimpleNamespace(call=lambda _, after_s, surely: renewals.append(after_s)))
     Lease(SimpleNamespace(lease=grant), "a", 30.0, 600.0, None).__enter__()
     assert (now, renewals) == ([48.0], [2.0])
 
@@ -165,3 +167,45 @@ def test_a_lease_whose_time_is_longer_than_a_question_waits_becomes_free() -> No
     with Lease(backend, "held", 60.0, 10.0, None) as lease:
         assert lease.token == 7
     assert backend.asked == 2
+
+
+class Renewing:
+    """Grants all, and notes what it has renewed. Renewals hang until ``awake`` is set."""
+
+    def __init__(self) -> None:
+        self.awake, self.asked = threading.Event(), threading.Event()
+        self.renewed: list[str] = []
+
+    def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
+        if request.action is LeaseAction.RENEW:
+            self.asked.set()
+            self.awake.wait(60)
+            self.renewed.append(request.name)
+        return 7
+
+
+def test_leases_that_are_held_have_no_thread_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease, "RENEWALS", 1000)
+    backend: Any = Renewing()
+    backend.awake.set()
+    before = threading.active_count()
+    with contextlib.ExitStack() as held:
+        for number in range(200):
+            held.enter_context(Lease(backend, str(number), 600.0, None, None))
+        eventually(lambda: len({*backend.renewed}) == 200 and len(backend.renewed) > 400, "all are renewed, and again")
+        assert threading.active_count() < before + 100
+
+
+def test_renewals_that_hang_delay_neither_word_of_a_loss_nor_other_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease, "RENEWALS", 1000)
+    monkeypatch.setattr("marble.runtime.errands.WIDTH", 1)
+    hanging, other, lost = Renewing(), Renewing(), threading.Event()
+    other.awake.set()
+    with Lease(hanging, "long", 600.0, None, None) as long:
+        assert hanging.asked.wait(30)
+        with Lease(hanging, "short", 1.0, None, lost.set), Lease(other, "other", 600.0, None, None):
+            assert lost.wait(30)
+            assert other.asked.wait(30)
+    assert not hanging.renewed
+    assert not long.lost.is_set()
+    hanging.awake.set()

@@ -37,11 +37,6 @@ def way(request: pytest.FixtureRequest) -> str:
 def silence(lease: Lease) -> None:
     """Let the holder stand still: it renews nothing, and does not know that it lost the lease."""
     lease._stop.set()
-    thread = lease._thread
-    assert thread is not None
-    if later.cancel(thread):
-        thread.start()  # It ends at once.
-    thread.join()
 
 
 def test_one_holder_at_a_time_with_growing_tokens(db: Database) -> None:
@@ -59,7 +54,7 @@ def test_one_holder_at_a_time_with_growing_tokens(db: Database) -> None:
         list(pool.map(work, range(4)))
     assert len(tokens) == 12
     assert tokens == sorted(set(tokens))
-    assert not [thread.name for thread in threading.enumerate() if thread.name == "marble-lease-one"]
+    assert not [due for due in [*later._numbers] if getattr(getattr(due, "__self__", None), "name", "") == "one"]
 
 
 INTERRUPTED = """
