@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import math
 import threading
 import time
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from marble.commands.columns import in_columns
@@ -12,12 +14,16 @@ from marble.commands.silence import telling_of_silence
 from marble.errors import MarbleError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
-    from marble.client.admin import ClusterAdmin
+    from marble.client.admin import ClusterAdmin, Membership
     from marble.database import Database
     from marble.database.partitions import PartitionPlace
+    from marble.types import Change
 
 LOOK_S: Final = 1.0
 """Between two looks at where the partitions are."""
+
+STANDSTILL_S: Final = 10.0
+"""When no partition has moved for so long, a drain says what it waits for."""
 
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 """How long the nodes may take to write their snapshots."""
@@ -107,14 +113,14 @@ def _members(options: argparse.Namespace) -> int:
     if changes and options.leave:
         raise UsageError("--leave ends a transition and goes with no other change")
     with ClusterAdmin(options.url) as admin:
-        for node in emptied:
-            if node in admin.members().members.learners:
-                changes.remove(Change(ChangeKind.ADD_LEARNER, node))  # An earlier command did not see the end.
+        places = dict([*options.add, *options.learner])
+        if emptied:
+            changes = _left_to_do(changes, places, emptied, admin.members())
         if changes or options.leave:
-            places = dict([*options.add, *options.learner])
             admin.change_membership(changes, places, Transition(options.transition), force=options.force)
             for name in admin.given_up:
                 print(f"given up: {name} has no leader any more")
+        if changes or options.leave or emptied:
             _wait_for_one_majority(admin)
         if emptied and Transition(options.transition) is Transition.EXPLICIT:
             print("no partition moves until `marble members URL --leave` has ended the transition", flush=True)
@@ -129,6 +135,29 @@ def _members(options: argparse.Namespace) -> int:
     if found.members.joint and not found.members.auto_leave:
         print("two majorities decide until: marble members URL --leave")
     return 0
+
+
+def _left_to_do(changes: list[Change], places: Mapping[int, str], emptied: list[int], now: Membership) -> list[Change]:
+    """Those of `changes` that a drain has not made already, which did not see its end."""
+    from marble.types import ChangeKind
+
+    members = now.members
+    for node in emptied:
+        if node not in members.all:
+            raise UsageError(
+                f"node {node} is no member, or has been removed already: the members are {list(members.all)}"
+            )
+    learners = {*members.learners, *members.learners_next}
+    if learners.isdisjoint(emptied):
+        return changes
+
+    def is_made(change: Change) -> bool:
+        if change.kind is ChangeKind.REMOVE:
+            return change.node not in {*members.voters, *learners}
+        is_there = places.get(change.node) in (None, now.endpoints.get(change.node))
+        return is_there and change.node in (members.voters if change.kind is ChangeKind.ADD_VOTER else learners)
+
+    return [change for change in changes if not is_made(change)]
 
 
 def _transfer(options: argparse.Namespace) -> int:
@@ -185,7 +214,7 @@ def _wait_until_empty(url: str, node: int) -> None:
     """Tell how many partitions `node` still holds, until there are none. They move also if nobody waits for it."""
     from marble.client import connect
 
-    pause, told = threading.Event(), ""
+    pause, told, explains_at = threading.Event(), "", math.inf
     with connect(url) as db:
         while True:
             places = _all_places(db)
@@ -201,6 +230,14 @@ def _wait_until_empty(url: str, node: int) -> None:
                 said += f", and perhaps {doubtful} that have no leader: `marble status` says more"
             if said != told:
                 print(told := said, flush=True)
+                explains_at = time.monotonic() + STANDSTILL_S
+            elif time.monotonic() >= explains_at:
+                explains_at = math.inf
+                print(
+                    "it waits until other nodes have the rows. If `marble status` says that one is away, start it, or remove it: "
+                    "marble members URL --remove ID",
+                    flush=True,
+                )
             if not held and not doubtful:
                 return
             pause.wait(LOOK_S)

@@ -9,6 +9,7 @@ Invariants:
 - who is asked for its vote in a group that it has left runs it again for a while: a leader that had not heard of the last moves may have
   made it a member meanwhile;
 - a group gets another node before it loses one, so that it never has fewer members than it should;
+- no step leaves a group with voters of whom no majority answers: those that are away go first;
 - a leader that lacks files takes nobody's vote: who has lost it removes his own, which may be the last;
 - who is to go loses its vote first, and stops when it has heard of that; only when it is silent it is no member any more. Who was away
   meanwhile makes itself heard, and is told by being taken in once more, without a vote;
@@ -35,6 +36,7 @@ from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
 from marble.lsm.partition_steps import next_step
+from marble.model.partition_health import is_majority
 from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP, group_of, partition_of
 from marble.model.placement import moves
 from marble.model.schema import TableInfo
@@ -700,8 +702,10 @@ class PartitionGroups:
     def _next_changes(self, group: int, raft: Raft, voters: tuple[int, ...]) -> list[Change]:
         """What its leader does next so that `voters` become the members; nothing, if somebody has to catch up, or to stop, first."""
         members = raft.members
+        heard = {node for node, each in raft.progress.items() if each.recent_active and not self._misses(node)}
         # The leader is the last to go, when others can do without it.
         gone = [node for node in members.voters if node not in voters and node != raft.id]
+        gone.sort(key=lambda node: (not self._misses(node), node in heard))
         if self._host.lacks_files(group):
             gone = []
         new = min((node for node in voters if node not in members.voters), key=self._misses, default=None)
@@ -716,7 +720,8 @@ class PartitionGroups:
                 return []
             return [Change(ChangeKind.ADD_VOTER, new), *(Change(ChangeKind.ADD_LEARNER, node) for node in gone[:1])]
         if gone:
-            return [Change(ChangeKind.ADD_LEARNER, gone[0])]
+            goes_on = is_majority({*members.voters} - {gone[0]}, {raft.id, *heard})
+            return [Change(ChangeKind.ADD_LEARNER, gone[0])] if goes_on else []
         return [Change(ChangeKind.REMOVE, node) for node in members.learners if self._has_stopped(group, raft, node)][
             :1
         ]

@@ -17,6 +17,7 @@ import pyarrow as pa
 from marble.logstore.log import Log
 from marble.lsm.machine import TableMachine
 from marble.model.machine import StateMachine
+from marble.model.partitioning import FIRST_GROUP
 from marble.node.options import NodeOptions
 from marble.raft.progress import Progress
 from marble.replica.driver import Driver
@@ -77,6 +78,8 @@ def files_of(drivers: Iterable[Driver]) -> dict[str, Any]:
     for driver in drivers:
         machine, snapshots = driver.machine, driver.snapshots
         backlog = max(backlog, getattr(machine, "backlog_bytes", 0))
+        if driver.group >= FIRST_GROUP and driver.raft.id not in driver.raft.voters:
+            continue  # It comes back, and its files were removed when it left.
         damaged += len(machine.damaged()) if isinstance(machine, TableMachine) else 0
         stalled |= snapshots is not None and snapshots.repair.stalled is not None
     return {"backlog_bytes": backlog, "damaged_files": damaged, "stalled": stalled}

@@ -20,13 +20,16 @@ from marble.model.partition_health import is_majority, judge
 from marble.model.partitioning import FIRST_GROUP, partition_of
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
-from marble.replica.survivors import Copy, copy_of, has_keys, remains_of
+from marble.replica.survivors import copy_of, has_keys, remains_of
 from marble.server.membership import check_endpoints
 from marble.transport.wire.errors import TurnedAwayError
 from marble.types import Change, ChangeKind, Members
 
 AskStandings = Callable[[str], Mapping[str, Any]]
 """The answer of the node at an endpoint to the action "groups"."""
+
+Standings = Mapping[int, Mapping[int, Mapping[str, Any]]]
+"""By group, what each node says of it."""
 
 NAMED_MAX: Final = 10
 """Partitions that an error names."""
@@ -51,7 +54,11 @@ def check_change(
     if not changes:  # The end of a transition: more may have failed since it began.
         members = node.members(GROUP)
         leaving = (silent.keys() & members.outgoing) - {*members.voters, *members.learners_next}
-    lost = _given_up(node, leaving, answers.keys() - silent.keys(), ask) if leaving else {}
+    if not leaving or not _divided(node):
+        return []
+    there = answers.keys() - silent.keys()
+    standings, all_told = _standings(node, there, ask)
+    lost = _given_up(node, leaving, there, standings, all_told)
     if lost and not force:
         names = [*lost]
         more = f" and {len(names) - NAMED_MAX} more" if names[NAMED_MAX:] else ""
@@ -68,6 +75,8 @@ def check_change(
             f"Start node {missing} again, and they move by themselves. If that cannot be, `marble backup URL TARGET --survivors` "
             "saves what is left of them, and --force gives them up"
         )
+    if not force:
+        _check_drained(node, leaving & there, standings)
     return [*lost]
 
 
@@ -116,14 +125,14 @@ def _check_majority(node: Node, changes: Sequence[Change], silent: Mapping[int, 
         )
 
 
-def _given_up(node: Node, leaving: set[int], there: set[int], ask: AskStandings) -> dict[str, set[int]]:
+def _given_up(
+    node: Node, leaving: set[int], there: set[int], standings: Standings, all_told: bool
+) -> dict[str, set[int]]:
     """The partitions that could never decide anything without `leaving`, and who of these holds them."""
     divided = _divided(node)
-    if not divided:
-        return {}
     plans = {table.home: table.partitioning for table in divided if table.partitioning is not None}
-    copies, all_told = _best_copies(node, there, ask)
-    members = {partition_of(group): copy.members for group, copy in copies.items()}
+    best = {group: remains_of("", [copy_of(*each) for each in said.items()]).copy for group, said in standings.items()}
+    members = {partition_of(group): copy.members for group, copy in best.items() if copy is not None}
     if all_told and (away := tuple(sorted(leaving - there))):
         # What is planned for nodes that are there, and none of them has, is still where it was to go from.
         for home, plan in plans.items():
@@ -147,8 +156,8 @@ def _divided(node: Node) -> list[TableInfo]:
     return [table for table in tables if table.partitioning is not None]
 
 
-def _best_copies(node: Node, there: set[int], ask: AskStandings) -> tuple[dict[int, Copy], bool]:
-    """Who knows most of each group, and so who takes part in it; and whether all have said it, as those of an older version do not."""
+def _standings(node: Node, there: set[int], ask: AskStandings) -> tuple[Standings, bool]:
+    """What the nodes say of the partitions; and whether all have said it, as those of an older version do not."""
     own = node.options.node_id
     found = {own: node.standings()}
     others = [other for other in there if other != own and other in node.endpoints]  # Who is to come has nothing.
@@ -157,13 +166,29 @@ def _best_copies(node: Node, there: set[int], ask: AskStandings) -> tuple[dict[i
     for other, answer in asked.items():
         if not isinstance(answer.exception(), MarbleError):
             found[other] = {int(group): each for group, each in answer.result()["groups"].items()}
-    copies: dict[int, list[Copy]] = {}
+    by_group: dict[int, dict[int, Mapping[str, Any]]] = {}
     for other, standings in found.items():
         for group, standing in standings.items():
-            copies.setdefault(group, []).append(copy_of(other, standing))
-    best = {group: remains_of("", found).copy for group, found in copies.items()}
-    known = {group: copy for group, copy in best.items() if group >= FIRST_GROUP and copy is not None}
-    return known, found.keys() >= set(others)
+            if group >= FIRST_GROUP:
+                by_group.setdefault(group, {})[other] = standing
+    return by_group, found.keys() >= set(others)
+
+
+def _check_drained(node: Node, leaving: set[int], standings: Standings) -> None:
+    """Raise UsageError if one of `leaving` still votes in partitions that are planned elsewhere. One replica that denies it is enough:
+    others may not have applied the last step yet.
+    """
+    homes = {table.home for table in _divided(node)}
+    voters = [
+        [each["members"] for each in said.values() if each["leader_id"] and each["members"]]
+        for group, said in standings.items()
+        if partition_of(group)[0] in homes
+    ]
+    for other in sorted(leaving):
+        if held := sum(all(other in each for each in said) for said in voters if said):
+            raise UsageError(
+                f"node {other} still holds {held} partitions: wait until `marble members URL --drain {other}` has ended"
+            )
 
 
 def _check_empty(node: Node, leaving: set[int]) -> None:

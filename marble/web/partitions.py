@@ -70,7 +70,8 @@ def _words(fault: Mapping[str, Any]) -> str:
     name = str(fault.get("name") or f"table {fault.get('table')}")
     where = f"{name if name.isprintable() else ascii(name)} {_ranges(_ids(fault.get('partitions')))}"
     live, away = _whole(fault.get("live")), nodes_away(fault)
-    planned = max(live, _whole(fault.get("planned")))
+    # One that is to shrink needs a majority of what it still has.
+    planned = max(live + len(away) if fault.get("offline") else live, _whole(fault.get("planned")))
     if fault.get("offline") and 2 * live > planned:
         return f"{where}: offline, no leader though {live} of {planned} replicas are there"
     if fault.get("offline") and not live and not away:

@@ -41,6 +41,7 @@ def told(findings: list[Finding]) -> list[tuple[str, Level]]:
 
 
 ACTIVE = {"match_index": 50_000, "state": "replicate", "active": True}
+FAULT = {"name": "t", "partitions": [0], "live": 2, "planned": 3, "away": [4]}
 
 
 @pytest.mark.parametrize(
@@ -75,6 +76,14 @@ ACTIVE = {"match_index": 50_000, "state": "replicate", "active": True}
             [("transition", Level.WARNING), ("leader", Level.PROBLEM)],
             "of 3 voters 1 answer, and 2 are needed",
         ),
+        ([node(each, members=[1, 2]) for each in (1, 2, 3)], [("membership", Level.WARNING)], "node 3 runs, and is no"),
+        ([node(each, members=[1, 2], learners=[3]) for each in (1, 2, 3)], [], "node 1 leads"),
+        (
+            [node(1, partition_faults=[FAULT | {"live": 1, "planned": 1, "offline": True}]), node(2), node(3)],
+            [("partitions", Level.PROBLEM)],
+            "offline, 1 of 2 replicas, node 4 is away",
+        ),
+        ([node(1, partition_faults=[FAULT]), node(2), node(3)], [("partitions", Level.NOTE)], "2 of 3 replicas"),
         ([node(1), node(2, cluster_id="d")], [("cluster", Level.PROBLEM)], "2 clusters: 'c', 'd'"),
         (
             [node(each, leader_id=0, role="follower") for each in (1, 2, 3)],

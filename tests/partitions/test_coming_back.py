@@ -100,6 +100,7 @@ def test_writes_go_on_while_a_node_that_was_removed_fetches_its_files(
             eventually(lambda: table.write(rows(0, 1)) and log.first_index > taken_in, "the purge")
         fetches.wait(TIME_S / 3)
         assert first not in members().voters
+        assert cluster.servers[first].get_health_details()["storage"].healthy, "nothing is wrong with its disk"
         table.write(rows(ROWS, ROWS + 1))
         fetches.set()
         eventually(lambda: first in members().voters, "its vote")

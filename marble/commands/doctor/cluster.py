@@ -131,6 +131,7 @@ def check_cluster(probes: Sequence[Probe]) -> list[Finding]:
     _check_clocks(collector, probes)
     refused = check_refusals(collector, statuses)
     _check_leader(collector, statuses, bool(refused))
+    _check_outsiders(collector, statuses)
     _check_peers(collector, probes, refused)
     for line in way_lines((probe.status.get("node_id"), probe.picture or {}) for probe in probes if probe.status):
         collector.good("ways", line)
@@ -224,7 +225,8 @@ def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, A
             collector.problem(
                 "leader",
                 f"there is no leader, and cannot be: of {len(voters)} voters {len(voters & up)} answer, and {majority} are needed",
-                f"bring back {_nodes(missing)}: what is wrong with each is said above",
+                f"bring back {_nodes(missing)}: what is wrong with each is said above. If they are gone for good, "
+                "marble backup URL TARGET --survivors saves what the others have",
             )
         else:
             collector.problem(
@@ -254,7 +256,22 @@ def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, A
         collector.warn(
             "quorum",
             f"{_nodes(missing)} of {len(voters)} voters did not answer here: the cluster can lose {spare} more",
-            "what is wrong with it is said above",
+            "what is wrong with it is said above. If it is gone for good: marble members URL --remove ID",
+        )
+
+
+def _check_outsiders(collector: FindingCollector, statuses: Sequence[Mapping[str, Any]]) -> None:
+    """Nodes that run and are no members, as the leader knows them."""
+    leading = [status for status in statuses if status.get("role") == "leader" and _ids(status, "members")]
+    if not leading:
+        return
+    leader = max(leading, key=lambda status: _number(status, "term"))
+    members = {node for part in ("members", "outgoing", "learners") for node in _ids(leader, part)}
+    for node in sorted({int(_number(status, "node_id")) for status in statuses} - members):
+        collector.warn(
+            "membership",
+            f"node {node} runs, and is no member",
+            f"stop it if it was removed; if it is new: marble members URL --add {node}=HOST:PORT",
         )
 
 

@@ -37,13 +37,15 @@ def check_partitions(collector: FindingCollector, statuses: Sequence[Mapping[str
         collector.problem("partitions", "; ".join(fault_words(offline, LINES_MAX)), advice)
     lacking = [fault for fault in faults if not fault.get("offline")]
     if lacking:
-        words, away = "; ".join(fault_words(lacking, LINES_MAX)), _nodes(lacking)
-        if away:
+        words, members = "; ".join(fault_words(lacking, LINES_MAX)), status.get("members")
+        # The places of those without a vote are being taken already.
+        if away := _nodes(lacking, members if isinstance(members, list) else None):
             advice = f"start node {away} again; one that is gone for good: marble members URL --remove ID, and others take its place"
             collector.warn("partitions", words, advice)
         else:
             collector.note("partitions", words)
 
 
-def _nodes(faults: Sequence[Mapping[str, Any]]) -> str:
-    return " or ".join(map(str, sorted({node for fault in faults for node in nodes_away(fault)})))
+def _nodes(faults: Sequence[Mapping[str, Any]], among: Sequence[object] | None = None) -> str:
+    away = {node for fault in faults for node in nodes_away(fault)}
+    return " or ".join(str(node) for node in sorted(away) if among is None or node in among)
