@@ -24,7 +24,8 @@ from marble.aio.forgotten import AsyncOnly
 from marble.database.lease import AGAIN_S, ONCE_S, LeaseKeeper, LeaseWait, keeper_id, place_of
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.leases import LeaseAction, LeaseRequest
-from marble.runtime.deadlines import carried, within
+from marble.runtime import deadlines
+from marble.runtime.uninterrupted import acquired
 from marble.runtime.waiting_lines import WaitingLines
 
 WAIT_S: Final = 4.0
@@ -93,8 +94,8 @@ class _Attempt:
             raise
 
     def release(self) -> None:
-        """On a thread. What is just being granted is given back, too."""
-        with self._asking:
+        """On a thread. What is just being granted is given back, too, unless closing has no time left for it."""
+        with acquired(self._asking, deadlines.left_s(threading.TIMEOUT_MAX)):
             self._plain.release()
         self._calls.at_end(self, None)
 
@@ -253,8 +254,8 @@ class Lease(AsyncOnly):
         """Give it back now, so that the next one need not wait for its end. Idempotent."""
         if self._attempt is not None and self.token and not self._calls.is_closed:  # Closing gives it back, too.
             # Not `Calls.run`: a cancelled task must not keep the lease.
-            with within(self._calls.patience.timeout_s):
-                released = self._calls.submit(carried(self._attempt.release))
+            with deadlines.within(self._calls.patience.timeout_s):
+                released = self._calls.submit(deadlines.carried(self._attempt.release))
             await self._calls.wait(released)
 
     async def __aenter__(self) -> Lease:

@@ -16,6 +16,7 @@ from marble.aio.database import Database
 from marble.aio.forgotten import AsyncOnly
 from marble.node import connecting
 from marble.runtime.deadlines import wanted_until
+from marble.runtime.threads import set_aside
 
 P = ParamSpec("P")
 
@@ -71,7 +72,7 @@ class Opening(AsyncOnly):
 def _close(source: Future[database.Database]) -> None:
     """What was opened for nobody."""
     if source.exception() is None:
-        source.result().close()
+        set_aside("marble-close", source.result().close)  # This may be the loop's thread.
 
 
 def on_a_loop(make: Callable[P, database.Database]) -> Callable[P, Opening]:

@@ -52,7 +52,7 @@ from marble.client.leader_client import (
 from marble.client.small_reads import PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
 from marble.client.turns import Turns
-from marble.client.watchdog import REFRESH_S, StreamWatchdog
+from marble.client.watchdog import REFRESH_S, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
 from marble.database.backend import RETRIED, Begun, check_scan
@@ -871,24 +871,24 @@ class RemoteBackend:
         """The rows as a node gives them, and what ends them early."""
         if (few := self._small_reads.scan(table, request)) is not None:
             return few, few.close
-        reader, batches = self._begin_scan(table, request)
-        said = reader.schema.metadata or {}
+        scan, schema, batches = self._begin_scan(table, request)
+        said = schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
         if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
             present = self.find(table.name)
             if present is None or not (present.is_same_table(table) or _is_alike(present, table)):
-                reader.cancel()
+                scan.cancel()
                 raise table_dropped(table.name)
             read = next((each for each in present.definitions if each.id == definition), None)
             if request.entries and (read is None or not names_agree(table, read)):
-                reader.cancel()
+                scan.cancel()
                 return self._unfiltered(table, dataclasses.replace(request, entries=None))
-        return Batches(reader.schema.remove_metadata(), batches, index, definition), reader.cancel
+        return Batches(schema.remove_metadata(), batches, index, definition), scan.cancel
 
     def _begin_scan(
         self, table: TableInfo, request: ScanRequest
-    ) -> tuple[fl.FlightStreamReader, Iterator[pa.RecordBatch]]:
+    ) -> tuple[OpenScan, pa.Schema, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
         ticket = fl.Ticket(encode_ticket(table.name, request))
         deadline = until(self._options.timeout_s)
@@ -904,15 +904,16 @@ class RemoteBackend:
         backoff = Backoff(deadline, self._closed)
         while True:
             endpoint, reader = self._call(begin, nodes, watched=True)
+            scan = self._watchdog.own(reader)
             try:
                 # Finding them may take longer than one attempt of a call.
-                first = next(self._batches(reader, endpoint), None)
+                first = next(self._batches(scan, endpoint), None)
             except UnavailableError as error:
                 self._tracker.refused(endpoint)
                 backoff.wait(UnavailableError(str(error)))  # By then others have been tried.
             else:
-                rest = self._batches(reader, endpoint if request.repeatable else None)
-                return reader, iter(()) if first is None else itertools.chain([first], rest)
+                rest = self._batches(scan, endpoint if request.repeatable else None)
+                return scan, reader.schema, iter(()) if first is None else itertools.chain([first], rest)
 
     def _do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
@@ -1028,13 +1029,12 @@ class RemoteBackend:
         """Whom to ask: about one replica's own state only those whom the user named."""
         return None if consistency == "linearizable" else self._tracker.given
 
-    def _batches(self, reader: fl.FlightStreamReader, endpoint: str | None = None) -> Iterator[pa.RecordBatch]:
+    def _batches(self, scan: OpenScan, endpoint: str | None = None) -> Iterator[pa.RecordBatch]:
         """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint`: given up if it does not say that it is there."""
         while True:
             asked = time.monotonic()
             try:
-                with self._watched(reader, self._options.timeout_s, endpoint):
-                    batch = reader.read_chunk().data
+                batch = self._next_batch(scan, endpoint)
             except StopIteration:
                 return
             except STREAM_ERRORS as failure:
@@ -1045,6 +1045,12 @@ class RemoteBackend:
                     raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
                 raise error from None
             yield batch
+
+    def _next_batch(self, scan: OpenScan, endpoint: str | None) -> pa.RecordBatch:
+        if (reader := scan.reader) is None:
+            raise fl.FlightCancelledError("the scan was ended")
+        with self._watched(reader, self._options.timeout_s, endpoint):
+            return reader.read_chunk().data
 
     # -- plumbing ----------------------------------------------------------------------------------------------------
 

@@ -58,6 +58,18 @@ class _Wait:
     since: float
 
 
+@dataclass(eq=False)
+class OpenScan:
+    """Has the stream of a scan, and so its socket, until `cancel`."""
+
+    reader: fl.FlightStreamReader | None
+
+    def cancel(self) -> None:
+        reader, self.reader = self.reader, None
+        if reader is not None:
+            reader.cancel()
+
+
 class StreamWatchdog:
     """Thread-safe, except that `start` is called under a lock of the caller's.
 
@@ -100,6 +112,7 @@ class StreamWatchdog:
         self._expire = expire
         self._lock = threading.Lock()
         self._waits: dict[fl.FlightStreamReader, _Wait] = {}
+        self._scans: weakref.WeakSet[OpenScan] = weakref.WeakSet()
         self._failures = CurrentFailures()
         self._probe: threading.Thread | None = None
         self._refreshed = self._due = math.inf
@@ -115,11 +128,17 @@ class StreamWatchdog:
         """Wait for the end, once `closed` is set. Who still waits for a stream is not left to that."""
         _rounds.remove(self)
         with self._lock:
-            probe, readers = self._probe, [*self._waits]
+            probe, readers = self._probe, [*self._waits, *self._scans]
         for reader in readers:
             reader.cancel()
         if probe is not None:
             probe.join()
+
+    def own(self, reader: fl.FlightStreamReader) -> OpenScan:
+        """`reader` as a scan that ends with the client, also if nobody reads on."""
+        with self._lock:
+            self._scans.add(scan := OpenScan(reader))
+        return scan
 
     def watched(
         self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None

@@ -328,8 +328,13 @@ class Partitions:
         # Nor can a callback wait for threads: it holds up their answers.
         if len(numbers) < 2 or is_telling() or not threading.main_thread().is_alive():
             return [act(number) for number in numbers]
-        threads = Pool("marble-partition-moment", len(numbers)) if at_once else self._threads()
-        return threads.each(carried(act), numbers)
+        if not at_once:
+            return self._threads().each(carried(act), numbers)
+        threads = Pool("marble-partition-moment", len(numbers))
+        try:
+            return threads.each(carried(act), numbers)
+        finally:
+            threads.end()  # An error's traceback would keep them.
 
     def _threads(self) -> Pool:
         with self._lock:

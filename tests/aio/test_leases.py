@@ -168,3 +168,21 @@ def test_what_is_granted_after_a_cancel_is_given_back() -> None:
         await calls.close(list)
 
     run(main)
+
+
+@pytest.mark.parametrize("answers", [True, False], ids=["in time", "never"])
+def test_closing_gives_back_what_a_cancelled_task_is_granted(answers: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.aio.calls.ENDINGS_S", WAIT_S if answers else 0.1)
+
+    async def main() -> None:
+        keeper, calls, before_the_end = Keeper(), Calls(), []
+        task = keeper.want(calls, "it", None)
+        await wait_until(lambda: keeper.asked, "the question")
+        task.cancel()
+        await asyncio.wait([task])
+        if answers:
+            asyncio.get_running_loop().call_later(0.1, keeper.awake.set)
+        await calls.close(lambda: (before_the_end.extend(keeper.asked), keeper.awake.set()))
+        assert before_the_end == [LeaseAction.TAKE, *[LeaseAction.RELEASE] * answers]
+
+    run(main)

@@ -17,12 +17,12 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 
-from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, schema_of, wrap_array, wrap_batch
+from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, schema_of, unwrap_batch, wrap_array, wrap_batch
 from marble._core.memtable cimport CKeyCodec
 from marble._core.point_face cimport CSource, ImportDatetime, encode_key, point_value
 from marble.transport.stream._pipeline cimport (
-    CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
-    _MetadataRecordBatchReader, wait_for,
+    BytesOf, CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
+    _MetadataRecordBatchReader, send_aside, wait_for, would_stall_a_loop,
 )
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
@@ -111,6 +111,9 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CCaller] NewCaller()
         cbool MaySend()
         void Send()
+        int64_t unanswered_bytes()
+        void Defer()
+        void Resume(cbool sends)
         void Hold()
         void Release()
         CNews Read()
@@ -245,6 +248,7 @@ cdef class CallStream:
     cdef dict _lines  # Of plain writes: the pipelines, by their numbers.
     cdef dict _resting  # What wakes those who follow tables and have no thread, by the numbers of their calls.
     cdef uint64_t _latest, _latest_line
+    cdef bint _has_sender
     cdef readonly bint ended
 
     def __cinit__(self, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None):
@@ -334,8 +338,10 @@ cdef class CallStream:
         if ticket == 0:
             return None
         if not self.core.get().GatherChange(head, body, ticket):
+            deferred = self._defer(body.size())
             with nogil:
                 self.core.get().Change(head, body, ticket)
+            self._hand_over(deferred)
         return future
 
     def await_lease(self, uint32_t group, string payload):
@@ -366,8 +372,10 @@ cdef class CallStream:
         if ticket == 0:
             return None
         if not self.core.get().Gather(table.core, encoded, ticket):
+            deferred = self._defer(encoded.size())
             with nogil:
                 self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
+            self._hand_over(deferred)
         return future
 
     def get_many_async(self, CallTable table not None, keys):
@@ -376,8 +384,10 @@ cdef class CallStream:
         cdef uint64_t ticket = self._ticket(future, table)
         if ticket == 0:
             return None
+        deferred = self._defer(BytesOf(unwrap_batch(keys).ValueOrDie().get()[0]))
         with nogil:
             self.core.get().GetMany(table.core, encoded.get()[0], shared_ptr[CCaller](), ticket)
+        self._hand_over(deferred)
         return future
 
     cdef uint64_t _ticket(self, future, CallTable table) except? 0:
@@ -415,8 +425,30 @@ cdef class CallStream:
         self.core.get().Hold()
 
     def release(self):
+        deferred = self._defer(0)
         with nogil:
             self.core.get().Release()
+        self._hand_over(deferred)
+
+    cdef bint _defer(self, int64_t nbytes) except -1:
+        """Whether this thread is not to send a call of `nbytes` itself. `_hand_over` is to follow the call."""
+        if not would_stall_a_loop(self.core.get().unanswered_bytes() + nbytes):
+            return False
+        self.core.get().Defer()
+        return True
+
+    cdef int _hand_over(self, bint deferred) except -1:
+        if deferred and self._has_sender:
+            self.core.get().Resume(False)
+        elif deferred:
+            self._has_sender = True
+            send_aside(self._send_for_a_loop)
+        return 0
+
+    def _send_for_a_loop(self):
+        self._has_sender = False
+        with nogil:
+            self.core.get().Resume(True)
 
     def hear(self):
         cdef CNews news

@@ -69,6 +69,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
         uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller, cbool awaited)
         shared_ptr[CCaller] NewCaller()
         cbool MaySend()
+        int64_t unanswered_bytes()
         void Send()
         CEvent Next()
         vector[CAnswer] TakeAnswers()
@@ -102,6 +103,7 @@ cdef class Pipeline:
     cdef object _at_end
     cdef object _wake
     cdef readonly bint sleeps
+    cdef bint _has_sender
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s)
@@ -112,3 +114,5 @@ cdef class Pipeline:
 
 
 cdef int wait_for(CCaller* caller, double patience_s) except -1
+cdef bint would_stall_a_loop(int64_t unanswered_bytes) except -1
+cdef int send_aside(send) except -1

@@ -18,6 +18,8 @@ from pyarrow.includes.libarrow cimport CRecordBatch
 from marble._core.arrow_face cimport import_pyarrow, unwrap_batch
 from marble._core.plain_table cimport PlainTable, small_rows
 
+import sys
+from _thread import start_new_thread
 from time import monotonic
 
 import pyarrow as pa
@@ -28,7 +30,16 @@ from marble.runtime.lazy_future import ClientFuture
 from marble.runtime.settling import is_calling_back
 
 
+cdef extern from "pthread.h" nogil:
+    ctypedef unsigned long pthread_t
+    pthread_t pthread_self()
+    int pthread_setname_np(pthread_t thread, const char* name)
+
+
 import_pyarrow()
+
+# So much any connection takes without making its sender wait, also if the other end is gone.
+cdef int64_t UNREAD_BYTES_MAX = 32 << 10
 
 # How often somebody who waits looks whether Python has a signal to handle, a Ctrl-C say.
 cdef double SLICE_S = 0.05
@@ -108,6 +119,31 @@ cdef int wait_for(CCaller* caller, double patience_s) except -1:
         caller.Leave()
 
 
+cdef bint _runs_a_loop() except -1:
+    # Who uses no asyncio is spared its import.
+    running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    return running is not None and running() is not None
+
+
+cdef bint would_stall_a_loop(int64_t unanswered_bytes) except -1:
+    """Whether this thread is an event loop's, and might have to wait if it sent."""
+    return unanswered_bytes > UNREAD_BYTES_MAX and _runs_a_loop()
+
+
+cdef int send_aside(send) except -1:
+    """Have a thread call `send`, which ends with the stream at the latest. Unlike `threading` this waits for no start, and Ctrl-C cannot cut it."""
+    try:
+        start_new_thread(_send_as_named, (send,))
+    except RuntimeError:
+        send()
+    return 0
+
+
+def _send_as_named(send):
+    pthread_setname_np(pthread_self(), "marble-send")
+    send()
+
+
 cdef list messages_of(vector[CMessage]& values):
     cdef Message message
     found = []
@@ -160,10 +196,25 @@ cdef class Pipeline:
         return ticket
 
     cdef int _send(self) except -1:
-        if self.core.get().MaySend():
+        if not self.core.get().MaySend():
+            return 0
+        if (shared := self.shared) is not None and _runs_a_loop():
+            shared.hold()
             with nogil:
                 self.core.get().Send()
+            shared.release()
+        elif shared is not None or not would_stall_a_loop(self.core.get().unanswered_bytes()):
+            with nogil:
+                self.core.get().Send()
+        elif not self._has_sender:
+            self._has_sender = True
+            send_aside(self._send_for_a_loop)
         return 0
+
+    def _send_for_a_loop(self):
+        self._has_sender = False
+        with nogil:
+            self.core.get().Send()
 
     def write(self, batch not None, double timeout_s, double patience_s):
         """Write `batch` and return its index; raises what it ended with, or OutcomeUnknownError after `patience_s` seconds."""

@@ -9,7 +9,7 @@
 // Invariants:
 //  1. Of each group one message is under way at a time: so a group that does not answer holds up no other. Steps of transactions over several groups wait
 //     for no answer: those that are owed may wait for them.
-//  2. Whoever finds nobody sending sends all that may go. Nobody holds the mutex over the network.
+//  2. Whoever finds nobody sending sends all that may go, except between `Defer` and `Resume`. Nobody holds the mutex over the network.
 #pragma once
 
 #include <Python.h>
@@ -22,6 +22,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <numeric>
 #include <string>
 #include <unordered_map>
 #include <utility>
@@ -88,6 +89,15 @@ class CallStream final : public LineStream {
   void Send() {
     std::unique_lock lock(mutex_);
     SendAll(&lock);
+  }
+
+  // The bytes of writes, and of calls that were sent, which have no answer: the node may not have read them. Takes no lock, as `Hold`.
+  int64_t unanswered_bytes() const { return unanswered_bytes_; }
+  // Nobody begins to send until as many `Resume` have come. Takes no lock.
+  void Defer() { ++deferrers_; }
+  void Resume(bool sends) {
+    --deferrers_;
+    if (sends) Send();
   }
 
   // Looks an encoded key up, whose row will be `*row` of the answer. Either `caller` waits for it, or somebody has a `ticket`.
@@ -201,9 +211,9 @@ class CallStream final : public LineStream {
   void SetLine(uint64_t line, std::shared_ptr<Pipeline> pipeline) {
     const std::lock_guard lock(mutex_);
     if (pipeline == nullptr || ended_) {
-      lines_.erase(line);
+      Forget(line);
     } else {
-      lines_[line] = std::move(pipeline);
+      lines_[line].pipeline = std::move(pipeline);
     }
   }
   arrow::Status Write(PartWrite place, uint32_t kind, const std::shared_ptr<arrow::RecordBatch>& rows) override {
@@ -211,6 +221,7 @@ class CallStream final : public LineStream {
     std::unique_lock lock(mutex_);
     if (ended_) return arrow::Status::IOError("the stream has ended");
     written_bytes_ += payload->size();
+    if (const auto line = lines_.find(place.line); line != lines_.end()) unanswered_bytes_ += line->second.unanswered.emplace_back(payload->size());
     written_.emplace_back(Call{place.line, place.session, place.sequence, place.group, place.table, kind, 0, place.begins, {}}, std::move(payload));
     SendAll(&lock);
     return arrow::Status::OK();
@@ -263,7 +274,7 @@ class CallStream final : public LineStream {
       for (const auto& [line, indexes] : written) TakeWritten(line, indexes, &news);
       std::unique_lock lock(mutex_);
       --holders_;
-      for (const PartAnswer& end : news.ended) lines_.erase(end.line);
+      for (const PartAnswer& end : news.ended) Forget(end.line);
       heard_ = Clock::now();
       Tell(&lock);
       SendAll(&lock);
@@ -302,6 +313,10 @@ class CallStream final : public LineStream {
   enum class Owed { kNothing, kNews, kAnswers };
   struct UnderWay {
     size_t messages = 0, calls = 0;
+  };
+  struct WriteLine {
+    std::shared_ptr<Pipeline> pipeline;
+    std::vector<int64_t> unanswered;  // the bytes of each message
   };
   static constexpr int64_t kHeldMax = 4 << 20;
   static constexpr uint32_t kTogetherMax = 4096;  // keys
@@ -388,7 +403,7 @@ class CallStream final : public LineStream {
       waiting_.clear();
       Tell(lock);
     }
-    if (sending_) return;
+    if (sending_ || deferrers_ > 0) return;
     sending_ = true;
     while (!ended_) {
       CallMessage message;
@@ -404,6 +419,7 @@ class CallStream final : public LineStream {
       for (const AskedRef& asked : together) {
         asked->head.number = ++last_;
         sent_[last_] = asked;
+        unanswered_bytes_ += std::ssize(asked->payload);
       }
       NoteOwed();
       lock->unlock();
@@ -446,11 +462,20 @@ class CallStream final : public LineStream {
     return true;
   }
 
+  void CountOff(WriteLine* line, size_t messages) {
+    const auto first = line->unanswered.begin(), end = first + static_cast<int64_t>(std::min(messages, line->unanswered.size()));
+    unanswered_bytes_ -= std::accumulate(first, end, int64_t{0});
+    line->unanswered.erase(first, end);
+  }
+  void Forget(uint64_t line) {
+    if (auto found = lines_.extract(line)) CountOff(&found.mapped(), SIZE_MAX);
+  }
   void TakeWritten(uint64_t line, const std::vector<uint64_t>& indexes, News* news) {
     std::unique_lock lock(mutex_);
     const auto found = lines_.find(line);
     if (found == lines_.end()) return;
-    const auto pipeline = found->second;
+    const auto pipeline = found->second.pipeline;
+    CountOff(&found->second, indexes.size());
     lock.unlock();
     if (pipeline->Hear(indexes)) {
       pipeline->Send();
@@ -468,6 +493,7 @@ class CallStream final : public LineStream {
       if (found == sent_.end()) return;
       asked = std::move(found->second);
       sent_.erase(found);
+      unanswered_bytes_ -= std::ssize(asked->payload);
       NoteOwed();
       const auto owed = owed_.find(LineOf(asked->head));
       --owed->second.calls;
@@ -504,12 +530,13 @@ class CallStream final : public LineStream {
   const Waking waking_ = std::make_shared<Waking::element_type>(0);
   std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
   std::unordered_map<uint64_t, UnderWay> owed_;  // by line
-  std::unordered_map<uint64_t, std::shared_ptr<Pipeline>> lines_;
+  std::unordered_map<uint64_t, WriteLine> lines_;
   std::vector<CallerRef> answered_;              // They do not know it yet.
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait
   std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
   int64_t written_bytes_ = 0;                                            // of these
-  std::atomic<int> holders_ = 0;
+  std::atomic<int> holders_ = 0, deferrers_ = 0;
+  std::atomic<int64_t> unanswered_bytes_ = 0;
   std::atomic<Clock::time_point> heard_{};        // when an answer came last, or the first that is owed was asked for
   std::atomic<Owed> owed_now_ = Owed::kNothing;
   uint64_t last_ = 0;

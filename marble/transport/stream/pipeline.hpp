@@ -145,6 +145,10 @@ class Pipeline {
     const std::lock_guard lock(mutex_);
     return !sending_ && CanSend(false);
   }
+  int64_t unanswered_bytes() {
+    const std::lock_guard lock(mutex_);
+    return bytes_;
+  }
   // Sends what may go now, for whoever has added something.
   void Send() {
     std::unique_lock lock(mutex_);
