@@ -98,6 +98,12 @@ def _leave_to_others(name: str, held_s: float) -> None:
         _yielded = {each: until for each, until in _yielded.items() if until > now} | {name: now + pause_s}
 
 
+@functools.cache
+def _owner(process: int) -> str:
+    """To ask for the host's name gives Python's lock away."""
+    return f"{socket.gethostname()}:{process}"
+
+
 def _new_holder() -> int:
     return secrets.randbits(63) + 1
 
@@ -200,7 +206,7 @@ class Lease:
         self._messenger: Thread | None = None
         """Tells of the loss."""
         self._process = os.getpid()
-        owner = f"{socket.gethostname()}:{self._process}"
+        owner = _owner(self._process)
         self._request = LeaseRequest(LeaseAction.TAKE, name, _new_holder(), int(ttl_s * 1_000_000), owner)
         check_request(self._request)
 

@@ -1,14 +1,16 @@
 """Blocking calls of which thousands may be due at once. With a thread each their process would be too busy to hear the answers.
 
 Rule 1: errands about one subject hold up none about another, also if they hang.
-Rule 2: there are threads only while there are errands, and more than `WIDTH` begin only while none ends.
+Rule 2: threads end soon after the errands, and more than `WIDTH` begin only while none ends.
 """
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import itertools
 import math
+import queue
 import threading
 import time
 import weakref
@@ -33,6 +35,9 @@ AT_ONCE: Final = 4
 PACE_S: Final = 0.002
 """Between the starts of further ones."""
 
+LINGER_S: Final = 0.02
+"""How long a thread waits for another errand: to start one costs as much as a small call."""
+
 
 @dataclass(slots=True)
 class _Line:
@@ -53,6 +58,8 @@ class Errands:
         """Those of which an errand may begin. They take turns."""
         self._threads: weakref.WeakSet[Thread] = weakref.WeakSet()
         self._working = 0
+        self._idle: list[queue.SimpleQueue[None]] = []
+        """What wakes each of them that lingers."""
         self._hires = self._one_has_ended = False
 
     def submit(self, subject: Hashable, rank: float, errand: Callable[[], T]) -> Future[T]:
@@ -65,7 +72,9 @@ class Errands:
             line = self._lines.setdefault(subject, _Line())
             heapq.heappush(line.waiting, (rank, next(self._count), future, errand))
             self._file(subject, line)
-            if not (self._working < AT_ONCE and self._start()) and not self._hires:
+            if self._idle:
+                self._idle.pop().put(None)
+            elif not (self._working < AT_ONCE and self._start()) and not self._hires:
                 self._hires = later.call(self._hire, PACE_S, surely=True)
         return future
 
@@ -107,19 +116,34 @@ class Errands:
                 later.call(self._hire, LOOK_AGAIN_S if is_needed and not self._start() else PACE_S)
 
     def _work(self) -> None:
+        bell = queue.SimpleQueue[None]()
         while True:
+            while self._run_one(bell):
+                pass
+            with contextlib.suppress(queue.Empty):
+                bell.get(timeout=LINGER_S)
             with self._lock:
+                if bell in self._idle:
+                    self._idle.remove(bell)
                 if not self._ready:
                     self._working -= 1
                     return
-                subject, line = self._ready.popitem(last=False)
-                _, _, future, errand = heapq.heappop(line.waiting)
-                line.running += 1
-                self._file(subject, line)
-            carry_out(future, errand)
-            with self._lock:
-                if not future.cancelled() and future.exception() is None:
-                    line.succeeded_at = time.monotonic()
-                self._one_has_ended = True
-                line.running -= 1
-                self._file(subject, line)
+
+    def _run_one(self, bell: queue.SimpleQueue[None]) -> bool:
+        """False: none may begin, and `bell` tells of the next."""
+        with self._lock:
+            if not self._ready:
+                self._idle.append(bell)
+                return False
+            subject, line = self._ready.popitem(last=False)
+            _, _, future, errand = heapq.heappop(line.waiting)
+            line.running += 1
+            self._file(subject, line)
+        carry_out(future, errand)
+        with self._lock:
+            if not future.cancelled() and future.exception() is None:
+                line.succeeded_at = time.monotonic()
+            self._one_has_ended = True
+            line.running -= 1
+            self._file(subject, line)
+        return True
