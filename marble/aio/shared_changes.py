@@ -4,6 +4,7 @@ Invariant: each listener gets every change after its own position once, in the o
 Rule 1: one thread reads the stream, and the latest steps are kept for a while. A listener has nothing but a position, so that one who is
 slow, or does not ask for long, costs no memory.
 Rule 2: who is behind what is kept reads up to there by himself, on threads that all share. Between two steps he holds none.
+Rule 3: when the stream fails, those who wait hear why. Each goes on from his position with another one at his next step.
 """
 
 from __future__ import annotations
@@ -80,6 +81,11 @@ class SharedChanges:
         self._asked: Future[int] | None = None
         self._lane = calls.lane("marble-aio-changes")
         calls.at_end(self, self.close)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has ended with an error."""
+        return self._error is not None
 
     def join(self) -> bool:
         """There is one more listener. False: it has ended, and another one is to take its place."""
@@ -256,6 +262,7 @@ class Listener:
 
     async def step(self) -> tuple[pa.RecordBatch | None, int | None]:
         """The next batch, None after the last, and the index after it. What was cancelled is had by the next call."""
+        failed_before = self._shared if self._shared is not None and self._shared.has_failed else None
         shared = await self._begin()
         while not self.closed:
             found = None
@@ -264,7 +271,11 @@ class Listener:
             if found is None:
                 if self._read is None:
                     self._read = self._calls.submit_long(self._catch_up, shared)
-                batch, self._index = await self._calls.wait(self._read)
+                try:
+                    batch, self._index = await self._calls.wait(self._read)
+                except Exception:
+                    self._read = None
+                    raise
                 self._read = None
             else:
                 step, self._number = found
@@ -275,7 +286,13 @@ class Listener:
                     except UsageError as error:
                         if not self._snapshot or not is_too_old(error):
                             raise
-                        shared = await self._join_another()
+                        self._leave()  # This takes the rows that are there, and goes on with a new stream.
+                    except Exception:
+                        self._leave()
+                        if shared is not failed_before:
+                            raise
+                    if self._shared is None and not self.closed:
+                        shared = await self._begin()
                     continue
                 batch = step.batch
                 if self._index is not None and self._index > step.before:
@@ -312,12 +329,11 @@ class Listener:
                 self._index = now if self._index is None else self._index
             self._begun, self._beginning = True, []
 
-    async def _join_another(self) -> SharedChanges:
-        """The shared stream has fallen behind what is kept. This takes the rows that are there, and goes on with a new one."""
+    def _leave(self) -> None:
+        """The shared stream has failed: `_begin` finds another one."""
         shared, self._shared, self._begun, self._number = self._shared, None, False, 0
         if shared is not None:
             shared.leave()
-        return await self._begin()
 
     async def _news(self, shared: SharedChanges) -> bool:
         """Wait for the next step; False if there is none any more."""

@@ -3,6 +3,7 @@
 Rule 1: what has come is given out with its index before more is asked for, so nothing comes twice, and nothing is left out.
 Rule 2: who has caught up waits at the leader by a small call, which costs the node no thread, and brings plain writes as soon as they are
 committed. What such a call does not tell comes by a stream.
+Rule 3: who wants to rest, and has no such call, joins a relay: one stream for all of this client who are about as far as he is.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
 from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
-from marble.client.turns import Turns
+from marble.client.turns import Relay, Turns
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
@@ -81,6 +82,8 @@ class RemoteChanges:
         Raises if the client was closed for a reason that is not to look like the end of the changes.
     turns
         Shared with the others who follow this group.
+    relayed
+        It is the stream of a relay: it begins with its first step, and joins none.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class RemoteChanges:
         seek: Callable[[float], None] = lambda _: None,
         check_end: Callable[[], None] = lambda: None,
         turns: Turns | None = None,
+        relayed: bool = False,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -121,18 +125,24 @@ class RemoteChanges:
         """For what calls bring."""
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
+        self._relayed = relayed
+        self._relay: Relay | None = None
         self._begun = False
         forks.keep_in_children(self)  # Its call would take its leave on the parent's stream.
         # The first message of a stream says where it begins: what is written from now on comes. A call would wait for news.
-        self._first: ChangeStep | None = self._take()
+        self._first: ChangeStep | None = None if relayed else self._take()
         self._begun = True
         self.span = None if self._first is None else self._first.span
         # A call that was refused at once came too early: the next one follows when this has caught up.
         self._again = 0.0
+        if relayed:
+            self._wait_later()  # A call has just failed.
 
     def __next__(self) -> ChangeStep:
         forks.check_grpc()
-        step, self._first = self._first or self._take(), None
+        step = self._from_relay()
+        self._change_relay(None)
+        step, self._first = step or self._first or self._take(), None
         if step is None:
             raise StopIteration
         return step
@@ -152,6 +162,8 @@ class RemoteChanges:
     def rest(self, wake: Callable[[], None]) -> bool:
         if self._first is not None:
             wake()
+        elif self._may_share:
+            return self._rest_in_relay(wake)
         elif self._waiting is None or self._has_more:
             return False
         else:
@@ -160,13 +172,78 @@ class RemoteChanges:
 
     def take_ready(self) -> ChangeStep | None:
         step, self._first = self._first, None
-        return step or self._waited(0.0)
+        if step is not None or self._waiting is None:
+            return step or self._from_relay()
+        return self._waited(0.0) or (ChangeStep({}, self.index) if self._may_share else None)
+
+    @property
+    def _may_share(self) -> bool:
+        """Whether a relay can give what comes next. It knows no last entry, and from entry 0 a table's making is no change."""
+        if self._waiting is not None or self._relayed or self._request.until is not None:
+            return False
+        return bool(self.index and self._left_s) and not self.is_behind
+
+    def _rest_in_relay(self, wake: Callable[[], None]) -> bool:
+        assert self.index is not None
+        subject = tuple(info.id for info in self._request.tables), self._request.before, self._request.spans
+        relay = self._turns.relays.join(self, subject, self.index, self._for_relay)
+        self._change_relay(relay)
+        reader, self._reader, self._there = self._reader, None, 0
+        if reader is not None:
+            reader[1].cancel()
+        if self._closed.is_set():
+            relay.leave(self)
+            return False
+        try:
+            relay.rest(self, self.index, wake)
+        except RuntimeError:
+            return False  # The taker tries for a thread, and tells if there is none.
+        return True
+
+    def _for_relay(self) -> RemoteChanges:
+        return RemoteChanges(
+            replace(self._request, since=self.index, timeout_s=None, snapshot=False),
+            self._follow,
+            self._watched,
+            self._timeout_s,
+            self._client_closed,
+            self._tracker,
+            self._wait,
+            self._applied,
+            self._seek,
+            self._check_end,
+            self._turns,
+            relayed=True,
+        )
+
+    def _change_relay(self, relay: Relay | None) -> None:
+        former, self._relay = self._relay, relay
+        if former is not None and former is not relay:
+            former.leave(self)
+
+    def _from_relay(self) -> ChangeStep | None:
+        """What the relay has, if there is one; None: `_take` is to tell."""
+        relay = self._relay
+        if relay is None or self.index is None:
+            return None
+        try:
+            step = relay.take(self.index)
+        except StopIteration:
+            self.close()
+            return None
+        except UsageError as error:
+            if is_too_old(error):
+                return None  # This one may be further, or want a state instead.
+            raise
+        self.index = step.index
+        return step
 
     def close(self) -> None:
         if forks.is_grpc_lost():
             return
         self._closed.set()
         self._called.set()
+        self._change_relay(None)
         reader, waiting, self._reader = self._reader, self._waiting, None  # It has its socket for as long as it lives.
         if reader is not None:
             reader[1].cancel()

@@ -72,6 +72,11 @@ class FollowedStreams:
         """Follow partition `number` by what `begin` returns, which may take long."""
         self._start(number, partial(self._begin, number, begin))
 
+    @property
+    def ready(self) -> int:
+        """How often there is something to `take` already."""
+        return len(self._ahead) + self._found.qsize()
+
     def wait(self) -> None:
         """Until there is something to `take`. An interrupt loses nothing of it."""
         if os.getpid() != self._process:

@@ -3,6 +3,7 @@
 Rule 1: those of one partition come in the order of its log. Between partitions there is no order, unless keys move between them: then
 `marble.model.followed_ranges` says who is followed when.
 Rule 2: what has been given out, and nothing else, counts in the position from which to go on.
+Rule 3: the step after an UnavailableError begins anew from there. Any other error ends it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.indexes import index_in
 from marble.database.partitions import Partitions
-from marble.errors import UsageError
+from marble.errors import UnavailableError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
@@ -151,12 +152,21 @@ class FollowedPartitions(Following):
     def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         if self._failure is not None:
             raise self._failure
+        old = 0 if self._broken else self._streams.ready
         if self._broken:
             self._mend()
         while self._left and not self._closed:
             self._streams.wait()
             self._broken = True
-            found = shape(self._take_next())
+            try:
+                found = shape(self._take_next())
+            except UnavailableError:
+                if old <= 0:
+                    raise
+                old = 0  # It failed while nobody asked, and the partition may be back.
+                self._mend()
+                continue
+            old -= 1
             self._given = self._positions.copy()
             self._broken = False
             if found is not None:
@@ -177,6 +187,9 @@ class FollowedPartitions(Following):
             if isinstance(step, Exception):
                 raise step
             batches = self._take(number, step, ranges)
+        except UnavailableError:
+            self._end_streams()
+            raise
         except Exception as error:
             self.close()
             self._failure = error

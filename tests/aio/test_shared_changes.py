@@ -16,7 +16,8 @@ from aio.running import run, wait_until
 import marble
 from marble.aio import shared_changes
 from marble.errors import UsageError
-from marble.model.changes import INDEX
+from marble.model.changes import INDEX, ChangeStep
+from marble.node.changes import LocalChanges
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 
@@ -212,5 +213,40 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
             assert await take(changes, 2) == [1, 2]
             await other.close()
             await db.drop_table("cancelled")
+
+    run(main)
+
+
+@pytest.mark.parametrize("who", ["waits", "idle", "behind"])
+def test_the_step_after_an_outage_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
+    away, take_step = threading.Event(), LocalChanges.__next__
+
+    def step(stream: LocalChanges) -> ChangeStep:
+        found = take_step(stream)
+        if away.is_set():
+            raise marble.UnavailableError("away")
+        return found
+
+    monkeypatch.setattr(LocalChanges, "__next__", step)
+
+    async def main() -> None:
+        async with marble.aio.open(tmp_path) as db:
+            table = await db.create_table("t", SCHEMA, ["id"])
+            first, _ = [await table.write(row(number)) for number in range(2)]
+            async with table.changes(first if who == "behind" else None) as changes:
+                shared = changes._stream._shared
+                away.set()
+                asked = None if who == "idle" else asyncio.ensure_future(anext(changes))
+                await wait_until(lambda: who != "waits" or waits(changes), "one who waits")
+                await table.write(row(2))
+                await wait_until(lambda: shared._over, "the stream has failed")
+                if asked is not None:
+                    with pytest.raises(marble.UnavailableError, match="away"):
+                        await asked
+                away.clear()
+                missed = [1, 2] if who == "behind" else [2]
+                assert await take(changes, len(missed)) == missed
+                await table.write(row(3))
+                assert await take(changes, 1) == [3]
 
     run(main)

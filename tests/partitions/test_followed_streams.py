@@ -15,6 +15,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble.client.changes import RemoteChanges
 from marble.database.followed_streams import SHARED_THREADS, FollowedStreams
 from marble.model.changes import OPERATION, WRITE
 
@@ -129,3 +130,52 @@ def test_those_that_rest_end_at_the_deadline(table: marble.Table) -> None:
         keys = [key for batch in changes for key in batch["id"].to_pylist()]
     assert time.monotonic() - begun >= 3
     assert not in_time or sorted(keys) == [*range(ROWS)]
+
+
+def keys_of(changes: marble.Changes, count: int) -> list[int]:
+    keys: list[int] = []
+    while len(keys) < count:
+        keys += next(changes)["id"].to_pylist()
+    return sorted(keys)
+
+
+@pytest.mark.parametrize("event", ["transaction", "lost node"])
+def test_followers_whose_calls_end_share_streams(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    cluster, begin, begun = make_cluster(3), RemoteChanges._begin, set()
+    with (
+        marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db,
+        ThreadPoolExecutor(30) as takers,
+        contextlib.ExitStack() as open_,
+    ):
+        table = db.create_table("orders", SCHEMA, ["id"], partitions=3)
+        table.write(rows(100, 150))
+        taken = [takers.submit(keys_of, open_.enter_context(table.changes()), 100) for _ in range(30)]
+        monkeypatch.setattr(RemoteChanges, "_begin", lambda stream: begun.add(stream) or begin(stream))
+        if event == "lost node":
+            cluster.stop_node(table._backend.part(table.info, 0).backend.status()["leader_id"])
+        table.write(rows(0, 50), if_absent=event == "transaction")
+        eventually(lambda: begun and not followers(), "that all rest again")
+        table.write(rows(50, 100))
+        assert [each.result(WAIT_S) for each in taken] == [[*range(100)]] * 30
+        assert len(begun) < 15
+
+
+def test_the_step_after_an_outage_goes_on(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1)
+    url = "grpc://" + cluster.config.endpoints[1]
+    with marble.connect(url, timeout_s=WAIT_S) as db, marble.connect(url, timeout_s=3) as brief:
+        table = db.create_table("orders", SCHEMA, ["id"], partitions=2)
+        table.write(rows(100, 150))
+        followed = brief.table("orders")
+        with followed.changes() as asks, followed.changes(until={0: 10**6, 1: 10**6}) as idle:
+            table.write(rows(0, 20))
+            assert keys_of(asks, 20) == keys_of(idle, 20) == [*range(20)]
+            cluster.stop_node(1)
+            with pytest.raises(marble.UnavailableError):
+                next(asks)
+            eventually(lambda: not followers(), "that all have given up")
+            cluster.start_node(1)
+            table.write(rows(20, 40))
+            assert keys_of(asks, 20) == keys_of(idle, 20) == [*range(20, 40)]
