@@ -21,7 +21,8 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
 from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
-from marble.client.turns import Relay, Turns
+from marble.client.relays import Relay
+from marble.client.turns import Turns
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from types import SimpleNamespace
 
-import pyarrow as pa
 import pytest
 from server.cluster import WAIT_S, eventually
 
 from marble.client import turns as module
-from marble.client.turns import TURNS_MAX, Relay, Relays, Turns
+from marble.client.turns import TURNS_MAX, Turns
 from marble.errors import UnavailableError
-from marble.model.changes import INDEX, ChangeStep
 from marble.runtime.deadlines import within
 
 
@@ -80,46 +76,3 @@ def test_who_has_little_time_left_is_told_what_another_found_out() -> None:
     for left_s, found in ((600, "no leader"), (1, "no answer in time")):
         with within(left_s), pytest.raises(UnavailableError, match="no leader"), turns.take(threading.Event(), 600):
             raise UnavailableError(found)
-
-
-class Counting:
-    """A stream with a change in each entry up to 200, and seven entries in a step."""
-
-    def __init__(self, index: int, open_: set[Counting]) -> None:
-        self._index, self._open = index, open_
-        open_.add(self)
-
-    def __next__(self) -> ChangeStep:
-        first, self._index = self._index + 1, min(self._index + 7, 200)
-        if first > self._index:
-            raise StopIteration
-        return ChangeStep({1: pa.record_batch({INDEX: range(first, self._index + 1)})}, self._index)
-
-    def rest(self, wake: object) -> bool:
-        return False
-
-    def close(self) -> None:
-        self._open.discard(self)
-
-
-@pytest.mark.parametrize("kept", [1, 3, 1000])
-def test_relays_give_each_member_all_behind_his_position_once(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
-    monkeypatch.setattr("marble.client.turns.KEPT_STEPS_MAX", kept)
-    relays, chance, open_ = Relays(), random.Random(kept), set()
-    found = {since: [since] for since in chance.sample(range(1, 150), 12)}
-    joined: dict[int, Relay] = {}
-    while found:
-        member = chance.choice([*found])
-        index, woken = found[member][-1], threading.Event()
-        relay = relays.join(member, "t", index, partial(Counting, index, open_))
-        if joined.get(member, relay) is not relay:
-            joined[member].leave(member)
-        joined[member] = relay
-        relay.rest(member, index, woken.set)
-        assert woken.wait(30)
-        try:
-            found[member] += [each for batch in relay.take(index).batches.values() for each in batch[INDEX].to_pylist()]
-        except StopIteration:
-            assert found.pop(member) == [*range(member, 201)]
-            relay.leave(member)
-    assert not open_

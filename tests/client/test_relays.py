@@ -1,0 +1,56 @@
+"""Followers of changes who share a stream."""
+
+from __future__ import annotations
+
+import random
+import threading
+from functools import partial
+
+import pyarrow as pa
+import pytest
+
+from marble.client.relays import Relay, Relays
+from marble.model.changes import INDEX, ChangeStep
+
+
+class Counting:
+    """A stream with a change in each entry up to 200, and seven entries in a step."""
+
+    def __init__(self, index: int, open_: set[Counting]) -> None:
+        self._index, self._open = index, open_
+        open_.add(self)
+
+    def __next__(self) -> ChangeStep:
+        first, self._index = self._index + 1, min(self._index + 7, 200)
+        if first > self._index:
+            raise StopIteration
+        return ChangeStep({1: pa.record_batch({INDEX: range(first, self._index + 1)})}, self._index)
+
+    def rest(self, wake: object) -> bool:
+        return False
+
+    def close(self) -> None:
+        self._open.discard(self)
+
+
+@pytest.mark.parametrize("kept", [1, 3, 1000])
+def test_relays_give_each_member_all_behind_his_position_once(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
+    monkeypatch.setattr("marble.client.relays.KEPT_STEPS_MAX", kept)
+    relays, chance, open_ = Relays(), random.Random(kept), set()
+    found = {since: [since] for since in chance.sample(range(1, 150), 12)}
+    joined: dict[int, Relay] = {}
+    while found:
+        member = chance.choice([*found])
+        index, woken = found[member][-1], threading.Event()
+        relay = relays.join(member, "t", index, partial(Counting, index, open_))
+        if joined.get(member, relay) is not relay:
+            joined[member].leave(member)
+        joined[member] = relay
+        relay.rest(member, index, woken.set)
+        assert woken.wait(30)
+        try:
+            found[member] += [each for batch in relay.take(index).batches.values() for each in batch[INDEX].to_pylist()]
+        except StopIteration:
+            assert found.pop(member) == [*range(member, 201)]
+            relay.leave(member)
+    assert not open_
