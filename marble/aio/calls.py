@@ -54,9 +54,6 @@ LONG_THREADS: Final = 32
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Batches up to this size are checked and sent on the loop's own thread: that takes less than a millisecond."""
 
-AT_ONCE_ROWS_MAX: Final = 10_000
-"""So many rows of Python's are made a batch there."""
-
 _NO_THREAD: Final = f"{LACKING}, so nothing was done: {ADVICE}"
 
 

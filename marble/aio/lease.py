@@ -12,6 +12,7 @@ import asyncio
 import math
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
@@ -44,6 +45,12 @@ class _Turn(Future[None]):
     def set(self) -> None:
         if not self.done():
             self.set_result(None)
+
+
+class _Known:
+    """What all in one line know of their lease: see ``free`` of `LeaseWait`."""
+
+    free = 0.0
 
 
 class _Wanted:
@@ -124,6 +131,9 @@ class _Attempt:
     async def _stand_in_line(self, wait: LeaseWait) -> None:
         lines, turn = self._calls.share("lines for leases", partial(WaitingLines, AT_THE_NODE)), _Turn()
         line, came = (self.answers, self._wanted.keeper_id, wait.name, wait.is_endless), wait.begun
+        known = self._calls.share("ends of leases", weakref.WeakValueDictionary[object, _Known]).setdefault(
+            line, _Known()
+        )
         with lines.join(turn, line):
             try:
                 if turn.done():
@@ -131,14 +141,16 @@ class _Attempt:
                         await asyncio.sleep(pause_s)
                 elif await self._ends(turn, wait.deadline - came) and lines.has(turn, line):
                     # To ask at once would pass those of other clients.
-                    wait.free = time.monotonic() + self._plain._ttl_s
+                    wait.free = known.free
                     await self._may_be_free(wait)
                     came = time.monotonic()
                 while not await self._is_granted(wait, came):
+                    known.free = wait.free
                     wait.check_time()
                     while not await self._may_be_free(wait):
                         wait.check_time()
                     came = time.monotonic()
+                known.free = self._plain._held_until
             except (UnavailableError, OutcomeUnknownError):
                 if wait.is_endless:
                     lines.dissolve(line)  # Else each would wait out the silence after the one before.

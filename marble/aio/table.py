@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble import database
-from marble.aio.calls import AT_ONCE_BYTES_MAX, AT_ONCE_ROWS_MAX, Calls, changed_elsewhere, subject_of
+from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, subject_of
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.shared_changes import Listener, SharedChanges
@@ -103,8 +103,7 @@ class Table:
         data = awaited(data)
         if isinstance(data, dict | list):
             info, plain = self._plain.plain
-            are_many = len(data) > AT_ONCE_ROWS_MAX
-            data = await self._calls.run(rows_for, info, data, plain) if are_many else rows_for(info, data, plain)
+            data = rows_for(info, data, plain)
         batch = _only_batch(data)
         if if_absent and batch is not None and size_of(batch) <= AT_ONCE_BYTES_MAX:
             info = self.info

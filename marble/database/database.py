@@ -401,7 +401,7 @@ class Database:
             raises OutcomeUnknownError, and what was granted is given back. None: until it is free, and for a cluster that does not answer
             as long as any call. ``wait_s`` is its former name.
         on_lost
-            Called on a thread of its own when the lease is lost.
+            Called on another thread when the lease is lost.
         table, partition
             Let this partition of a table keep it, so that transactions there can require it, and a node that leads it decides alone. Names
             of leases are its own. None: it is kept with the tables without partitions. Without `partition` it is the one that

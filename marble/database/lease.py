@@ -5,7 +5,7 @@ it takes the lease for lost before others take it for free, as far as clocks go 
 was paused), `marble.database.Transaction.require` fences it off.
 Rule 2: who waits asks again only when the lease may be free: the nodes say so, or its time is over.
 Rule 3: who has just given it back lets those who wait ask first. He knows before them that it is free, and would win each time.
-Rule 4: a lease that is held costs no thread. Who has the least time left is renewed first, and a loss is told on time by a timer.
+Rule 4: the leases that are held share a few threads. Who has the least time left is renewed first, and a loss is told on time by a timer.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import dataclasses
 import functools
 import logging
 import math
+import operator
 import os
 import secrets
 import socket
@@ -34,7 +35,7 @@ from marble.model.requests import TableCondition
 from marble.runtime import deadlines
 from marble.runtime.errands import Errands
 from marble.runtime.later import later
-from marble.runtime.threads import Event, Thread, has_begun
+from marble.runtime.threads import Event, call_back, wait_for_all
 from marble.runtime.uninterrupted import mended_by
 
 RENEWALS: Final = 3
@@ -203,8 +204,9 @@ class Lease:
         self._stop = Event()
         self._lock = threading.RLock()
         self._is_kept = False
-        self._messenger: Thread | None = None
-        """Tells of the loss."""
+        self._told: Future[None] | None = None
+        """Ends when the holder has been told of the loss, by the thread `_teller`."""
+        self._teller = 0
         self._process = os.getpid()
         owner = _owner(self._process)
         self._request = LeaseRequest(LeaseAction.TAKE, name, _new_holder(), int(ttl_s * 1_000_000), owner)
@@ -243,9 +245,9 @@ class Lease:
         """Give it back now, so that the next one need not wait for its end. Idempotent."""
         if self._process != os.getpid():
             return  # It stays the parent's.
-        was_kept, messenger = self._keep_no_longer(), self._messenger
-        if has_begun(messenger) and messenger is not threading.current_thread():
-            messenger.join(deadlines.left_s(threading.TIMEOUT_MAX))
+        was_kept = self._keep_no_longer()
+        if self._told is not None and self._teller != threading.get_ident():
+            wait_for_all([self._told], deadlines.left_s(threading.TIMEOUT_MAX / 2))
         if was_kept and not self.lost.is_set():
             now = time.monotonic()
             try:
@@ -266,6 +268,7 @@ class Lease:
             self._stop.set()
             was_kept, self._is_kept = self._is_kept, False
             later.cancel(self._look)
+            _errands.dismiss(self)
         return was_kept
 
     def _give_up(self, error: BaseException) -> None:
@@ -281,10 +284,7 @@ class Lease:
             self._backend.lease(release, ONCE_S)
         except MarbleError:
             deadline = time.monotonic() + min(GIVE_BACK_S, self._ttl_s)
-            with contextlib.suppress(RuntimeError):  # Without a thread it ends by itself.
-                self._send(
-                    LeaseAction.RELEASE, deadline, functools.partial(_give_back, self._backend, release, deadline)
-                )
+            self._send(LeaseAction.RELEASE, deadline, functools.partial(_give_back, self._backend, release, deadline))
 
     def _send(self, action: LeaseAction, deadline: float, errand: Callable[[], None]) -> None:
         _errands.submit((keeper_id(self._backend), action), deadline, errand)
@@ -316,10 +316,13 @@ class Lease:
 
     def _look(self) -> None:
         """It is to be renewed, or its time is over."""
-        if (left_s := self._held_until - time.monotonic()) <= 0:
-            self._lose()
-        elif self._look_in(left_s):
-            self._send(LeaseAction.RENEW, self._held_until, self._renew)
+        left_s = self._held_until - time.monotonic()
+        with self._lock:
+            if left_s > 0 and self._look_in(left_s):
+                self._send(LeaseAction.RENEW, self._held_until, self._renew)
+                _errands.retain(self)
+                return
+        self._lose()
 
     def _look_in(self, delay_s: float) -> bool:
         """False: nobody keeps it any more."""
@@ -335,7 +338,7 @@ class Lease:
         except LeaseGoneError:
             is_held = False
         except Exception as failure:
-            if self._look_in(min(AGAIN_S, self._held_until - time.monotonic())) or self._messenger is not None:
+            if self._look_in(min(AGAIN_S, self._held_until - time.monotonic())) or self._told is not None:
                 known = isinstance(failure, MarbleError)
                 logger.warning("lease %r could not be renewed: %s", self.name, failure, exc_info=not known)
             return
@@ -348,18 +351,20 @@ class Lease:
     def _lose(self) -> None:
         with self._lock:
             if self._stop.is_set():
+                _errands.dismiss(self)
                 return
-            self._messenger = Thread(f"marble-lease-{self.name}", self._tell_of_loss)
-            self._keep_no_longer()
+            self._stop.set()
             self.lost.set()
-            self._messenger.start_if_possible()
-        if not has_begun(self._messenger):
+            told = self._told = _errands.submit(self, 0, self._tell_of_loss)
+            self._keep_no_longer()
+        if _errands.is_lacking and told.cancel():
             self._tell_of_loss()
 
     def _tell_of_loss(self) -> None:
+        self._teller = threading.get_ident()
         logger.error("lease %r is lost: another may have it from now on", self.name)
         if self._on_lost is not None:
-            self._on_lost()
+            call_back(operator.call, self._on_lost)
 
 
 def holding(lease: Lease) -> TableCondition:

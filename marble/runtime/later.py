@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from marble.runtime.threads import Thread, call_back, has_begun
-from marble.runtime.uninterrupted import Condition
+from marble.runtime.uninterrupted import BriefLock, Condition
 
 IDLE_S: Final = 5.0
 """The thread ends within so long when all was cancelled."""
@@ -27,7 +27,7 @@ class LaterCalls:
     """Those of one process."""
 
     def __init__(self) -> None:
-        self._changed = Condition()
+        self._changed = Condition(BriefLock())
         self._count = itertools.count()
         self._numbers: dict[_Function, int] = {}
         self._due: dict[int, _Function] = {}

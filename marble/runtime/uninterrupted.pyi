@@ -6,7 +6,19 @@ from typing import Any, TypeVar, final
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
-class Condition(threading.Condition): ...
+@final
+class BriefLock:
+    """For a `Condition` that many threads have for a moment each. Reentrant; to wait for it cannot be interrupted.
+
+    Who gets one of Python's after a wait keeps it while he waits for the interpreter, so that the next ones wait, too: beside a thread
+    that computes, each turn takes 5 ms from then on. This one is only taken by who runs.
+    """
+
+    def acquire(self) -> bool: ...
+    def release(self) -> None: ...
+
+class Condition(threading.Condition):
+    def __init__(self, lock: threading.Lock | threading.RLock | BriefLock | None = None) -> None: ...
 
 class Semaphore:
     """So many places, for `acquired`."""

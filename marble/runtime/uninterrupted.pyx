@@ -17,7 +17,49 @@ from time import monotonic
 from types import BuiltinFunctionType
 
 cimport cython
-from cpython.pythread cimport WAIT_LOCK, PyThread_acquire_lock, PyThread_allocate_lock, PyThread_free_lock, PyThread_release_lock, PyThread_type_lock
+from cpython.pythread cimport (
+    NOWAIT_LOCK, WAIT_LOCK, PyThread_acquire_lock, PyThread_allocate_lock, PyThread_free_lock, PyThread_get_thread_ident, PyThread_release_lock,
+    PyThread_type_lock,
+)
+
+
+@cython.final
+cdef class BriefLock:
+    cdef PyThread_type_lock _lock
+    cdef long _owner, _depth
+
+    def __cinit__(self):
+        self._lock = PyThread_allocate_lock()
+        if self._lock == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        if self._lock != NULL:
+            PyThread_free_lock(self._lock)
+
+    def acquire(self):
+        if not self._depth or self._owner != <long>PyThread_get_thread_ident():
+            while not PyThread_acquire_lock(self._lock, NOWAIT_LOCK):
+                with nogil:
+                    PyThread_acquire_lock(self._lock, WAIT_LOCK)
+                    PyThread_release_lock(self._lock)
+            self._owner = <long>PyThread_get_thread_ident()
+        self._depth += 1
+        return True
+
+    def release(self):
+        self._depth -= 1
+        if not self._depth:
+            PyThread_release_lock(self._lock)
+
+    def _release_save(self):
+        depth, self._depth = self._depth, 1
+        self.release()
+        return depth
+
+    def _acquire_restore(self, long depth):
+        self.acquire()
+        self._depth = depth
 
 
 class Condition(threading.Condition):

@@ -398,21 +398,3 @@ def test_it_is_imported_when_it_is_asked_for() -> None:
 def test_without_a_loop_there_is_a_clear_error() -> None:
     with pytest.raises(UsageError, match="needs a running asyncio loop"):
         Calls()
-
-
-def test_many_rows_of_pythons_are_converted_off_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    convert, threads = marble.aio.table.rows_for, []
-    monkeypatch.setattr("marble.aio.table.AT_ONCE_ROWS_MAX", 2)
-    monkeypatch.setattr(
-        "marble.aio.table.rows_for", lambda *given: threads.append(threading.get_ident()) or convert(*given)
-    )
-
-    async def main() -> None:
-        async with marble.aio.connect(":memory:") as db:
-            table = await db.create_table("t", pa.schema([("id", pa.int64())]), ["id"])
-            for count in (2, 3):
-                await table.write([{"id": each} for each in range(count)])
-            assert await table.count_rows() == 3
-
-    run(main)
-    assert [each == threading.get_ident() for each in threads] == [True, False]

@@ -24,7 +24,7 @@ TASKS = 150
 
 
 def lease_threads() -> int:
-    return sum("lease" in thread.name for thread in threading.enumerate())
+    return sum(thread.name == "marble-aio-lease" for thread in threading.enumerate())
 
 
 async def token_of(lease: marble.aio.Lease) -> int:
@@ -84,6 +84,7 @@ class Keeper:
         self.asked: list[LeaseAction] = []
         self.told: Future[int] = Future()
         self.waits: list[bool] = []
+        self.free_s: list[float] = []
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
         self.asked.append(request.action)
@@ -95,6 +96,7 @@ class Keeper:
 
     def await_lease(self, name: str, free_s: float, timeout_s: float, waited_s: float, detached: bool) -> Any:
         self.waits.append(detached)
+        self.free_s.append(free_s)
         return self.told if detached else True
 
     def want(self, calls: Calls, name: str, timeout_s: float | None) -> asyncio.Task[int]:
@@ -184,5 +186,21 @@ def test_closing_gives_back_what_a_cancelled_task_is_granted(answers: bool, monk
             asyncio.get_running_loop().call_later(0.1, keeper.awake.set)
         await calls.close(lambda: (before_the_end.extend(keeper.asked), keeper.awake.set()))
         assert before_the_end == [LeaseAction.TAKE, *[LeaseAction.RELEASE] * answers]
+
+    run(main)
+
+
+def test_who_moves_up_knows_when_the_lease_ends() -> None:
+    async def main() -> None:
+        keeper, calls = Keeper(*[-100_000_000] * 9), Calls()
+        keeper.awake.set()
+        *first, last = [keeper.want(calls, "it", None) for _ in range(3)]
+        await wait_until(lambda: len(keeper.waits) >= 2, "two to wait")
+        for task in first:
+            task.cancel()
+        await wait_until(lambda: len(keeper.waits) >= 3, "the third to wait")
+        assert 0 < keeper.free_s[2] < 100
+        last.cancel()
+        await calls.close(list)
 
     run(main)

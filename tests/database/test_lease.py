@@ -10,10 +10,12 @@ from typing import Any
 
 import pytest
 from server.cluster import eventually
+from server.test_without_threads import lacking
 
 from marble.database import Lease, lease
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.leases import LeaseAction, LeaseRequest
+from marble.runtime.errands import Errands
 
 
 class Silent:
@@ -209,3 +211,16 @@ def test_renewals_that_hang_delay_neither_word_of_a_loss_nor_other_keepers(monke
     assert not hanging.renewed
     assert not long.lost.is_set()
     hanging.awake.set()
+
+
+def test_a_lease_is_renewed_while_no_thread_can_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease, "RENEWALS", 3000)
+    monkeypatch.setattr(lease, "_errands", errands := Errands("renewing"))
+    backend = Renewing()
+    backend.awake.set()
+    with Lease(backend, "held", 600.0, None, None):
+        assert backend.asked.wait(30)
+        with lacking("renewing"):
+            before = len(backend.renewed)
+            eventually(lambda: len(backend.renewed) > before + 2, "further renewals")
+    eventually(lambda: not errands._working, "the thread to end")

@@ -14,7 +14,7 @@ WAIT_S = 30.0
 
 
 def test_subjects_that_hang_have_so_many_threads_and_hold_up_no_other() -> None:
-    errands, begun, go_on = Errands("errand"), threading.Semaphore(0), threading.Event()
+    errands, begun, go_on = Errands("hanging"), threading.Semaphore(0), threading.Event()
 
     def hang() -> bool:
         begun.release()
@@ -28,7 +28,7 @@ def test_subjects_that_hang_have_so_many_threads_and_hold_up_no_other() -> None:
     assert all(each.result(WAIT_S) for each in hanging)
     errands.join()
     assert not errands._lines
-    assert "errand" not in [thread.name for thread in threading.enumerate()]
+    assert "hanging" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_the_lowest_rank_goes_first_and_what_was_cancelled_never(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,3 +53,12 @@ def test_what_finds_no_thread_for_now_is_done_later(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(threading.Thread, "start", refuse_thrice)
     assert Errands("errand").submit("a", 0, lambda: len(refused)).result(WAIT_S) == 3
+
+
+def test_who_brings_an_errand_waits_for_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    start, brought = threading.Thread.start, threading.Event()
+    monkeypatch.setattr(threading.Thread, "start", lambda it: (it.name == "slow" and brought.wait(WAIT_S), start(it)))
+    done = Errands("slow").submit("a", 0, brought.is_set)
+    assert "slow" not in [thread.name for thread in threading.enumerate()]
+    brought.set()
+    assert done.result(WAIT_S)

@@ -12,7 +12,7 @@ from interrupting import Interrupted, Interruptions
 
 from marble.runtime import deadlines
 from marble.runtime.threads import Event, Outcome, Thread
-from marble.runtime.uninterrupted import Condition, Semaphore, acquired, undisturbed
+from marble.runtime.uninterrupted import BriefLock, Condition, Semaphore, acquired, undisturbed
 
 DEADLINE_S = 60.0
 
@@ -171,3 +171,19 @@ def test_who_is_woken_for_a_place_and_interrupted_leaves_it_to_the_next(monkeypa
         places.release()
         assert isinstance(got[0].exception(), Interrupted)
         assert got[1].result()
+
+
+def test_a_brief_lock_is_had_by_one_at_a_time_and_given_up_whole_by_who_waits() -> None:
+    changed, counts, pause = Condition(BriefLock()), [0], threading.Event()
+
+    def count(_: int) -> None:
+        with changed:
+            before = counts[0]
+            with changed:
+                changed.notify()
+            pause.wait(1e-4)
+            counts[0] = before + 1
+
+    with ThreadPoolExecutor(8) as pool, changed, changed:
+        pool.map(count, range(200))
+        assert changed.wait_for(lambda: counts == [200], DEADLINE_S)

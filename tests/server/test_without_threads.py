@@ -16,6 +16,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 from marble.errors import UnavailableError
 from marble.runtime import threads
+from marble.runtime.errands import Errands
 
 MakeCluster = Callable[..., Cluster]
 
@@ -96,7 +97,8 @@ def test_a_task_whose_call_is_refused_has_done_nothing(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_holder_hears_that_nobody_has_renewed_his_lease(tmp_path: Path) -> None:
+def test_a_holder_hears_that_nobody_has_renewed_his_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.database.lease._errands", Errands("marble-lease"))  # None stands by for other leases.
     told = threading.Event()
     with marble.open(tmp_path) as db, lacking("marble-lease"), db.lease("l", ttl_s=1, on_lost=told.set) as lease:
         assert told.wait(WAIT_S)
