@@ -60,11 +60,15 @@ def place(
 
 
 def moves(
-    tables: Mapping[int, Partitioning], hosts: Sequence[int], away: Set[int] = frozenset()
+    tables: Mapping[int, Partitioning],
+    hosts: Sequence[int],
+    away: Set[int] = frozenset(),
+    awaited: Set[tuple[Place, int]] = frozenset(),
 ) -> dict[Place, tuple[int, ...]]:
     """What is to change of where partitions are, now that `hosts` can hold them: the new voters of each that moves.
 
-    `tables` by id. Nothing, if there are no hosts.
+    `tables` by id. Nothing, if there are no hosts. `awaited`: replicas that are planned at hosts which are away, and were never
+    made there. Others take these, if any can.
     """
     if not hosts:
         return {}
@@ -72,6 +76,11 @@ def moves(
     splits = {table: each.ranges.split for table, each in tables.items() if each.ranges and each.ranges.split}
     with_source = {(table, split.target): (table, split.source) for table, split in splits.items()}
     held = {at: [node for node in voters if node in hosts] for at, voters in old.items() if at not in with_source}
+    there = {*hosts} - away
+    for at, node in sorted(awaited):
+        voters = held.get(at, [])
+        if node in voters and node != _preferred(tables, at) and len(there.union(voters)) > tables[at[0]].replicas:
+            voters.remove(node)
     load = _load(held.values(), hosts)
     preferred = {at: node for at in held if (node := _preferred(tables, at)) in hosts}
     for (table, number), node in preferred.items():

@@ -577,18 +577,30 @@ class PartitionGroups:
     def _plan(self) -> None:
         """As the leader of group 0: say where partitions are to be, now that these nodes take part."""
         raft = self._host.core(0)
+        if raft.role is not Role.LEADER or 0 in self._changing or raft.members.joint:
+            return
         away = set(filter(self._misses, raft.members.voters))
-        state = self._seen, raft.members.voters, away
-        if raft.role is not Role.LEADER or 0 in self._changing or raft.members.joint or state == self._planned:
+        awaited = self._awaited({*raft.members.voters}, away) if away else set()
+        state = self._seen, raft.members.voters, away, awaited
+        if state == self._planned:
             return
         plans = {partition_of(group)[0]: place.tables[0].partitioning for group, place in self._places.items()}
         tables = {home: plan for home, plan in plans.items() if plan is not None}
-        planned = moves(tables, raft.members.voters, away)
+        planned = moves(tables, raft.members.voters, away, awaited)
         if planned:
             proposal = Proposal(EntryKind.MOVE_PARTITIONS, 0, payload.encode_moves(planned))
             self._changing[0] = self._host.offer_to(0, proposal)
         else:
             self._planned = state
+
+    def _awaited(self, hosts: set[int], away: set[int]) -> set[tuple[tuple[int, int], int]]:
+        """The partitions that are to leave a node that is no host, each with who is away and would take its place. Other moves can wait."""
+        return {
+            (partition_of(group), node)
+            for group, voters in self._watch.voters(hosts - away).items()
+            if group in self._places and not hosts.issuperset(voters)
+            for node in away.intersection(self._places[group].voters).difference(voters)
+        }
 
     def _care(self, group: int, voters: tuple[int, ...]) -> bool:
         """Bring a group one step nearer to have these members, and the first of them as its leader. Returns whether it is so."""

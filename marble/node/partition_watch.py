@@ -126,6 +126,11 @@ class PartitionWatch:
             self._judged = asked, judge(*asked)
         return self._judged[1]
 
+    def voters(self, live: Set[int]) -> dict[int, Collection[int]]:
+        """Those of the groups that have a leader, and are not as planned."""
+        known = self._heard(live) | self._known()
+        return {group: state.members.voters for group, state in known.items() if not state.leaderless}
+
     def _heard(self, live: Set[int]) -> dict[int, _State]:
         """What other nodes say of groups: the leader, or, that there is none, all voters that are there. One alone may be cut off."""
         found: dict[int, _State] = {}

@@ -9,6 +9,7 @@ Rule 1: who takes part in a partition its own nodes say, not the plan: that may 
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
@@ -86,13 +87,13 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
     Raises UsageError if somebody else is there, or if a node that is to come refuses this one or has lost the data directory that it had.
     """
     known = node.endpoints
-    found = {other: "" for other in known if other not in endpoints and node.is_there(other)}
-    unheard = {other: place for other, place in {**known, **endpoints}.items() if other not in found}
-    own = node.options.node_id
-    if len(found | unheard) == 1 or endpoints.get(own) in (None, known.get(own)):
-        unheard.pop(own, None)  # Else the others must find it where it is to be.
-    with ThreadPoolExecutor(max(1, len(unheard)), "marble-admission") as threads:
-        asked = {other: threads.submit(node.identify, addresses_of(place)[0]) for other, place in unheard.items()}
+    # Also those to which a stream is open: it stays so for a while when a machine has gone.
+    places, own = {**known, **endpoints}, node.options.node_id
+    if len(places) == 1 or endpoints.get(own) in (None, known.get(own)):
+        places.pop(own, None)  # Else the others must find it where it is to be.
+    with ThreadPoolExecutor(max(1, len(places)), "marble-admission") as threads:
+        asked = {other: threads.submit(_identify, node, place) for other, place in places.items()}
+    found: dict[int, str] = {}
     for other, answer in asked.items():
         try:
             there = answer.result()
@@ -105,6 +106,15 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
                 raise UsageError(f"at {endpoints[other]} is node {there}, not {other}")
             found[other] = "" if there == other else f"node {there} is in its place"
     return {own: ""} | found
+
+
+def _identify(node: Node, place: str) -> int:
+    """Who answers at the first of these addresses that is reached."""
+    *first, last = addresses_of(place)
+    for address in first:
+        with contextlib.suppress(UnavailableError):
+            return node.identify(address)
+    return node.identify(last)
 
 
 def _check_majority(node: Node, changes: Sequence[Change], silent: Mapping[int, str]) -> None:

@@ -12,6 +12,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 from marble.commands import member_commands
 from marble.commands.cli import main
+from marble.node.node import Node
 from marble.node.partition_groups import PartitionGroups
 
 Make = Callable[..., Cluster]
@@ -75,3 +76,25 @@ def test_a_drain_that_was_interrupted_goes_on_by_the_same_command(
         assert db.table("t").count_rows() == 100
     assert main(command) == 2
     assert "has been removed already" in capsys.readouterr().err
+
+
+def test_a_node_that_has_just_fallen_silent_is_not_counted_on(make_cluster: Make) -> None:
+    cluster = make_cluster(3)
+    leader = cluster.leader()
+    silent, other = cluster.servers.keys() - {leader}
+    cluster.stop_node(silent)
+    with mock.patch.object(Node, "is_there", return_value=True), pytest.raises(marble.UsageError, match="would stop"):
+        cluster.servers[cluster.leader()].remove_node(other)
+
+
+def test_a_drain_takes_another_target_when_its_own_has_gone(make_cluster: Make) -> None:
+    cluster = make_cluster(4)
+    with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
+        db.create_table("t", SCHEMA, ["id"], partitions=1, replicas=1).write(rows(0, 100))
+        [source] = db.partitions("t")[0].nodes
+        with mock.patch.object(PartitionGroups, "_next_changes", return_value=[]):
+            assert main(["members", url_of(cluster), f"--demote={source}"]) == 0
+            [target] = eventually(lambda: {*db.table("t").info.partitioning.voters[0]} - {source}, "the plan")
+            cluster.stop_node(target)
+        eventually(lambda: {source, target}.isdisjoint(db.partitions("t")[0].nodes), "the move")
+        assert db.table("t").count_rows() == 100
