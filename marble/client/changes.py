@@ -187,7 +187,9 @@ class RemoteChanges:
     def _rest_in_relay(self, wake: Callable[[], None]) -> bool:
         assert self.index is not None
         subject = tuple(info.id for info in self._request.tables), self._request.before, self._request.spans
-        relay = self._turns.relays.join(self, subject, self.index, self._for_relay)
+        relay = self._relay
+        if relay is None or not relay.has_last_steps(self.index):
+            relay = self._turns.relays.join(self, subject, self.index, self._for_relay)
         self._change_relay(relay)
         reader, self._reader, self._there = self._reader, None, 0
         if reader is not None:

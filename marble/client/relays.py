@@ -16,7 +16,7 @@ from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
-KEPT_STEPS_MAX: Final = 1024
+KEPT_STEPS_MAX: Final = 8192
 """Of a relay's latest steps, for members who have not taken them yet."""
 
 SPARE_BYTES_MAX: Final = 128 * 1024
@@ -59,6 +59,11 @@ class Relay:
                 return False
             self._members[member] = index
             return True
+
+    def has_last_steps(self, index: int) -> bool:
+        """Whether it has ended, and still has some behind `index`. No other may get these: the table may be gone."""
+        with self._changed:
+            return self.end is not None and self._since <= index < self.head
 
     def leave(self, member: object) -> None:
         """It ends with the last one. Idempotent."""

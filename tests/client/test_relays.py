@@ -5,12 +5,16 @@ from __future__ import annotations
 import random
 import threading
 from functools import partial
+from unittest import mock
 
 import pyarrow as pa
 import pytest
+from server.cluster import eventually
 
+from marble.client.changes import RemoteChanges
 from marble.client.relays import Relay, Relays
-from marble.model.changes import INDEX, ChangeStep
+from marble.client.turns import Turns
+from marble.model.changes import INDEX, ChangesRequest, ChangeStep
 
 
 class Counting:
@@ -54,3 +58,18 @@ def test_relays_give_each_member_all_behind_his_position_once(monkeypatch: pytes
             assert found.pop(member) == [*range(member, 201)]
             relay.leave(member)
     assert not open_
+
+
+def test_a_slow_follower_gets_what_a_relay_has_that_has_ended() -> None:
+    turns, woken, unused = Turns(), threading.Event(), mock.Mock(side_effect=AssertionError("the table is gone"))
+    slow = RemoteChanges(
+        ChangesRequest((), since=170), unused, unused, 30, threading.Event(), turns=turns, relayed=True
+    )
+    slow._relayed, slow._for_relay = False, mock.Mock(side_effect=[Counting(170, set())])
+    assert slow.rest(woken.set)
+    relay = slow._relay
+    eventually(lambda: relay.rest("quick", relay.head, list) or relay.end, "the quick one to have all")
+    found = []
+    while slow.index < 200 and slow.rest(woken.set):
+        found += slow.take_ready().batches[1][INDEX].to_pylist()
+    assert found == [*range(171, 201)]
