@@ -63,6 +63,9 @@ logger = logging.getLogger("marble.client")
 _yielded: dict[str, float] = {}
 """Until when leases are left to others, by their names."""
 
+_here = threading.local()
+"""``tells``: this is one of the threads that call ``on_lost``."""
+
 _errands = Errands("marble-lease")
 os.register_at_fork(after_in_child=functools.partial(Errands.__init__, _errands, "marble-lease"))
 
@@ -205,8 +208,7 @@ class Lease:
         self._lock = threading.RLock()
         self._is_kept = False
         self._told: Future[None] | None = None
-        """Ends when the holder has been told of the loss, by the thread `_teller`."""
-        self._teller = 0
+        """Ends when the holder has been told of the loss."""
         self._process = os.getpid()
         owner = _owner(self._process)
         self._request = LeaseRequest(LeaseAction.TAKE, name, _new_holder(), int(ttl_s * 1_000_000), owner)
@@ -246,7 +248,7 @@ class Lease:
         if self._process != os.getpid():
             return  # It stays the parent's.
         was_kept = self._keep_no_longer()
-        if self._told is not None and self._teller != threading.get_ident():
+        if self._told is not None and not getattr(_here, "tells", False):  # Two would wait for each other.
             wait_for_all([self._told], deadlines.left_s(threading.TIMEOUT_MAX / 2))
         if was_kept and not self.lost.is_set():
             now = time.monotonic()
@@ -361,7 +363,7 @@ class Lease:
             self._tell_of_loss()
 
     def _tell_of_loss(self) -> None:
-        self._teller = threading.get_ident()
+        _here.tells = True
         logger.error("lease %r is lost: another may have it from now on", self.name)
         if self._on_lost is not None:
             call_back(operator.call, self._on_lost)

@@ -224,3 +224,17 @@ def test_a_lease_is_renewed_while_no_thread_can_begin(monkeypatch: pytest.Monkey
             before = len(backend.renewed)
             eventually(lambda: len(backend.renewed) > before + 2, "further renewals")
     eventually(lambda: not errands._working, "the thread to end")
+
+
+def test_who_is_told_of_one_loss_may_give_back_all_his_leases() -> None:
+    backend: Any = Deaf()
+    both, done = threading.Barrier(2), threading.Semaphore(0)
+
+    def give_up() -> None:
+        both.wait(30)
+        for each in held:
+            each.release()
+        done.release()
+
+    held = [Lease(backend, name, 1.0, None, give_up).__enter__() for name in "ab"]
+    assert all(done.acquire(timeout=30) for _ in held)
