@@ -430,6 +430,17 @@ cdef class CallStream:
             self.core.get().Release()
         self._hand_over(deferred)
 
+    def _take_from_a_loop(self, Pipeline pipeline not None):
+        """Send what `pipeline` has. How much that is, and so whether this thread may do it, shows only when it is here."""
+        self.core.get().Defer()
+        with nogil:
+            pipeline.core.get().Send()
+        if would_stall_a_loop(self.core.get().unanswered_bytes()):
+            self._hand_over(True)
+        else:
+            with nogil:
+                self.core.get().Resume(True)
+
     cdef bint _defer(self, int64_t nbytes) except -1:
         """Whether this thread is not to send a call of `nbytes` itself. `_hand_over` is to follow the call."""
         if not would_stall_a_loop(self.core.get().unanswered_bytes() + nbytes):

@@ -199,10 +199,7 @@ cdef class Pipeline:
         if not self.core.get().MaySend():
             return 0
         if (shared := self.shared) is not None and _runs_a_loop():
-            shared.hold()
-            with nogil:
-                self.core.get().Send()
-            shared.release()
+            shared._take_from_a_loop(self)
         elif shared is not None or not would_stall_a_loop(self.core.get().unanswered_bytes()):
             with nogil:
                 self.core.get().Send()
