@@ -7,10 +7,13 @@
 #include <algorithm>
 #include <cstdint>
 #include <memory>
+#include <span>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
+#include "arrow/util/utf8.h"
 #include "entry_batch.hpp"
 #include "joined_columns.hpp"
 #include "plain_table.hpp"
@@ -30,7 +33,7 @@ constexpr uint8_t kStep = 72;
 
 constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
 
-constexpr int64_t kPartsMax = 64;  // Of more it does not matter who looks at them.
+constexpr size_t kPartsMax = 64;  // Of more it does not matter who looks at them.
 constexpr size_t kColumnsMax = 1024;  // COLUMNS_MAX
 
 struct ChangePart {
@@ -46,17 +49,33 @@ struct ChangePart {
   bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
 };
 
-inline const std::shared_ptr<Schema>& SchemaOfParts(bool conditional) {
-  const auto field = [](const char* name, std::shared_ptr<arrow::DataType> type) { return arrow::field(name, std::move(type), false); };
-  static const auto kPlain = arrow::schema({field("kind", arrow::uint8()), field("table", arrow::uint32()), field("payload", arrow::binary())});
-  static const auto kWithConditions = arrow::schema({kPlain->field(0), kPlain->field(1), kPlain->field(2),
-                                                     field("columns", arrow::list(field("item", arrow::utf8()))), field("since", arrow::uint64())});
-  return conditional ? kWithConditions : kPlain;
-}
+// The columns of a payload with parts, which they borrow. To make arrays of them would cost more than to apply a small change.
+struct PartColumns {
+  std::span<const uint8_t> kinds;
+  std::span<const uint32_t> tables;
+  DirectTexts payloads;
+  std::span<const int32_t> lists;  // This and what follows only with conditions: where each part's names end.
+  DirectTexts names;
+  std::span<const uint64_t> since;
 
-inline Status FindColumns(const arrow::ListArray& lists, int64_t row, ChangePart* part) {
-  const auto& names = static_cast<const arrow::StringArray&>(*lists.values());
-  for (int64_t at = lists.value_offset(row); at < lists.value_offset(row + 1); ++at) part->columns.push_back(names.GetString(at));
+  // False: it is wrong, or not in the usual form.
+  bool Read(const std::shared_ptr<Buffer>& payload, bool conditional) {
+    DirectReader reader(payload);
+    if (!reader.Open()) return false;
+    const size_t rows = reader.rows();
+    if (!reader.TakeValues(rows, &kinds) || !reader.TakeValues(rows, &tables) || !reader.TakeTexts(rows, &payloads)) return false;
+    if (!conditional) return reader.at_end();
+    if (!reader.TakeEnds(rows, &lists) || !reader.TakeTexts(static_cast<size_t>(lists.back()), &names) || !reader.TakeValues(rows, &since)) return false;
+    arrow::util::InitializeUTF8();
+    for (size_t at = 0; at + 1 < names.ends.size(); ++at) {
+      if (!arrow::util::ValidateUTF8(names[at])) return false;
+    }
+    return reader.at_end();
+  }
+};
+
+inline Status FindColumns(const PartColumns& all, size_t row, ChangePart* part) {
+  for (int32_t at = all.lists[row]; at < all.lists[row + 1]; ++at) part->columns.emplace_back(all.names[static_cast<size_t>(at)]);
   if (part->columns.size() > kColumnsMax) return Status::Invalid("a part names ", part->columns.size(), " columns");
   return part->names_columns() == part->columns.empty() ? Status::Invalid("a part does not say which columns it means") : Status::OK();
 }
@@ -92,26 +111,18 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     return parts;
   }
   if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return Status::Invalid("an entry of kind ", int{kind});
-  const bool conditional = kind != kTransaction;
-  ARROW_ASSIGN_OR_RAISE(const auto batch, DecodePayload(std::move(payload), SchemaOfParts(conditional)));
-  ARROW_RETURN_NOT_OK(batch->ValidateFull());
-  if (batch->num_rows() == 0 || batch->num_rows() > kPartsMax) return Status::Invalid(batch->num_rows(), " parts");
-  for (const auto& column : batch->columns()) {
-    if (column->null_count() != 0) return Status::Invalid("there is a null");
-  }
-  const auto* columns = conditional ? &static_cast<const arrow::ListArray&>(*batch->column(3)) : nullptr;
-  if (conditional && columns->values()->null_count() != 0) return Status::Invalid("a name of a column is null");
-  const auto& kinds = static_cast<const arrow::UInt8Array&>(*batch->column(0));
-  const auto& tables = static_cast<const arrow::UInt32Array&>(*batch->column(1));
-  const auto& payloads = static_cast<const arrow::BinaryArray&>(*batch->column(2));
-  for (int64_t row = 0; row < batch->num_rows(); ++row) {
-    const int64_t size = payloads.value_length(row);
-    if (size == 0 || size % kPayloadAlignment != 0) return Status::Invalid("a part of ", size, " bytes");
-    ChangePart part{kinds.Value(row), tables.Value(row), arrow::SliceBuffer(payloads.value_data(), payloads.value_offset(row), size)};
+  PartColumns all;
+  if (!all.Read(payload, kind != kTransaction)) return Status::Invalid("parts that are not for here");
+  if (all.kinds.size() > kPartsMax) return Status::Invalid(all.kinds.size(), " parts");
+  parts.reserve(all.kinds.size());
+  for (size_t row = 0; row < all.kinds.size(); ++row) {
+    const std::string_view bytes = all.payloads[row];
+    if (bytes.empty() || bytes.size() % kPayloadAlignment != 0) return Status::Invalid("a part of ", bytes.size(), " bytes");
+    ChangePart part{all.kinds[row], all.tables[row], arrow::SliceBuffer(payload, bytes.data() - payload->data_as<char>(), std::ssize(bytes))};
     if (kind == kJoint && row == 0 && part.kind == kStep) continue;
     if (!MayHave(kind, part, parts.empty() ? nullptr : &parts.back())) return Status::Invalid("a part of kind ", int{part.kind});
-    if (part.is_condition() || part.kind == kAdd) ARROW_RETURN_NOT_OK(FindColumns(*columns, row, &part));
-    if (part.kind == kUnchanged) part.since = static_cast<const arrow::UInt64Array&>(*batch->column(4)).Value(row);
+    if (part.is_condition() || part.kind == kAdd) ARROW_RETURN_NOT_OK(FindColumns(all, row, &part));
+    if (part.kind == kUnchanged) part.since = all.since[row];
     part.number = static_cast<int>(row);
     if (!Join(&part, &parts)) parts.push_back(std::move(part));
   }

@@ -12,6 +12,7 @@
 #include <cstring>
 #include <memory>
 #include <span>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -130,7 +131,15 @@ class DirectWriter {
   std::vector<std::span<const std::byte>> buffers_;
 };
 
-// For one message, which begins at a multiple of 8 bytes.
+// A column of texts or bytes, where it lies in its message.
+struct DirectTexts {
+  std::span<const int32_t> ends;
+  std::span<const char> bytes;
+
+  std::string_view operator[](size_t row) const { return {bytes.data() + ends[row], bytes.data() + ends[row + 1]}; }
+};
+
+// For one message.
 class DirectReader {
  public:
   explicit DirectReader(const std::shared_ptr<arrow::Buffer>& message) : message_(message) {}
@@ -139,9 +148,36 @@ class DirectReader {
   std::shared_ptr<arrow::RecordBatch> Read(const std::shared_ptr<arrow::Schema>& schema) {
     if (!Open()) return nullptr;
     arrow::ArrayDataVector columns;
-    if (!ReadColumns(schema->fields(), 0, &columns) || !nodes_.empty() || !places_.empty() || read_bytes_ != front_.body_bytes) return nullptr;
+    if (!ReadColumns(schema->fields(), 0, &columns) || !at_end()) return nullptr;
     auto batch = arrow::RecordBatch::Make(schema, front_.rows, std::move(columns));
     return batch->Validate().ok() ? batch : nullptr;
+  }
+
+  // For who knows the columns and wants no arrays: after `Open` each is taken in Arrow's order. It has `count` rows, no nulls, and is valid in full, but
+  // for what its bytes say. False: it is not for here.
+  bool Open() {
+    const int64_t size = message_->size();
+    if (message_->address() % 8 != 0 || size < int64_t{sizeof(front_)} || size > INT32_MAX) return false;
+    std::memcpy(&front_, message_->data(), sizeof(front_));
+    if (front_.nodes_at() > size || front_.rows <= 0 || front_.body_bytes <= 0 || front_.body_bytes > size) return false;
+    const uint32_t nodes = *At<uint32_t>(front_.nodes_at() - 4);
+    if (nodes > front_.buffers || front_ != MessageFront::Of(front_.rows, nodes, front_.buffers, front_.body_bytes) || front_.end() != size) return false;
+    nodes_ = {At<FieldNode>(front_.nodes_at()), nodes};
+    places_ = {At<BufferPlace>(sizeof(front_)), front_.buffers};
+    return IsZero(*message_, front_.body_at() + front_.body_bytes);
+  }
+  size_t rows() const { return static_cast<size_t>(front_.rows); }
+  bool at_end() const { return nodes_.empty() && places_.empty() && read_bytes_ == front_.body_bytes; }
+  template <typename T>
+  bool TakeValues(size_t count, std::span<const T>* values) {
+    return TakeNode(count) && TakeBuffer(count, values);
+  }
+  // Of lists: the column of their `ends->back()` items follows.
+  bool TakeEnds(size_t count, std::span<const int32_t>* ends) {
+    return TakeNode(count) && TakeBuffer(count + 1, ends) && ends->front() == 0 && std::ranges::is_sorted(*ends);
+  }
+  bool TakeTexts(size_t count, DirectTexts* texts) {
+    return TakeEnds(count, &texts->ends) && TakeBuffer(static_cast<size_t>(texts->ends.back()), &texts->bytes);
   }
 
  private:
@@ -151,16 +187,25 @@ class DirectReader {
   const T* At(int64_t offset) const {
     return reinterpret_cast<const T*>(message_->data() + offset);
   }
-  bool Open() {
-    const int64_t size = message_->size();
-    if (size < int64_t{sizeof(front_)} || size > INT32_MAX) return false;
-    std::memcpy(&front_, message_->data(), sizeof(front_));
-    if (front_.nodes_at() > size || front_.rows <= 0 || front_.body_bytes <= 0 || front_.body_bytes > size) return false;
-    const uint32_t nodes = *At<uint32_t>(front_.nodes_at() - 4);
-    if (nodes > front_.buffers || front_ != MessageFront::Of(front_.rows, nodes, front_.buffers, front_.body_bytes) || front_.end() != size) return false;
-    nodes_ = {At<FieldNode>(front_.nodes_at()), nodes};
-    places_ = {At<BufferPlace>(sizeof(front_)), front_.buffers};
-    return IsZero(*message_, front_.body_at() + front_.body_bytes);
+  bool TakePlace(BufferPlace* place) {
+    if (places_.empty()) return false;
+    *place = Take(&places_);
+    if (place->offset != read_bytes_ || place->length < 0 || place->length > front_.body_bytes - place->offset) return false;
+    read_bytes_ += arrow::bit_util::RoundUpToMultipleOf8(place->length);
+    return true;
+  }
+  bool TakeNode(size_t count) {
+    if (nodes_.empty()) return false;
+    const auto [length, null_count] = Take(&nodes_);
+    BufferPlace validity;
+    return std::cmp_equal(length, count) && null_count == 0 && TakePlace(&validity);
+  }
+  template <typename T>
+  bool TakeBuffer(size_t count, std::span<const T>* values) {
+    BufferPlace place;
+    if (!TakePlace(&place) || static_cast<size_t>(place.length) / sizeof(T) < count) return false;
+    *values = {At<T>(front_.body_at() + place.offset), count};
+    return true;
   }
 
   // 0: such a column is not for here.
@@ -174,14 +219,13 @@ class DirectReader {
     for (const auto& field : fields) {
       const auto& type = field->type();
       arrow::BufferVector buffers(CountBuffers(type->id()));
-      if (buffers.empty() || depth == kDepthMax || nodes_.empty() || places_.size() < buffers.size()) return false;
+      if (buffers.empty() || depth == kDepthMax || nodes_.empty()) return false;
       const auto [length, null_count] = Take(&nodes_);
       if (null_count < 0 || null_count > length) return false;
       for (size_t i = 0; i < buffers.size(); ++i) {
-        const auto [offset, bytes] = Take(&places_);
-        if (offset != read_bytes_ || bytes < 0 || bytes > front_.body_bytes - offset) return false;
-        read_bytes_ += arrow::bit_util::RoundUpToMultipleOf8(bytes);
-        if (i > 0 || null_count > 0) buffers[i] = arrow::SliceBuffer(message_, front_.body_at() + offset, bytes);
+        BufferPlace place;
+        if (!TakePlace(&place)) return false;
+        if (i > 0 || null_count > 0) buffers[i] = arrow::SliceBuffer(message_, front_.body_at() + place.offset, place.length);
       }
       columns->push_back(arrow::ArrayData::Make(type, length, std::move(buffers), null_count));
       if (!ReadColumns(type->fields(), depth + 1, &columns->back()->child_data)) return false;

@@ -136,14 +136,13 @@ class RecentEntries {
     }
     const uint8_t kind = entries.kind[row];
     if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return {kAnyTable};
-    const auto parts = DecodePayload(entries.Payload(row), SchemaOfParts(kind != kTransaction));
-    if (!parts.ok()) return {kAnyTable};
-    const auto* kinds = (*parts)->column_data(0)->GetValues<uint8_t>(1);
-    const auto* changed = (*parts)->column_data(1)->GetValues<uint32_t>(1);
+    const auto payload = entries.Payload(row);
+    PartColumns parts;
+    if (!parts.Read(payload, kind != kTransaction)) return {kAnyTable};
     std::vector<uint32_t> tables;
-    for (int64_t part = 0; part < (*parts)->num_rows(); ++part) {
-      const bool changes = kinds[part] < kAbsent || kinds[part] == kAdd;
-      if (changes && std::find(tables.begin(), tables.end(), changed[part]) == tables.end()) tables.push_back(changed[part]);
+    for (size_t part = 0; part < parts.kinds.size(); ++part) {
+      const bool changes = parts.kinds[part] < kAbsent || parts.kinds[part] == kAdd;
+      if (changes && std::ranges::count(tables, parts.tables[part]) == 0) tables.push_back(parts.tables[part]);
     }
     return tables;
   }

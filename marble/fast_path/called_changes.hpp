@@ -33,37 +33,30 @@ class CalledChanges {
   Replicator* Take(const Call& call, const std::shared_ptr<Buffer>& payload) {
     const auto kind = static_cast<uint8_t>(call.kind);
     if (kind != call.kind || call.session == 0 || call.sequence == 0 || payload->size() % kPayloadAlignment != 0) return nullptr;
+    if (kind == kJoint) return nullptr;
+    // First: in its message it may lie at any address.
+    auto own = arrow::AllocateBuffer(payload->size());
+    if (!own.ok()) return nullptr;
+    std::memcpy((*own)->mutable_data(), payload->data(), static_cast<size_t>(payload->size()));
+    ProposalData entry{.kind = kind, .table = call.table, .session = call.session, .sequence = call.sequence, .payload = *std::move(own)};
     std::vector<ChangePart> parts;
     if (kind == kLease) {
       parts.push_back({kLease, kLeases, nullptr});
-    } else if (kind == kJoint) {
+    } else if (!PartsOf(kind, call.table, entry.payload).Value(&parts).ok()) {
       return nullptr;
-    } else {
-      auto found = PartsOf(kind, call.table, payload);
-      if (!found.ok()) return nullptr;
-      parts = *std::move(found);
     }
     bool early = call.begins == 1 && kind != kLease;
     uint64_t known_at = UINT64_MAX;
     LastWrites::Slots slots;
     for (const ChangePart& part : parts) {
-      const OpenedLine table = Find({call.group, part.table, call.session, call.kind});
-      if (table.group == nullptr || payload->size() > table.table.entry_bytes_max) return nullptr;
-      known_at = std::min(known_at, table.table.known_at);
+      const ClientTable* table = Find({call.group, part.table, call.session, call.kind});
+      if (table == nullptr || payload->size() > table->entry_bytes_max) return nullptr;
+      known_at = std::min(known_at, table->known_at);
       if (!part.is_condition()) std::ranges::copy(LastWrites::OfTable(part.table), std::back_inserter(slots));
-      const PlainTable& plain = table.table.table;
+      const PlainTable& plain = table->table;
       const bool certain = part.kind == kDelete || (part.kind == kWrite && plain.as_given());
       early = early && certain && plain.schema != nullptr && RowsOf(part, plain).ok();
     }
-    ProposalData entry;
-    entry.kind = kind;
-    entry.table = call.table;
-    entry.session = call.session;
-    entry.sequence = call.sequence;
-    auto own = arrow::AllocateBuffer(payload->size());
-    if (!own.ok()) return nullptr;
-    std::memcpy((*own)->mutable_data(), payload->data(), static_cast<size_t>(payload->size()));
-    entry.payload = *std::move(own);
     UnderWay* under = under_.at({call.group, call.session}).get();
     const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early, std::move(slots));
     // What is known of the group may be old.
@@ -102,15 +95,15 @@ class CalledChanges {
   };
   using Place = std::tuple<uint32_t, uint32_t, uint64_t, uint32_t>;  // group, table, session, and the kind of what changes it
 
-  OpenedLine Find(const Place& place) {
-    if (const auto found = tables_.find(place); found != tables_.end()) return found->second;
+  // Until the next call of this. Null: it is not to be changed here.
+  const ClientTable* Find(const Place& place) {
+    if (const auto found = tables_.find(place); found != tables_.end()) return &found->second;
     const auto [group, table, session, kind] = place;
     const OpenedLine opened = open_(self_, PartWrite{0, session, 0, group, table, 0, 0}, kind);
-    if (opened.group == nullptr) return opened;
+    if (opened.group == nullptr) return nullptr;
     const std::lock_guard lock(mutex_);
-    if (ended_) return {};  // Its group would know it for good.
+    if (ended_) return nullptr;  // Its group would know it for good.
     if (tables_.size() >= kKnownMax) tables_.clear();
-    tables_[place] = opened;
     auto& under = under_[{group, session}];
     const bool begins = under == nullptr;
     if (begins) under = std::make_unique<UnderWay>(opened.group);
@@ -121,14 +114,14 @@ class CalledChanges {
     client.term = opened.table.term;
     client.sequence = std::max(client.sequence, opened.table.sequence);
     client.last_us = std::max(client.last_us, opened.used_us);
-    return opened;
+    return &(tables_[place] = opened.table);
   }
 
   void* const self_;
   const Open open_;
   Bell* const bell_;
-  std::map<Place, OpenedLine> tables_;  // the reader's
-  std::mutex mutex_;                    // taken before a group's, never after it
+  std::map<Place, ClientTable> tables_;  // the reader's
+  std::mutex mutex_;                     // taken before a group's, never after it
   std::map<std::pair<uint32_t, uint64_t>, std::unique_ptr<UnderWay>> under_;  // by group and session; only the reader adds
   bool ended_ = false;
 };

@@ -338,6 +338,42 @@ def test_leases_are_held_for_the_same_entries_whoever_judges_them(seed: int, mon
     assert together == with_leases(seed, together=False)
 
 
+def with_damaged_parts(seed: int) -> tuple[list[Result], str]:
+    """What transactions give that a client has garbled, mostly where their columns of parts are described."""
+    rng, tables = random.Random(seed), TableMachine()
+    create = [payload.encode_create_table(name, SCHEMA, ["id"], OPTIONS["plain"]) for name in ("a", "b")]
+    proposals = [Proposal(EntryKind.CREATE_TABLE, 0, each) for each in create]
+    while len(proposals) < 1500:
+        kind, operations = EntryKind.TRANSACTION, [operation(rng) for _ in range(rng.choice([1, 2]))]
+        if rng.random() < 0.7:
+            kind, sound = EntryKind.CONDITIONAL, payload.encode_conditional([condition(rng, 1)], operations)
+        else:
+            sound = payload.encode_transaction(operations)
+        data = bytearray(sound)
+        for _ in range(rng.choice([0, 1, 1, 2])):
+            at = rng.choice([rng.randrange(min(len(data), 560)), len(data) - 1 - rng.randrange(128)])
+            data[at] = rng.choice([0, 1, 0x7F, 0x80, 0xFF, data[at] ^ 1 << rng.randrange(8)])
+        proposals.append(Proposal(kind, 0, pa.py_buffer(bytes(data))))
+    results = tables.apply(build(0, 1, 1, proposals, 1))
+    return results, str([tables.read(id_).scan().read_all().to_pylist() for id_ in (1, 2)])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_garbled_parts_do_the_same_whoever_reads_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    taken: list[int] = []
+
+    def counted(*arguments: object) -> tuple[list[Result], Sequence[TableOutcome]]:
+        found = apply_changes(*arguments)  # type: ignore[arg-type]
+        taken.append(len(found[0]))
+        return found
+
+    monkeypatch.setattr(machine, "apply_changes", counted)
+    by_kernels = with_damaged_parts(seed)
+    assert 150 < sum(taken) < 1200
+    monkeypatch.setattr(machine, "SMALL_KINDS", frozenset())
+    assert by_kernels == with_damaged_parts(seed)
+
+
 def test_parts_are_encoded_as_arrow_would() -> None:
     draw = random.Random(5)
     for _ in range(1500):
