@@ -70,6 +70,7 @@ class Calls:
         self._looking = Crews(THREADS, "marble-aio-look-up")
         self._pools = self._pool, self._long, self._looking
         self.lease_errands: Final = Errands("marble-aio-lease")
+        self._changes_errands = Errands("marble-aio-follow")
         self._lock = threading.Lock()
         self.patience: Final = Patience()
         self._latest = Answers(loop, self.patience)
@@ -271,6 +272,10 @@ class Calls:
         self._lanes.add(lane)
         return lane
 
+    def errand_for_changes(self, step: Callable[[], None]) -> None:
+        """Have a shared thread take a `step` of changes that waits for no news. On any thread, also while the database is closed."""
+        self._changes_errands.submit(self._subject, 0, step)
+
     def share(self, place: object, make: Callable[[], T]) -> T:
         """What all have in common at `place`, which `make` makes for the first."""
         self.check_open()
@@ -387,6 +392,7 @@ class Calls:
                 for pool in self._pools:
                     pool.shutdown()
                 self.lease_errands.join()
+                self._changes_errands.join()
                 for lane in list(self._lanes):
                     lane.end()
                 for thread in list(self._lane_threads):

@@ -1,13 +1,14 @@
 """Changes of tables, followed on a loop.
 
 Rule 1: a step that was taken is given out, whoever asked for it: when waiting for it is cancelled, the next call has it.
-Rule 2: all who follow one table without an end share a stream (`marble.aio.shared_changes`). Any other has a thread of its own, since it
-may wait for ever; it takes a step only when somebody asks for one. It ends with the stream: when that is closed or complete, when nobody
-has it any more, and with the database.
+Rule 2: all who follow one table without an end share a stream (`marble.aio.shared_changes`). Any other has one of its own, which takes a
+step only when somebody asks for one, and has no thread while it waits for news. It ends when it is closed or complete, when nobody has it
+any more, and with the database.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import TracebackType
@@ -17,8 +18,9 @@ import pyarrow as pa
 
 from marble.aio.calls import Calls
 from marble.aio.forgotten import AsyncOnly
+from marble.database.followed_streams import NoNews
 from marble.errors import UsageError
-from marble.runtime.threads import close_with
+from marble.runtime.threads import Outcome, close_with
 
 T = TypeVar("T")
 
@@ -26,7 +28,8 @@ T = TypeVar("T")
 class Source(Protocol):
     """Where the changes come from. It knows nothing of the iterator, so that this can go while others wait."""
 
-    closed: bool
+    @property
+    def closed(self) -> bool: ...
 
     async def start(self) -> int | None:
         """Begin; the last entry of which it has all, None if a state comes first."""
@@ -42,52 +45,76 @@ class Source(Protocol):
 
 
 class OwnStream:
-    """A `Source` with a thread of its own."""
+    """A `Source` that shares its stream with nobody. Errands take its steps, so that the loop hears of nothing but what is given out."""
 
     def __init__(self, calls: Calls, begin: Callable[[], Any]) -> None:
+        calls.check_open()
         self._calls = calls
         self._begin = begin
         self._changes: Any = None
+        self._begun: Future[None] | None = None
         self._taken: Future[tuple[Any, int | None]] | None = None
-        self.closed = False
-        self._lane = calls.lane("marble-aio-changes")
+        self._index: int | None = None
+        self._closed = False
         calls.at_end(self, self.close)
+
+    @property
+    def closed(self) -> bool:
+        return self._closed or self._calls.is_closed
 
     async def start(self) -> int | None:
         """Begin; the last entry of which it has all, None if a state comes first."""
-        return await self._calls.wait(self._lane.submit(self._start))
+        if self._begun is None:
+            if self._closed:
+                raise UsageError("the changes are closed")
+            self._begun = self._calls.submit_long(self._calls.queued(self._start))
+        try:
+            await self._calls.wait(self._begun)
+        except Exception:
+            self._begun = None
+            raise
+        return self._index
 
     async def step(self) -> tuple[Any, int | None]:
         """The next item, None after the last, and the index after it."""
+        if self._changes is None:
+            await self.start()
         if self._taken is None:
-            self._taken = self._lane.submit(self._step)
+            self._taken = Outcome()
+            self._try_soon(self._taken)
         try:
-            found = await self._calls.wait(self._taken)
+            item, self._index = await self._calls.wait(self._taken)
         except Exception:
             self._taken = None
             raise
         self._taken = None
-        return found
+        return item, self._index
 
     def close(self) -> None:
         """On any thread, without waiting. Idempotent."""
-        self.closed = True
+        self._closed = True
         if self._changes is not None:
             self._changes.close()
-        self._lane.end()
         self._calls.at_end(self, None)
 
-    def _start(self) -> int | None:
-        if self._changes is None:
-            self._changes = self._begin()
-            if self.closed:
-                self._changes.close()
-        index: int | None = self._changes.index
-        return index
+    def _start(self) -> None:
+        changes = self._begin()
+        changes._blocks = False
+        self._index, self._changes = changes.index, changes
+        if self.closed:
+            changes.close()
 
-    def _step(self) -> tuple[Any, int | None]:
-        self._start()
-        return next(self._changes, None), self._changes.index
+    def _try_soon(self, taken: Future[tuple[Any, int | None]]) -> None:
+        self._calls.errand_for_changes(functools.partial(self._try, taken))
+
+    def _try(self, taken: Future[tuple[Any, int | None]]) -> None:
+        try:
+            try:
+                taken.set_result((next(self._changes, None), self._changes.index))
+            except NoNews as quiet:
+                quiet.rest(functools.partial(self._try_soon, taken))
+        except Exception as error:
+            taken.set_exception(error)
 
 
 class _Following(AsyncOnly, Generic[T]):

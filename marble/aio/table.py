@@ -257,7 +257,8 @@ class Table:
     ) -> Changes:
         """Follow what is written, with ``async for``; see `marble.database.Table.changes`. `Changes` says when it begins.
 
-        All who follow the table without `until`, `timeout_s` and `before` share one stream, and need no thread each.
+        Who waits for changes needs no thread. All who follow a table without partitions, and without `until`, `timeout_s` and `before`,
+        share one stream.
         """
         if isinstance(since, GroupIndexes):
             since = self._plain._own_index(since, "since")

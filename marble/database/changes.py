@@ -17,8 +17,9 @@ from typing import Protocol, Self, TypeVar, runtime_checkable
 import pyarrow as pa
 
 from marble.database.backend import Backend, check_count
+from marble.database.followed_streams import NoNews, PolledStream
 from marble.errors import UsageError
-from marble.model.changes import ChangesRequest, ChangeStream, change_schema
+from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.runtime.pool import Pool
@@ -65,6 +66,8 @@ class Following:
     """
 
     _broken = _closed = False
+    _blocks = True
+    """Else a step raises `NoNews` where it would wait. To be set before the first one."""
     _mending: Future[None] | None = None
     _mender: Pool | None = None
 
@@ -75,8 +78,9 @@ class Following:
         check_count(request.until, "until")
         self._backend, self._request = backend, request
         self._deadline = deadline_of(request.timeout_s)
-        self._stream = backend.changes(request)
-        self._index = self._stream.index
+        stream = backend.changes(request)
+        self._stream: ChangeStream | PolledStream = stream
+        self._index = stream.index
 
     @property
     def index(self) -> int | None:
@@ -88,7 +92,7 @@ class Following:
         if self._broken:
             self._mend()
         self._broken = True
-        while not self._closed and (step := next(self._stream, None)) is not None:
+        while not self._closed and (step := self._step()) is not None:
             found = shape(step.batches)
             # No call comes between this and the return: that is where Python runs the handlers of signals.
             self._index = step.index
@@ -98,6 +102,17 @@ class Following:
         self._broken = False
         raise StopIteration
 
+    def _step(self) -> ChangeStep | None:
+        if not self._blocks and not isinstance(self._stream, PolledStream):
+            self._stream = PolledStream(self._stream)
+            if self._closed:
+                self._stream.close()
+        try:
+            return next(self._stream, None)
+        except NoNews:
+            self._broken = False
+            raise
+
     def _mend(self) -> None:
         """Wait for `_begin_again`, or for `close`."""
         if self._mending is None and not self._closed:
@@ -105,6 +120,11 @@ class Following:
             mending: Future[None] = Outcome()
             mender.submit(partial(self._mend_aside, mending))
             self._mending = mending
+            if not self._blocks:
+                # Thousands may follow so, and none is to keep a thread.
+                self._mender = None
+                mender.end()
+                raise NoNews(lambda wake: mending.add_done_callback(lambda _: wake()))
         try:
             if self._mending is not None and not self._closed:
                 with contextlib.suppress(CancelledError):

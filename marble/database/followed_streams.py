@@ -1,4 +1,4 @@
-"""The streams of changes of many partitions, for one thread that takes from whichever has a step.
+"""The streams of changes of many partitions, for one taker, who takes from whichever has a step. He needs no thread to wait for it.
 
 Rule 1: a stream is asked for its next step only when the one before has been taken.
 Rule 2: one that rests costs no thread. Those that are behind share `SHARED_THREADS`. Only one that waits for news and cannot rest has a
@@ -24,9 +24,20 @@ from typing import Final, NamedTuple
 from marble.errors import UsageError
 from marble.model.changes import ChangeStep, ChangeStream
 from marble.model.key_ranges import KeyRanges
+from marble.runtime.later import later
 from marble.runtime.threads import Thread
 
 SHARED_THREADS: Final = 4
+
+
+Wake = Callable[[], object]
+
+
+class NoNews(Exception):
+    """In the place of waiting. ``rest`` takes what is to be called once, on any thread, when it is worth asking again."""
+
+    def __init__(self, rest: Callable[[Wake], object]) -> None:
+        self.rest = rest
 
 
 class Found(NamedTuple):
@@ -54,6 +65,8 @@ class FollowedStreams:
         """Or the number of a partition that has rested, or None when this is closed."""
         self._ahead: list[Found | int | None] = []
         """The first of these, between `wait` and `take`."""
+        self._taker: deque[Wake] = deque()
+        """Wakes him, while he rests. Whoever takes it out calls it."""
         self._resting: dict[int, ChangeStream] = {}
         self._deadline = math.inf
         """None of those that rest has an earlier one."""
@@ -77,12 +90,14 @@ class FollowedStreams:
         """How often there is something to `take` already."""
         return len(self._ahead) + self._found.qsize()
 
-    def wait(self) -> None:
-        """Until there is something to `take`. An interrupt loses nothing of it."""
+    def wait(self, blocks: bool = True) -> None:
+        """Until there is something to `take`. An interrupt loses nothing of it. Unless it `blocks`, it raises `NoNews` instead."""
         if os.getpid() != self._process:
             raise UsageError("these changes were begun before a fork and are the parent's: follow them anew")
         while not self._ahead:
             left_s = self._wake_due()
+            if not blocks and self._found.empty():
+                raise NoNews(partial(self._rest, left_s))
             with contextlib.suppress(queue.Empty):
                 # One call both gets and keeps it, so that no signal's handler runs between the two.
                 self._ahead.extend(itertools.starmap(self._found.get, [(True, left_s)]))
@@ -107,7 +122,7 @@ class FollowedStreams:
     def go_on(self, number: int) -> None:
         """The next step of partition `number` may come."""
         stream = self._streams[number]
-        if stream.rest(partial(self._found.put, number)):
+        if stream.rest(partial(self._tell, number)):
             self._resting[number] = stream
             self._deadline = min(self._deadline, stream.deadline)
         else:
@@ -123,19 +138,39 @@ class FollowedStreams:
             self._behind.clear()
         for stream in streams:
             stream.close()
-        self._found.put(None)
+        self._tell(None)
+
+    def _rest(self, left_s: float | None, wake: Wake) -> None:
+        if left_s is not None:
+            later.call(self._wake_taker, left_s, surely=True)
+        self._taker.append(wake)
+        # Only now: what has come since he looked found nobody to wake, and nor did the time.
+        if not self._found.empty() or self._deadline <= time.monotonic():
+            self._wake_taker()
+
+    def _tell(self, found: Found | int | None) -> None:
+        self._found.put(found)
+        self._wake_taker()
+
+    def _wake_taker(self) -> None:
+        try:
+            wake = self._taker.pop()
+        except IndexError:
+            return
+        later.cancel(self._wake_taker)
+        wake()
 
     def _wake_due(self) -> float | None:
         """Wake those that rest beyond their deadlines. Seconds until the next one; None: there is none."""
         now = time.monotonic()
         if self._deadline <= now:
-            later = math.inf
+            earliest = math.inf
             for number, stream in self._resting.items():
                 if stream.deadline <= now:
                     self._found.put(number)
                 else:
-                    later = min(later, stream.deadline)
-            self._deadline = later
+                    earliest = min(earliest, stream.deadline)
+            self._deadline = earliest
         return None if self._deadline == math.inf else self._deadline - now
 
     def _keep(self, number: int, stream: ChangeStream) -> None:
@@ -160,7 +195,7 @@ class FollowedStreams:
         try:
             Thread("marble-partition-changes", work).start()
         except RuntimeError as error:
-            self._found.put(Found(number, error))  # Or the others would go on as if this partition had no changes.
+            self._tell(Found(number, error))  # Or the others would go on as if this partition had no changes.
 
     def _fetch_behind(self) -> None:
         while True:
@@ -178,7 +213,7 @@ class FollowedStreams:
         try:
             self._keep(number, begin())
         except Exception as error:
-            self._found.put(Found(number, error))
+            self._tell(Found(number, error))
         else:
             self._fetch(number)
 
@@ -188,6 +223,35 @@ class FollowedStreams:
             if self._ranges is not None and step is not None and step.index is None and step.span is not None:
                 ranges = self._ranges(step.span.step // 2)
         except Exception as error:
-            self._found.put(Found(number, error))
+            self._tell(Found(number, error))
         else:
-            self._found.put(Found(number, step, ranges))
+            self._tell(Found(number, step, ranges))
+
+
+class PolledStream:
+    """The steps of one stream, each fetched when it is asked for. It raises `NoNews` where that would wait."""
+
+    def __init__(self, stream: ChangeStream) -> None:
+        self._streams = FollowedStreams(None)
+        self._streams.follow(0, stream)
+        self._is_asked = True
+
+    def __next__(self) -> ChangeStep:
+        if not self._is_asked:
+            self._is_asked = True
+            self._streams.go_on(0)
+        found = None
+        while found is None and not self._streams.closed:
+            self._streams.wait(blocks=False)
+            found = self._streams.take()
+        if found is None or found.step is None:
+            self.close()
+            raise StopIteration
+        if isinstance(found.step, Exception):
+            raise found.step
+        self._is_asked = False
+        return found.step
+
+    def close(self) -> None:
+        """Any thread; idempotent."""
+        self._streams.close()

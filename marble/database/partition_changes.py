@@ -116,6 +116,8 @@ class FollowedPartitions(Following):
     """What a position names: see `TABLE`."""
     _failure: Exception | None = None
     """What has ended it. Who went on after that must not take the end for that of the changes."""
+    _is_asked = False
+    """Whether a step that never blocks has begun, and given nothing yet."""
 
     def _follow(self, begin: Beginning, since: Sequence[int | None], timeout_s: float | None) -> None:
         self._beginning = begin
@@ -152,11 +154,12 @@ class FollowedPartitions(Following):
     def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         if self._failure is not None:
             raise self._failure
-        old = 0 if self._broken else self._streams.ready
+        old = 0 if self._broken or self._is_asked else self._streams.ready
+        self._is_asked = not self._blocks
         if self._broken:
             self._mend()
         while self._left and not self._closed:
-            self._streams.wait()
+            self._streams.wait(self._blocks)
             self._broken = True
             try:
                 found = shape(self._take_next())
@@ -170,6 +173,7 @@ class FollowedPartitions(Following):
             self._given = self._positions.copy()
             self._broken = False
             if found is not None:
+                self._is_asked = False
                 return found
         self.close()
         raise StopIteration

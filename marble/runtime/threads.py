@@ -127,7 +127,8 @@ def set_aside(name: str, work: Callable[[], object]) -> None:
 
 
 class _Closing(Protocol):
-    closed: bool
+    @property
+    def closed(self) -> bool: ...
 
     def close(self) -> None: ...
 

@@ -1,0 +1,125 @@
+"""Who follows changes by a stream of his own has no thread while he waits, and gets what a thread would."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import uuid
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from aio.conftest import Connect
+from aio.running import next_turn, run, wait_until
+
+import marble.aio
+from marble.database.followed_streams import FollowedStreams
+from marble.errors import UnavailableError
+from marble.model.changes import ChangeStep
+from marble.node.changes import LocalChanges
+
+SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
+FOLLOWERS = 60
+
+Follow = Callable[[marble.aio.Database, marble.aio.Table], Any]
+
+KINDS: dict[str, tuple[dict[str, Any], Follow]] = {
+    "partitions": ({"partitions": 3}, lambda db, table: table.changes()),
+    "timeout": ({}, lambda db, table: table.changes(timeout_s=3600)),
+    "before": ({"keep_before": True}, lambda db, table: table.changes(before=True)),
+    "tables": ({}, lambda db, table: db.changes([table])),
+}
+
+
+async def made(db: marble.aio.Database, **options: Any) -> marble.aio.Table:
+    return await db.create_table(f"t{uuid.uuid4().hex}", SCHEMA, ["id"], **options)
+
+
+async def write(table: marble.aio.Table, ids: range) -> None:
+    for id_ in ids:
+        await table.write({"id": id_, "name": "a"})
+
+
+async def take(changes: AsyncIterator[Any], count: int) -> list[int]:
+    found: list[int] = []
+    while len(found) < count:
+        item = await anext(changes)
+        for batch in item.values() if isinstance(item, dict) else [item]:
+            found += batch["id"].to_pylist()
+    return sorted(found)
+
+
+def following_threads() -> int:
+    names = "marble-aio-changes", "marble-aio-follow", "marble-changes-again", "marble-partition-changes"
+    return sum(thread.name in names for thread in threading.enumerate())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_who_waits_has_no_thread_and_misses_nothing(connect: Connect, kind: str) -> None:
+    options, follow = KINDS[kind]
+
+    async def main() -> None:
+        async with connect() as db:
+            table = await made(db, **options)
+            followers = await asyncio.gather(*(follow(db, table).__aenter__() for _ in range(FOLLOWERS)))
+            for ids in (range(5), range(5, 10)):
+                taking = asyncio.gather(*(take(each, len(ids)) for each in followers))
+                await next_turn()
+                await wait_until(lambda: following_threads() < FOLLOWERS // 10, "the end of the followers' threads")
+                await write(table, ids)
+                assert await taking == [[*ids]] * FOLLOWERS
+            ending = asyncio.gather(*(anext(each, None) for each in followers))
+            await next_turn()
+            await followers[0].close()
+        assert await ending == [None] * FOLLOWERS
+
+    run(main)
+
+
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_the_end_of_its_time_wakes_who_waits(connect: Connect, partitions: int | None) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await made(db, partitions=partitions)
+            async with table.changes(timeout_s=0) as begun:
+                since = begun.index
+            await write(table, range(3))
+            changes = table.changes(since, timeout_s=0.3)
+            assert sorted([id_ async for batch in changes for id_ in batch["id"].to_pylist()]) == [0, 1, 2]
+
+    run(main)
+
+
+def fail_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next step that is read out of a log."""
+    read, errors = LocalChanges._read, [UnavailableError("nobody answers")]
+
+    def failing(self: LocalChanges, first: int, end: int) -> ChangeStep | None:
+        if errors:
+            raise errors.pop()
+        return read(self, first, end)
+
+    monkeypatch.setattr(LocalChanges, "_read", failing)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_who_waits_hears_of_an_outage_and_goes_on_after_it(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    options, follow = KINDS[kind]
+    rests, rest = threading.Event(), FollowedStreams._rest
+    monkeypatch.setattr(FollowedStreams, "_rest", lambda *arguments: (rest(*arguments), rests.set()))
+
+    async def main() -> None:
+        async with marble.aio.connect(":memory:") as db:
+            table = await made(db, **options)
+            async with follow(db, table) as changes:
+                waiting = asyncio.ensure_future(anext(changes))
+                await wait_until(rests.is_set, "the follower to rest")
+                fail_once(monkeypatch)
+                await write(table, range(3))
+                with pytest.raises(UnavailableError, match="nobody answers"):
+                    await waiting
+                assert await take(changes, 3) == [0, 1, 2]
+                await wait_until(lambda: not following_threads(), "the end of the follower's threads")
+
+    run(main)
