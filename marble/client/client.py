@@ -81,7 +81,7 @@ from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import Division
-from marble.model.refusals import TABLE_DROPPED, table_dropped
+from marble.model.refusals import TABLE_DROPPED, is_dropped, table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -193,6 +193,9 @@ class RemoteBackend:
 
     _group = 0
     """Of which its tables are."""
+
+    _is_followed = False
+    """Whether anybody has asked for changes."""
 
     def __init__(
         self,
@@ -956,6 +959,7 @@ class RemoteBackend:
 
     def changes(self, request: ChangesRequest) -> ChangeStream:
         self._check_open()
+        self._is_followed = True
         wanted = request.tables[0].id if len(request.tables) == 1 and not request.before and not request.spans else 0
 
         def wait(since: int) -> Followed | None:
@@ -1002,7 +1006,11 @@ class RemoteBackend:
         without: set[str] = set()
         deadline = until(self._options.timeout_s)
         if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
-            self._seek_leader(deadline)
+            try:
+                self._seek_leader(deadline)
+            except UsageError as error:
+                if not is_dropped(error):  # Else nobody leads it any more, and its last changes may be there.
+                    raise
 
         def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
             if closed.is_set():
@@ -1013,7 +1021,7 @@ class RemoteBackend:
                 error = from_flight_error(failure, peer=endpoint)
                 if isinstance(error, UsageError) and str(error).startswith(OLD_TICKET):
                     error = UsageError(f"{endpoint} runs an older marble, which does not know such changes: {ADVICE}")
-                elif not is_too_old(error):
+                elif not (is_too_old(error) or (self._group and is_dropped(error))):
                     raise error from None
                 # Who is asked again shows that all have had their turn: nodes without the partition say neither.
                 others = (each for each in self._tracker.candidates() if each != endpoint)
@@ -1059,22 +1067,25 @@ class RemoteBackend:
 
     def close_within(self, timeout_s: float) -> None:
         """As `close`; what is not written after `timeout_s` seconds is given up."""
-        if self._forked:
+        if self._forked or self._closed.is_set():
             return
-        with self._lock:
-            if self._closed.is_set():
-                return
-            self._closing = True
-            puts = list(self._puts.values())
-        deadline = time.monotonic() + timeout_s
-        for put in puts:
-            put.close(max(0.0, deadline - time.monotonic()))
+        puts = self._end_puts(timeout_s)
         self._close_sessions([*(put.session for put in puts), self._leader_client.session])
         self._own_calls.close()
         self._closed.set()
         self._watchdog.join()
         if self._owns_clients:
             self._clients.pool.close()
+
+    def _end_puts(self, timeout_s: float) -> list[WriteStream]:
+        """End the streams of writes, which it returns, and let none begin."""
+        with self._lock:
+            self._closing = True
+            puts = list(self._puts.values())
+        deadline = time.monotonic() + timeout_s
+        for put in puts:
+            put.close(max(0.0, deadline - time.monotonic()))
+        return puts
 
     def leave(self) -> None:
         """In a forked child: gRPC's threads are not here, so that every destructor would hang."""
@@ -1208,6 +1219,13 @@ class RemotePartition(RemoteBackend):
         """Make small calls about `group`, of which this is the table, on `streams`. Without this it makes none."""
         self._group = group
         self._call_on(streams)
+
+    def retire(self) -> None:
+        """See `marble.database.backend.RetiringBackend`."""
+        if self._is_followed:
+            self._end_puts(self._options.timeout_s)
+        else:
+            self.close()
 
     def _refresh(self) -> None:
         self._tracker.learn_all(self._tracker.presence.nodes())

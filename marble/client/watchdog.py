@@ -26,7 +26,8 @@ import pyarrow.flight as fl
 
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
-from marble.errors import MarbleError, UnavailableError
+from marble.errors import MarbleError, UnavailableError, UsageError
+from marble.model.refusals import is_dropped
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
@@ -203,6 +204,9 @@ class StreamWatchdog:
             if not is_refusal(error):
                 self.lose(endpoint)
             raise
+        except UsageError as error:
+            if not is_dropped(error):  # Else it is there, and may have the last changes.
+                raise
         self._tracker.answered(endpoint)
 
     def lose(self, endpoint: str) -> None:

@@ -363,6 +363,15 @@ class ReplicatedBackend(Protocol):
 
 
 @runtime_checkable
+class RetiringBackend(Protocol):
+    """A `Backend` of a partition whose `Backend.close` would end the changes that it gives."""
+
+    def retire(self) -> None:
+        """Its tables were dropped. As `Backend.close`, but who follows them gets the rest, and it goes with him."""
+        ...
+
+
+@runtime_checkable
 class LeadingBackend(Protocol):
     """A `Backend` of a node in this process, which may lead partitions."""
 

@@ -41,6 +41,7 @@ from marble.database.backend import (
     PartitionedBackend,
     PromptBackend,
     ReplicatedBackend,
+    RetiringBackend,
 )
 from marble.database.changes import FollowedBackend
 from marble.database.entries import limit_of
@@ -63,9 +64,9 @@ from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseGoneError, LeaseRequest
-from marble.model.partition_tables import as_there, id_there
+from marble.model.partition_tables import as_there, id_there, named_there
 from marble.model.partitioning import Partitioning
-from marble.model.refusals import table_dropped
+from marble.model.refusals import is_dropped, table_dropped
 from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
@@ -881,10 +882,7 @@ class Partitions:
         failed = Event()
 
         def begin(number: int) -> None:
-            backend, request = self.part(table, number).backend, requests[number]
-            assert isinstance(backend, FollowedBackend)
-            there = tuple(self.part(each, number).info for each in request.tables)
-            begun[number] = backend.changes(replace(request, tables=there))
+            begun[number] = self._follow(table, number, requests[number])
             if failed.is_set():
                 end(number)
 
@@ -900,6 +898,22 @@ class Partitions:
                 end(number)
             raise
         return begun
+
+    def _follow(self, table: TableInfo, number: int, request: ChangesRequest) -> ChangeStream:
+        """The changes of one partition. Who names an entry also gets those of a table that is gone."""
+        try:
+            backend = cast(FollowedBackend, self.part(table, number).backend)
+            there = tuple(self.part(each, number).info for each in request.tables)
+            return backend.changes(replace(request, tables=there))
+        except UsageError as error:
+            if request.since is None or not is_dropped(error):
+                raise
+        try:
+            backend = cast(FollowedBackend, self._open(table, number))
+        except UnavailableError:
+            self._check_there(table)  # Without a cluster: nothing is left of it.
+            raise
+        return backend.changes(replace(request, tables=tuple(map(named_there, request.tables))))
 
     def ranges_after(self, table: TableInfo, splits: int) -> KeyRanges:
         """Which partition of `table` has which keys, as the catalog says when it knows of so many splits."""
@@ -977,10 +991,16 @@ class Partitions:
         def drop(part: Part) -> None:
             with contextlib.suppress(MarbleError):
                 part.backend.drop_table(part.info)
-            part.backend.close()
+            end(part.backend)
+
+        def end(backend: Backend) -> None:
+            if isinstance(backend, RetiringBackend):
+                backend.retire()
+            else:
+                backend.close()
 
         for late in self._late(drop, parts):
-            late.backend.close()  # Whoever asks for a leader that is gone gives up.
+            end(late.backend)  # Whoever asks for a leader that is gone gives up.
 
     def _await_dropped(self, table: TableInfo, parts: Sequence[Part]) -> None:
         """The groups stay for the tables that lie there, too, and their leaders drop this one in a moment."""

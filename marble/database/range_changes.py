@@ -7,9 +7,11 @@ from collections.abc import Iterable, Sequence
 from marble.database.changes import deadline_of, left_until
 from marble.database.partition_changes import Beginning, BegunStreams
 from marble.database.partitions import Partitions
+from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
 from marble.model.key_ranges import KeyRanges, KeySpan
+from marble.model.refusals import is_dropped
 from marble.model.schema import TableInfo
 
 
@@ -70,13 +72,23 @@ class FollowedKeys:
         return begun
 
 
+def _is_restored_since(partitions: Partitions, table: TableInfo, index: int) -> bool:
+    """Whether a restore lies behind this index of partition 0. Of a table that is gone no rows could come instead."""
+    try:
+        return is_restored(index, partitions.part(table, 0).backend.status()["applied_index"])
+    except UsageError as error:
+        if not is_dropped(error):
+            raise
+        return False
+
+
 def begin_ranges(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
     """As `marble.database.partition_changes.begin_each`, of a table with ranges of keys."""
     (table,), snapshot = request.tables, request.snapshot
 
     def begin(since: Sequence[int | None], timeout_s: float | None) -> BegunStreams:
         keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, request.before)
-        if snapshot and since[0] and is_restored(since[0], partitions.part(table, 0).backend.status()["applied_index"]):
+        if snapshot and since[0] and _is_restored_since(partitions, table, since[0]):
             since = [None] * len(since)
         positions = {number: index or NOT_YET for number, index in enumerate(since)}
         if since[0] is None and not snapshot:

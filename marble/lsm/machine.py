@@ -918,12 +918,13 @@ class TableMachine:
         if table and self._catalog.get(name).id != table:
             raise UsageError(f"the table {name!r} {TABLE_DROPPED}, and another one has its name")
         check_whole_free(self._catalog.get(name))
-        self._catalog, info = self._catalog.drop(name)
+        catalog, info = self._catalog.drop(name)
+        self.outcomes.drop(index, info)  # First: who follows it looks there when the catalog lacks it.
+        self._catalog = catalog
         with self._lock:
             del self._trees[info.id]
             self._live = None
         self._touched.add(info.id)
-        self.outcomes.drop(index, info)
         return info.id
 
     def _alter_table(self, index: int, table: int, data: pa.Buffer) -> int:

@@ -103,6 +103,8 @@ class Outcomes:
         Whether the machine is to keep it over restarts, if it has files.
     ended
         Whether no more entries will be applied.
+    followed
+        Whether anybody has asked for changes since the machine was made.
     halted
         Why none come until somebody sees to it, if that is so.
     opened
@@ -117,7 +119,7 @@ class Outcomes:
         self.durable = False
         self.floor = 0
         self.last = 0
-        self.ended = False
+        self.ended = self.followed = False
         self.halted = ""
         self.opened: dict[int, int] = {}
         self._time_us = 0

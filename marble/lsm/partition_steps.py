@@ -32,7 +32,7 @@ def next_step(tables: Collection[TableInfo], next_id: int, there: Catalog) -> Pr
     home = next(info.home for info in tables)
     gone = next_dropped(tables, home, next_id, there.by_id.values())
     if gone is not None:
-        return Proposal(EntryKind.DROP_TABLE, gone.id, payload.encode_drop_table(gone.name))
+        return removal(gone)
     tables = [info for info in tables if not _is_astray(info, there)]
     lacking = next_definition(tables, home, there.next_id)
     if lacking is not None:
@@ -60,6 +60,11 @@ def _is_astray(table: TableInfo, there: Catalog) -> bool:
     ids = (id_there(each.id, table.home) for each in table.definitions)
     latest = next((id_ for id_ in ids if id_ < there.next_id), None)
     return latest is not None and not (there.has(latest) and there.get(latest).name == table.name)
+
+
+def removal(there: TableInfo) -> Proposal:
+    """The entry that drops a table which a group has."""
+    return Proposal(EntryKind.DROP_TABLE, there.id, payload.encode_drop_table(there.name))
 
 
 def creation(first: TableInfo, home: int) -> Proposal:

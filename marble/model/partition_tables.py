@@ -32,11 +32,14 @@ def as_there(table: TableInfo, found: TableInfo) -> TableInfo | None:
     if found.id < id_ or found.origin != origin:
         return None  # Or it is a former table of that name.
     known = next((each for each in found.definitions if each.id == id_), None)
-    if known is not None:
-        return known
-    # A client is not told of those of long ago.
+    return known or named_there(table)  # A client is not told of those of long ago.
+
+
+def named_there(table: TableInfo) -> TableInfo:
+    """As `as_there`, without asking the group, and so without the definitions before it."""
+    origin = id_there(table.origin, table.home)
     lineage = None if table.lineage is None else replace(table.lineage, origin=origin, before=None)
-    return replace(table, id=id_, lineage=lineage, partitioning=None)
+    return replace(table, id=id_there(table.id, table.home), lineage=lineage, partitioning=None)
 
 
 class Lacking(NamedTuple):

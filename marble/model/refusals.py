@@ -16,6 +16,11 @@ ANOTHER_CLUSTER: Final = "begins another cluster than the node that refuses it"
 DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
 
 
+def is_dropped(error: BaseException) -> bool:
+    """Whether `error` is what `table_dropped` makes, here or at a node."""
+    return isinstance(error, UsageError) and TABLE_DROPPED in str(error)
+
+
 def table_dropped(name: str | None = None) -> UsageError:
     """For who calls with the id of a table that is gone."""
     return UsageError(f"the table {'' if name is None else f'{name!r} '}{TABLE_DROPPED}: look it up by name again")

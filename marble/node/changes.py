@@ -5,6 +5,7 @@ stay no longer for it.
 Rule 2: only what was applied here is given out, and only if it took effect (`marble.lsm.outcomes`).
 Rule 3: the rows that a partition is given before its range of keys opens are no changes, nor is anything else up to then. Those of a
 restored table nobody has had from elsewhere: its changes are kept from then on.
+Rule 4: a partition that has ended with the drop of its tables is read as one that runs, and has nothing to be confirmed.
 """
 
 from __future__ import annotations
@@ -66,6 +67,8 @@ class FollowedNode(Protocol):
 
     def catch_up(self, group: int) -> None: ...
 
+    def dropped_machine(self, group: int) -> TableMachine | None: ...
+
 
 class LocalChanges:
     """A `marble.model.changes.ChangeStream` of a node in this process.
@@ -109,6 +112,7 @@ class LocalChanges:
         self._group = group
         self._machine = machine
         self._outcomes = machine.outcomes
+        self._outcomes.followed = True
         self._beat_s = beat_s
         self._check_end = check_end
         # Without any time to wait, it has just been confirmed.
@@ -126,10 +130,10 @@ class LocalChanges:
         self._resumed = bool(request.since)
         self._reads_little = True
         since = request.since
-        node.decides_alone(group)  # raises if it has stopped
+        self._unless_dropped(lambda: node.decides_alone(group))  # raises if it has stopped
         with node.attentive(group):  # So that what is written from now on comes at once.
             if since is None or request.timeout_s is not None or since > machine.applied_index:
-                confirm()
+                self._unless_dropped(confirm)
         last = machine.applied_index
         if since is not None and since > last:
             raise UsageError(f"there is no entry {since} yet: the last one is {last}")
@@ -208,6 +212,19 @@ class LocalChanges:
             self._leave_attention()
             self._outcomes.wake()
 
+    @property
+    def _is_cut_off(self) -> bool:
+        """Whether no more of the log can be read here."""
+        return self._outcomes.ended and self._node.dropped_machine(self._group) is not self._machine
+
+    def _unless_dropped(self, ask: Callable[[], object]) -> None:
+        """`ask` the group, which may have ended by Rule 4."""
+        try:
+            ask()
+        except UnavailableError:
+            if self._node.dropped_machine(self._group) is not self._machine:
+                raise
+
     def _leave_attention(self) -> None:
         with contextlib.suppress(IndexError):
             self._attention.pop().__exit__(None, None, None)
@@ -220,7 +237,7 @@ class LocalChanges:
         assert index is not None
         if time.monotonic() >= self.deadline:
             if not outcomes.ended:
-                self._catch_up()  # All that was acknowledged by now is to come.
+                self._unless_dropped(self._catch_up)  # All that was acknowledged by now is to come.
             self._until, self.deadline = min(self._until, self._machine.applied_index), math.inf
         if index >= self._until or not self._tables:
             self.complete = True
@@ -230,7 +247,7 @@ class LocalChanges:
             for changes in self._tables.values():
                 changes.become(self._known(changes.info, opening) or changes.info)
             return ChangeStep({}, min(opening, self._until))
-        if outcomes.ended:
+        if self._is_cut_off or (outcomes.ended and index >= outcomes.last):
             if self._node.failure is not None:
                 self._node.decides_alone(self._group)  # raises it
             self._check_end()
@@ -252,10 +269,16 @@ class LocalChanges:
         """The last entry up to which the partition had no range of keys, as far as that is known; `index` if that is not before it."""
         last = self._machine.applied_index  # What is closed later was so then.
         catalog = self._machine.catalog
-        if len(tables) == 1 and catalog.has(tables[0].id):
+        if len(tables) != 1:
+            return index
+        if catalog.has(tables[0].id):
             info = catalog.get(tables[0].id)
-            if info.span is not None and (info.span.closed or self._machine.begins_closed):
-                return max(index, last if info.span.closed else self._outcomes.opened_with(info.origin))
+        elif (dropped := self._outcomes.dropped(tables[0].id)) is not None:
+            last, info = min(last, dropped[0] - 1), dropped[1]
+        else:
+            return index
+        if info.span is not None and (info.span.closed or self._machine.begins_closed):
+            return max(index, last if info.span.closed else self._outcomes.opened_with(info.origin))
         return index
 
     def _alter(self, index: int) -> Iterator[ChangeStep]:
@@ -299,7 +322,7 @@ class LocalChanges:
         try:
             entries = None if first <= self._floor else self._entries(first, end)
         except (InvariantError, UsageError):
-            if not self._outcomes.ended and first > self._floor:
+            if not self._is_cut_off and first > self._floor:
                 raise
             entries = None
         span = None
@@ -311,7 +334,7 @@ class LocalChanges:
         if entries is not None and known is not None and self._before:
             replaced = self._outcomes.replaced.between(first, first + entries.num_rows, origins)
         if entries is None or known is None or (self._before and replaced is None):
-            if not self._outcomes.ended:
+            if not self._is_cut_off:
                 self._start_over()
             return None
         found = changes_in(entries, self._tables, known, resumed=self._resumed, replaced=replaced)

@@ -1,6 +1,7 @@
-"""What the disk has of partitions whose tables were dropped a while ago: it is in copies of this node, so that they can be taken back.
+"""What the disk has of partitions whose tables were dropped a while ago: it is in copies of this node, so that they can be taken back,
+and their changes can still be read.
 
-The engine thread owns it; `last_index` is for any.
+The engine thread owns it; `last_index` and `machines` are for any.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Any
 from marble.errors import CorruptionError
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshots import SnapshotStore
+from marble.lsm.machine import TableMachine
 from marble.node.status import standing
 from marble.types import Members
 
@@ -28,6 +30,8 @@ class DroppedGroups:
     def __init__(self, stores: list[SnapshotStore]) -> None:
         self._stores = stores
         self._kept: dict[int, _Kept] = {}
+        self.machines: dict[int, TableMachine] = {}
+        """Of those that have applied the drop of their last table in this run. They have no rows, and know what the entries did."""
 
     def keep(self, group: int, state: GroupState, members: Members, store: SnapshotStore | None) -> None:
         """Keep a group that runs no more, if all of it is there: who only left it has no files of tables, and of others a number stays."""
@@ -43,6 +47,11 @@ class DroppedGroups:
 
     def forget(self, group: int) -> None:
         """It goes from the disk."""
+        self.machines.pop(group, None)
+        self.leave_out(group)
+
+    def leave_out(self, group: int) -> None:
+        """It is in no more copies."""
         kept = self._kept.pop(group, None)
         if kept is not None:
             self._stores[:] = [store for store in self._stores if store is not kept.store]

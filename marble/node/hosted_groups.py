@@ -192,6 +192,9 @@ class HostedGroups:
         if not driver.at_rest or driver.has_ready():
             return False
         self._behind[group] = left_behind(driver.raft)
+        machine = driver.machine
+        if dropped and isinstance(machine, TableMachine) and not machine.is_blank and not machine.table_count:
+            self.dropped.machines[group] = machine  # Before its followers hear that it has ended.
         requests.abandon(ended())
         self._left(group)
         self._groups.remove(group)
@@ -215,6 +218,10 @@ class HostedGroups:
     def lacks_space(self) -> bool:
         """See `GroupHost`."""
         return self._log.lacks_space or self._groups.log_is_long
+
+    def keep_only_changes(self, group: int) -> None:
+        """See `GroupHost`."""
+        self.dropped.leave_out(group)
 
     def forget_group(self, group: int) -> None:
         """See `GroupHost`."""

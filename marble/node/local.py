@@ -497,7 +497,7 @@ class LocalBackend:
         local = request.tables[0].local
         group = LOCAL_GROUP if local else self.group
         machine = self._machine_of(local)
-        if not local:
+        if not local and self.node.dropped_machine(group) is None:
             self.await_definition(max(table.id for table in request.tables))
         confirm, check_end = partial(self.confirm, group), partial(self._check_end, request.tables[0].name)
         return LocalChanges(self.node, group, machine, request, confirm, beat_s=beat_s, check_end=check_end)
@@ -579,7 +579,12 @@ class LocalBackend:
         self._committed(self.propose(EntryKind.PREFER_PARTITIONS, 0, body))
 
     def partition(self, table: TableInfo, number: int) -> Backend:
-        return self.replica_of(table.group(number))
+        return self.remains_of(table.group(number)) or self.replica_of(table.group(number))
+
+    def remains_of(self, group: int) -> DroppedPartition | None:
+        """What this node can still tell of a partition whose tables were dropped, if anything."""
+        machine = self.node.dropped_machine(group)
+        return None if machine is None else DroppedPartition(self.node, machine, group)
 
     def replica_of(self, group: int) -> PartitionBackend:
         """The tables of a partition's group at this node. Raises UnavailableError if it is not here."""
@@ -654,6 +659,17 @@ class PartitionBackend(LocalBackend):
 
     def close(self) -> None:
         self._closed = True
+
+
+class DroppedPartition(PartitionBackend):
+    """A partition that has ended with its tables: it has none, and gives their last changes."""
+
+    def __init__(self, node: Node, machine: TableMachine, group: int) -> None:
+        super().__init__(node, machine)  # The node stands in no such group any more: `replica` is that of group 0.
+        self.group, self._replicator = group, None
+
+    def confirm(self, group: int | None = None) -> None:
+        """Nothing more is committed anywhere."""
 
 
 def check_backup(tables: Sequence[TableInfo]) -> None:

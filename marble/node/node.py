@@ -691,6 +691,12 @@ class Node:
         """Up to which entry this node has a partition whose table was dropped a while ago; None if it has it no more, or it runs."""
         return self._hosted.dropped.last_index(group)
 
+    def dropped_machine(self, group: int) -> TableMachine | None:
+        """That of a partition which has ended with its tables, while all of its last changes can be read here."""
+        return (
+            None if self._engine.closing.is_set() or self.stopped.is_set() else self._hosted.dropped.machines.get(group)
+        )
+
     def look(self) -> Future[dict[str, Any]]:
         """The same of group 0, for whoever does not wait but sees how long it takes: the engine answers between turns."""
         return self._engine.call(lambda: self._status(self._groups.use(GROUP)))

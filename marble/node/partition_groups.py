@@ -15,7 +15,8 @@ Invariants:
   meanwhile makes itself heard, and is told by being taken in once more, without a vote;
 - what a group has on the disk goes only when a snapshot of group 0 has the end of its table. A node that starts again would else look for
   what is not there any more, and until then the table can be taken back. Who only left a group keeps its votes and its log, and may come
-  back.
+  back;
+- the log of a group whose tables are gone ends with their drop, if a majority is there. So who has applied that has all of their changes.
 
 Rule 1: each step follows from what the catalog and the group's own members say now. So it does not matter who leads, or when it changes.
 
@@ -35,7 +36,7 @@ from marble.errors import UnavailableError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
-from marble.lsm.partition_steps import next_step
+from marble.lsm.partition_steps import next_step, removal
 from marble.model.partition_health import is_majority
 from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP, group_of, partition_of
 from marble.model.placement import moves
@@ -97,7 +98,7 @@ CROWD: Final = 100
 awake longer: those replace a leader sooner."""
 
 DROPPED_S: Final = 3600.0
-"""For how long at most a dropped table can be taken back, as long as the log of group 0 tells of it."""
+"""For how long at most a dropped table can be taken back, as long as the log of group 0 tells of it; and be followed."""
 
 ASKED: Final = frozenset({EntryKind.SPLIT_RANGE, EntryKind.PARTITION_LOADS, EntryKind.ALTER_JOINTLY})
 """What leaders of partitions want to have in the log of group 0."""
@@ -169,6 +170,10 @@ class GroupHost(SplitHost, Protocol):
         """Whether the disk is short, or the log too long."""
         ...
 
+    def keep_only_changes(self, group: int) -> None:
+        """Leave out of copies a group that has ended, and cannot be taken back any more. Idempotent."""
+        ...
+
     def forget_group(self, group: int) -> None:
         """Let the log go of a group that has ended."""
         ...
@@ -207,6 +212,18 @@ class _Place:
     tables: tuple[TableInfo, ...]
     founders: tuple[int, ...]
     voters: tuple[int, ...]
+
+
+@dataclass(slots=True)
+class _End:
+    """Of a group whose tables are gone: what group 0 had applied when that was seen, and in which tick."""
+
+    index: int
+    since: int
+    emptied: int | None = None
+    """In which tick this node, as its leader, saw that it has no table any more."""
+    followed: bool = False
+    """Whether somebody has asked for its changes here. He may be slow, so it stays for all of `DROPPED_S`."""
 
 
 class PartitionGroups:
@@ -292,8 +309,8 @@ class PartitionGroups:
         self._sample_ticks = max(1, round(SAMPLE_S * 1000 / options.tick_ms))
         self._ranged: dict[int, TableInfo] = {}
         """The tables whose partitions have ranges of keys."""
-        self._ended: dict[int, tuple[int, int]] = {}
-        """Groups of tables that are gone: what had been applied when that was seen, and in which tick."""
+        self._ended: dict[int, _End] = {}
+        """Groups of tables that are gone."""
         self._spent: deque[tuple[int, TableMachine]] = deque()
         """The machines of groups that have ended here, and until which tick they keep their rows."""
         self._dropped_ticks = round(DROPPED_S * 1000 / options.tick_ms)
@@ -359,7 +376,7 @@ class PartitionGroups:
         for group in (self._running.keys() | self._found) - self._places.keys() - self._ended.keys():
             # A table that is not known yet may still come: the log can be ahead of what was applied before a restart.
             if partition_of(group)[0] < catalog.next_id:
-                self._ended[group] = self._catalog.applied_index, self._ticks
+                self._ended[group] = _End(self._catalog.applied_index, self._ticks)
                 if group not in self._running:
                     self._host.keep_dropped(group, self._last_voters(group))
 
@@ -394,7 +411,7 @@ class PartitionGroups:
         while self._spent and self._spent[0][0] <= self._ticks:
             self._spent.popleft()[1].let_go()
         self._ended_files.tick()
-        if not self._places:
+        if not self._places and not self._running:
             return
         for proposal in self._host.take_asked():
             if proposal.kind in ASKED and self._host.leads(0):
@@ -699,6 +716,7 @@ class PartitionGroups:
         """`group` runs here no more."""
         self._spent.append((self._ticks + self._ended_files.wait_ticks, self._running.pop(group)))
         self._blank.pop(group, None)
+        self._altering.pop(group, None)
 
     def _change(self, group: int, changes: Sequence[Change]) -> None:
         raft = self._host.core(group)
@@ -752,15 +770,19 @@ class PartitionGroups:
         """Remove what is left of groups whose tables are gone, for good, when it has been there for a while."""
         newest = self._host.core(0).snapshot
         gone = []
-        for group, (index, since) in list(self._ended.items()):
-            if group in self._running and self._host.close_group(group, dropped=True):
+        for group, end in list(self._ended.items()):
+            if group in self._running and self._finish(group, end) and self._host.close_group(group, dropped=True):
+                end.followed = self._running[group].outcomes.followed
                 self._retire(group)
             if group in self._running:
                 continue
-            if newest is None or newest.index < index:
-                is_over = self._ticks - since >= self._dropped_ticks or self._host.lacks_space
+            is_over = self._ticks - end.since >= self._dropped_ticks or self._host.lacks_space
+            if newest is None or newest.index < end.index:
                 if is_over and self._ticks % CARE_TICKS == 0:
                     self._host.request_snapshot()
+                continue
+            if end.followed and not is_over:
+                self._host.keep_only_changes(group)
                 continue
             self._host.forget_group(group)
             gone.append(group)
@@ -768,6 +790,27 @@ class PartitionGroups:
             del self._ended[group]
         if gone:
             self._ended_files.remove(gone, *DIRECTORIES)
+
+    def _finish(self, group: int, end: _End) -> bool:
+        """Have a group drop its tables, as group 0 has done. Returns whether it may end here."""
+        machine, raft = self._running[group], self._host.core(group)
+        unused = machine.is_blank and raft.last_index <= 1
+        is_late = self._ticks - end.since > STAY_TICKS + 2 * self._options.election_ticks
+        if unused or is_late or raft.id not in raft.voters:
+            return True
+        left = next(iter(machine.catalog.by_id.values()), None)
+        if raft.role is not Role.LEADER or machine.is_blank:
+            return left is None and not machine.is_blank
+        if left is None:
+            # The others hear of the commit with a heartbeat.
+            end.emptied = end.emptied or self._ticks
+            return len(raft.voters) == 1 or self._ticks - end.emptied > 2 * self._options.heartbeat_ticks
+        offered = self._altering.get(group)
+        if left.held:
+            self._joint.look(group, self._ticks)
+        elif offered is None or offered.done():
+            self._altering[group] = self._host.offer_to(group, removal(left))
+        return False
 
 
 def attempt_ticks(attempt: int, place: int, nodes: int) -> int:

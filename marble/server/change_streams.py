@@ -58,13 +58,19 @@ class ChangeStreams:
         self._lock = threading.Lock()
         self._open: set[LocalChanges] = set()
 
-    def begin(self, asked: ChangesTicket, still: Callable[[], None]) -> flight.GeneratorStream:
-        """The stream that `asked` asks for, while `still` does not raise. Raises as `marble.node.changes.LocalChanges`."""
-        tables = tuple(check_whole(self._table(name, id_)) for name, id_ in asked.tables)
+    def begin(
+        self, asked: ChangesTicket, still: Callable[[], None], dropped: LocalBackend | None = None
+    ) -> flight.GeneratorStream:
+        """The stream that `asked` asks for, while `still` does not raise. Raises as `marble.node.changes.LocalChanges`.
+
+        `dropped`: it is of this partition, which has no service of its own any more.
+        """
+        backend = dropped or self._backend
+        tables = tuple(check_whole(self._table(backend, name, id_)) for name, id_ in asked.tables)
         request = ChangesRequest(
             tables, asked.since, asked.until, asked.timeout_s, asked.snapshot, asked.spans, asked.before
         )
-        changes = self._backend.changes(request, beat_s=BEAT_S)
+        changes = backend.changes(request, beat_s=BEAT_S)
         schema = stream_schema([changes.columns_of(info) for info in tables], asked.before)
         return flight.GeneratorStream(schema, self._messages(changes, tables, schema, asked.before, still))
 
@@ -75,13 +81,14 @@ class ChangeStreams:
         for changes in streams:
             changes.close()
 
-    def _table(self, name: str, id_: int | None) -> TableInfo:
+    def _table(self, backend: LocalBackend, name: str, id_: int | None) -> TableInfo:
         if id_ is None:
-            self._backend.confirm()  # The name may be that of another table by now.
-            return self._backend.machine.table(name)
-        self._backend.await_definition(id_)
-        dropped = self._backend.machine.outcomes.dropped(id_)
-        info = self._backend.machine.table(name) if dropped is None else dropped[1]
+            backend.confirm()  # The name may be that of another table by now.
+            return backend.machine.table(name)
+        backend.await_definition(id_)
+        present = backend.machine.catalog.by_name.get(name)  # First: it may go meanwhile.
+        dropped = backend.machine.outcomes.dropped(id_)
+        info = (present or backend.machine.table(name)) if dropped is None else dropped[1]
         if info.name != name or not any(each.id == id_ for each in info.definitions):
             raise UsageError(f"the table {name!r} that was followed has been dropped: look it up by name again")
         return info

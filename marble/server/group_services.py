@@ -1,6 +1,6 @@
 """A client's call for the group that it names: group 0 has all tables but those with partitions, of which each has a group of its own.
 
-Rule 1: a node that does not hold a partition says who does. It never answers for it.
+Rule 1: a node that does not hold a partition says who does. It never answers for it. Of one that was dropped it gives the last changes.
 Rule 2: a client that has outlived its cluster is refused by the next one at that address.
 """
 
@@ -105,7 +105,24 @@ class GroupServices:
         return self._of(context).get_schema(context, descriptor)
 
     def do_get(self, context: Any, ticket: flight.Ticket) -> flight.FlightDataStream:
-        return self._of(context).do_get(context, ticket)
+        try:
+            return self._of(context).do_get(context, ticket)
+        except flight.FlightError:
+            dropped = self._dropped(context)  # Only now: it may have ended during the call.
+            if dropped is None:
+                raise
+        return self.main.do_get(context, ticket, dropped)
+
+    def _dropped(self, context: Any) -> LocalBackend | None:
+        """What is left of the partition that this call is for, if it has ended with its tables."""
+        headers: CallHeaders | None = context.get_middleware(CallHeaders.KEY)
+        if headers is None:
+            return None
+        try:
+            self._check_known(headers)
+            return self._backend.remains_of(headers.group())
+        except MarbleError:
+            return None
 
     def do_put(self, context: Any, descriptor: flight.FlightDescriptor, reader: Any, writer: Any) -> None:
         self._of(context).do_put(context, descriptor, reader, writer)

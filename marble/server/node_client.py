@@ -428,12 +428,16 @@ class NodeClient(RemoteBackend):
         return self._read("linearizable", lambda here: here.hold(tables, query), lambda: client(tables, query))
 
     def changes(self, request: ChangesRequest) -> ChangeStream:
-        client = super().changes
+        client, self._is_followed = super().changes, True
 
         def follow(here: PartitionBackend) -> ChangeStream:
             return MovingChanges(here.changes(request), request, client)
 
+        node = self._near.backend
+        dropped = None if node is None else node.remains_of(self._group)
         try:
+            if dropped is not None:
+                return follow(dropped)
             return self._read("linearizable", follow, lambda: client(request))
         except UsageError as error:
             if not is_too_old(error):

@@ -65,7 +65,7 @@ class NodePartition(NodeClient, RemotePartition):
         try:
             return self._change(lambda leader: leader.drop_table(table), lambda: client(table))
         finally:
-            if self._group != GROUP:
+            if self._group != GROUP and not self._is_followed:
                 # It stays open for whoever still has it, and is to hear what has become of the table.
                 self._ended()
                 self._watchdog.join()
@@ -77,6 +77,9 @@ class NodePartition(NodeClient, RemotePartition):
 
     def close(self) -> None:
         """It ends with the server."""
+
+    def retire(self) -> None:
+        """So it does if its table is dropped while somebody follows it."""
 
     def stop(self, deadline: float) -> None:
         """Close it by `deadline` (``time.monotonic()``)."""

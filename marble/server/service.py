@@ -46,6 +46,7 @@ from marble.errors import (
 )
 from marble.lsm.view import TableView
 from marble.model.batches import Batches
+from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_reads import read_settled
@@ -204,7 +205,7 @@ class TablesService:
     def stop(self, *, group_ended: bool = False) -> None:
         """End all waits and streams: what is under way is answered with OutcomeUnknownError. Idempotent.
 
-        `group_ended`: the node goes on, and so do scans, which have their rows.
+        `group_ended`: the node goes on, and so do scans, which have their rows, and changes, as far as the log has them.
         """
         with self._lock:
             if self._stopped.done():
@@ -214,7 +215,8 @@ class TablesService:
         self.end_streams()
         self._writes.stop()
         self._client_streams.stop()
-        self._changes.stop()
+        if not group_ended:
+            self._changes.stop()
         self._relays.stop()
 
     def end_streams(self) -> None:
@@ -304,15 +306,19 @@ class TablesService:
                 self.check_running()
 
     @_answering
-    def do_get(self, context: Any, ticket: flight.Ticket) -> flight.GeneratorStream:
-        """Stream the rows of a table in key order, or the changes of tables."""
-        if is_sql(ticket.ticket):
+    def do_get(
+        self, context: Any, ticket: flight.Ticket, dropped: LocalBackend | None = None
+    ) -> flight.GeneratorStream:
+        """Stream the rows of a table in key order, or the changes of tables; of a partition that was `dropped` only these."""
+        if dropped is None and is_sql(ticket.ticket):
             with self._streams.one():
                 return self._flight_sql(context).do_get(context, ticket.ticket)
         followed = decode_changes_ticket(ticket.ticket)
         if followed is not None:
             still = demand_lasting(context, Access.READ, [name for name, _ in followed.tables])
-            return self._changes.begin(followed, still)
+            return self._changes.begin(followed, still, dropped)
+        if dropped is not None:
+            raise table_dropped()
         asked = decode_ticket(ticket.ticket)
         demand(context, Access.READ, asked.table)
         meant = self._await_table(context)

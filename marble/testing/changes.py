@@ -212,6 +212,9 @@ class Source:
     def decides_alone(self, group: int) -> bool:
         return False
 
+    def dropped_machine(self, group: int) -> None:
+        """Only groups that run are followed."""
+
     def catch_up(self, group: int) -> None:
         """What is answered here has been applied."""
 

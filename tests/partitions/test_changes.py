@@ -278,20 +278,20 @@ def test_the_changes_of_a_table_are_not_asked_of_who_has_none_of_its_rows(make_c
         cluster.get(1, json.dumps({"changes": ["t"], "since": 0, "timeout_ms": 0}).encode())
 
 
-def test_following_ends_in_an_error_when_the_same_client_drops_the_table(make_cluster: Callable[..., Cluster]) -> None:
+def test_following_ends_with_the_drops_when_the_same_client_drops_the_table(
+    make_cluster: Callable[..., Cluster],
+) -> None:
     with marble.connect("grpc://" + ",".join(make_cluster().config.endpoints.values())) as db:
         table = db.create_table("orders", SCHEMA, ["id"], partitions=PARTITIONS)
         with table.changes() as changes:
             db.drop_table("orders")
-            with pytest.raises(UsageError, match="dropped"):
-                list(changes)
+            assert [batch["_marble_operation"].to_pylist() for batch in changes] == [["drop"]] * PARTITIONS
 
 
 def test_so_it_does_without_a_cluster(
     db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PartitionBackend, "drop_table", lambda *_: 0)  # The groups end before they hear of it.
+    monkeypatch.setattr(PartitionBackend, "drop_table", lambda *_: 0)  # The groups hear of it from their node alone.
     with table.changes() as changes:
         db.drop_table("orders")
-        with pytest.raises(UsageError, match="dropped"):
-            list(changes)
+        assert [batch["_marble_operation"].to_pylist() for batch in changes] == [["drop"]] * PARTITIONS
