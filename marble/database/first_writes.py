@@ -113,13 +113,18 @@ class FirstWrites:
             if self._waiting.get(place) is not waiting:
                 return  # Who wrote was interrupted.
         send: Send | None = None
+        failure: Exception | None = None
         while (write := self._next(place, send is not None)) is not None:
+            if send is None and failure is not None and write.deadline <= time.monotonic():
+                write.answer.set_exception(failure)  # Even a search without time takes some, and thousands may wait.
+                continue
             try:
                 with within(write.deadline - time.monotonic()):
                     first = send is None
                     send = send or find()
                     sent = self._send_first(send, write.rows) if first else send(write.rows)
             except Exception as error:
+                failure = error
                 write.answer.set_exception(error)
             else:
                 sent.add_done_callback(partial(_pass_on, write.answer))

@@ -32,7 +32,7 @@ from marble._core.plain_table import bytes_of_buffers
 from marble._core.validity import mended
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.outcomes import PartialOutcomes
-from marble.errors import MovedError, UnavailableError, UsageError
+from marble.errors import MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites, is_calling_back
@@ -143,6 +143,8 @@ class WriteGathering:
         """Those that are owed answers."""
         self._holding: dict[_Round, tuple[float, int]] = {}
         """Those of them with small writes: until when they hold others back, and how many they are."""
+        self._unanswered = False
+        """Whether the last that has ended had no answer."""
         self._closed = False
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
@@ -262,7 +264,8 @@ class WriteGathering:
                 self._changed.notify_all()
             try:
                 if refused:
-                    self._look_again()
+                    with within(writes[0].deadline - time.monotonic()):
+                        self._look_again()
                 self._go(writes, round_)
             except Exception as error:
                 self._give_up(round_)
@@ -372,11 +375,15 @@ class WriteGathering:
         sole: bool,
     ) -> None:
         """`whose`: a number for each row, by which those of one write are known; None if all are of one."""
+        # On the thread of the gathering the deadline of who wrote first counts for all that goes out with it.
+        remaining_s = min(write.deadline for write in writes) - time.monotonic()
+        # Where nobody answers even an attempt without time takes some, and thousands may wait behind it.
+        is_in_vain = remaining_s <= 0 and self._unanswered and not round_.sender
         try:
-            # On the thread of the gathering the deadline of who wrote first counts for all that goes out with it.
-            with within(min(write.deadline for write in writes) - time.monotonic()):
-                future = self._send(number, rows)
+            with within(remaining_s):
+                future = _too_late() if is_in_vain else self._send(number, rows)
         except Exception as error:
+            self._unanswered = _is_no_answer(error)
             if sole:
                 raise
             # Other partitions may have taken theirs by now.
@@ -384,7 +391,9 @@ class WriteGathering:
             future.set_exception(error)
 
         def done(ended: Future[int]) -> None:
-            moved = ended.exception() if self._renew is not None else None
+            error = ended.exception()
+            self._unanswered = _is_no_answer(error)
+            moved = error if self._renew is not None else None
             kept = isinstance(moved, MovedError) and self._keep(round_, rows, writes, whose)
             self._part_ended(round_)
             if kept:
@@ -426,6 +435,19 @@ class WriteGathering:
                 self._holding.pop(round_, None)
                 if self._waiting or self._renew is not None:
                     self._changed.notify_all()
+
+
+def _is_no_answer(error: BaseException | None) -> bool:
+    return isinstance(error, UnavailableError | OutcomeUnknownError) and not isinstance(error, MovedError)
+
+
+def _too_late() -> Future[int]:
+    """What becomes of rows whose time has passed while they waited."""
+    future: Future[int] = Future()
+    future.set_exception(
+        UnavailableError("writes before this one have had no answer in time, so nothing was sent: is a node away?")
+    )
+    return future
 
 
 def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> int:

@@ -366,3 +366,19 @@ def test_a_signals_handler_closes_in_the_middle_of_a_write(partitions: Partition
     gathering.write(rows(1))
     gathering.close()
     assert [keys for _, keys, _ in partitions.sent] == [[1], [2]]
+
+
+def test_what_has_waited_beyond_its_time_is_not_tried(partitions: Partitions) -> None:
+    """Each attempt takes a while where no node answers, and they are made one after the other."""
+    gathering = moving(partitions, [])
+    gathering.write(rows(0))
+    with within(0):
+        late = [gathering.write(rows(0, 1), alone=True) for _ in range(3)]
+    in_time = gathering.write(rows(2))
+    partitions.sent[0][2].set_exception(OutcomeUnknownError("no answer"))
+    partitions.wait_for(2)
+    assert partitions.sent[1][:2] == (2, [2])
+    assert [type(each.exception(WAIT_S)) for each in late] == [UnavailableError] * 3
+    partitions.answer(1, 7)
+    assert in_time.result(WAIT_S) == 7
+    gathering.close()

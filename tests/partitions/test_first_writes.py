@@ -16,7 +16,7 @@ from marble.errors import UnavailableError
 from marble.model.partitioning import Partitioning
 from marble.model.placement import place
 from marble.model.schema import TableInfo
-from marble.runtime.deadlines import left_s
+from marble.runtime.deadlines import left_s, within
 
 COUNT = 3 * UNDER_WAY_MAX
 VOTERS = place("t", COUNT, 1, (1,))
@@ -120,4 +120,22 @@ def test_nor_do_those_that_are_not_found_take_all_threads() -> None:
     assert not any(each.done() for each in away)
     back.set()
     assert {each.result(30) for each in away} == {1}
+    first_writes.close()
+
+
+def test_nobody_searches_for_a_write_that_has_waited_beyond_its_time() -> None:
+    """Each search takes a while where no node answers, and they are made one after the other."""
+    first_writes, all_wait, searches = FirstWrites(60), threading.Event(), []
+
+    def find() -> Send:
+        assert all_wait.wait(30)
+        searches.append(left_s(60))
+        raise UnavailableError("no node answers")
+
+    with within(0):
+        late = [first_writes.write((1, 0), ROWS, find) for _ in range(100)]
+    in_time = first_writes.write((1, 0), ROWS, find)
+    all_wait.set()
+    assert {type(each.exception(30)) for each in (*late, in_time)} == {UnavailableError}
+    assert [bool(each) for each in searches] == [False, False, True]
     first_writes.close()
