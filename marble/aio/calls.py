@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import copy
 import functools
+import math
 import threading
 import time
 import weakref
@@ -41,6 +42,9 @@ T = TypeVar("T")
 
 ENDINGS_S: Final = 10.0
 """How long `close` gives back leases, all together. Those that are left end by themselves."""
+
+THREADS_END_S: Final = 1.0
+"""How long a client's `close` waits for its threads. gRPC cannot break off a question to a silent node: such a one ends with that."""
 
 ALONE_AFTER: Final = 4
 """So many writes in a row must have had no other beside them before the next goes the way of one that is alone."""
@@ -81,7 +85,7 @@ class Calls:
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
-        self._closing: list[tuple[Pool, Future[None]]] = []
+        self._closing: list[tuple[Pool, Future[None], Future[None]]] = []
         """One at most. Like all here it is changed in place, so that `about` shares it."""
         self._subject: Hashable = None
 
@@ -352,25 +356,32 @@ class Calls:
             self._endings[owner] = function
 
     async def close(self, last: Callable[[], object]) -> None:
-        """End all that is under way, call `last`, and return when no thread is left. Cancelled, it goes on. Idempotent."""
+        """End all that is under way, call `last`, and return when no thread is left, but see `THREADS_END_S`.
+
+        Cancelled, it goes on. Idempotent.
+        """
         here = self.here
         with self._lock:
             if not self._closing:
                 lane = Pool("marble-aio-close")
-                self._closing.append((lane, lane.submit(functools.partial(self._end, last))))
+                self._closing.append((lane, lane.submit(functools.partial(self._end, last)), lane.submit(self._join)))
                 lane.end()
                 for each in self._loops:
                     if each is here:
                         each.close_windows()
                     else:
                         each.tell(each.close_windows)
-            [(lane, done)] = self._closing
-        try:
-            await here.wait(done)
-        finally:
-            if done.done():
-                lane.join()  # It has nothing left to do.
-                here.end()
+            [(lane, ended, joined)] = self._closing
+        with contextlib.suppress(Exception):  # That is told in the end.
+            await here.wait(ended)
+        # What was cancelled is not to take effect after the end.
+        is_patient = self.patience.timeout_s == math.inf or not all(each.done() for each in [*self._abandoned])
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None if is_patient else THREADS_END_S):
+                await here.wait(joined)
+            lane.join()  # It has nothing left to do.
+        here.end()
+        ended.result()
 
     def abandon(self) -> None:
         """Let the shared threads end when what they do is done, without waiting: there is no database yet."""
@@ -386,17 +397,17 @@ class Calls:
                 for function in list(self._endings.values()):
                     function()
         finally:
-            try:
-                last()
-            finally:
-                for pool in self._pools:
-                    pool.shutdown()
-                self.lease_errands.join()
-                self._changes_errands.join()
-                for lane in list(self._lanes):
-                    lane.end()
-                for thread in list(self._lane_threads):
-                    thread.join()
+            last()
+
+    def _join(self) -> None:
+        for pool in self._pools:
+            pool.shutdown()
+        self.lease_errands.join()
+        self._changes_errands.join()
+        for lane in list(self._lanes):
+            lane.end()
+        for thread in list(self._lane_threads):
+            thread.join()
 
 
 def subject_of(tables: Iterable[TableInfo]) -> Hashable:

@@ -77,6 +77,9 @@ from marble.runtime.settling import is_telling
 from marble.runtime.threads import Event, wait_for_all
 from marble.types import EntryKind
 
+THREADS_END_S: Final = 0.5
+"""How long a client's `close` waits for its threads. One that asks a silent node ends with that attempt, once the catalog is closed."""
+
 READY_TIMEOUT_S: Final = 60.0
 """How long a partition may take until it is there: a new one elects its first leader."""
 
@@ -1074,7 +1077,7 @@ class Partitions:
             pool, self._pool = self._pool, None
         if pool is not None:
             pool.end()
-            pool.join()
+            pool.join(None if self.timeout_s is None else THREADS_END_S)
 
 
 def _begun(send: Callable[[], Future[int]]) -> Future[int]:

@@ -6,6 +6,7 @@ import contextlib
 import os
 import queue
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
@@ -84,10 +85,11 @@ class Pool:
             self._refusal = refusal
             self._work.jobs.put(None)
 
-    def join(self) -> None:
-        """Wait until they have ended."""
+    def join(self, timeout_s: float | None = None) -> None:
+        """Wait until they have ended, or for so long."""
+        begun = time.monotonic()
         for thread in self._work.threads:
-            thread.join()
+            thread.join(None if timeout_s is None else max(0.0, begun + timeout_s - time.monotonic()))
 
 
 class _Work:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -16,6 +17,8 @@ from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
 
 import marble
+import marble.aio
+from marble.client import client
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
@@ -127,3 +130,32 @@ def test_the_time_for_a_lease_holds_for_finding_its_partition(tmp_path: Path) ->
                 pool.submit(db.lease("a", table="t", partition=1, timeout_s=0.1).__enter__).result(DEADLINE_S / 3)
         finally:
             os.kill(node, signal.SIGCONT)
+
+
+def test_closing_does_not_wait_for_reads_that_were_cancelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "ATTEMPT_TIMEOUT_S", 10 * DEADLINE_S)
+    asking, act = threading.Semaphore(0), client.act
+
+    async def main(url: str, node: int) -> None:
+        db = await marble.aio.connect(url, timeout_s=10 * DEADLINE_S)
+        table = await db.table("t")
+        monkeypatch.setattr(client, "act", lambda *args, **named: (asking.release(), act(*args, **named))[1])
+        os.kill(node, signal.SIGSTOP)
+        os.waitpid(node, os.WUNTRACED)
+        try:
+            # One on a thread of the loop's, and one for each partition on others.
+            reads = [asyncio.create_task(db.tables()), asyncio.create_task(table.count_rows())]
+            for _ in range(3):
+                assert await asyncio.to_thread(asking.acquire, timeout=DEADLINE_S)
+            for read in reads:
+                read.cancel()
+            await asyncio.wait_for(db.close(), DEADLINE_S)
+        finally:
+            os.kill(node, signal.SIGCONT)
+
+    with limited(tmp_path, 1, "1000") as (nodes, url):
+        with marble.connect(url, timeout_s=DEADLINE_S) as db:
+            db.create_table("t", SCHEMA, ["id"], partitions=2)
+        before = {*threading.enumerate()}
+        asyncio.run(main(url, nodes.processes[1].pid))
+        wait_for(lambda: {*threading.enumerate()} <= before)
