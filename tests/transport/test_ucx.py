@@ -148,6 +148,19 @@ def test_streams_that_lose_it_go_on_and_nothing_else_is_lost(tmp_path: Path) -> 
     assert ended.stdout.splitlines()[-1:] == ["nothing is lost or doubled"], ended.stdout + ended.stderr[-5000:]
 
 
+def test_it_ends_with_its_last_user_and_begins_anew(tmp_path: Path) -> None:
+    paths = os.pathsep.join(filter(None, [str(ROOT / "tests"), os.environ.get("PYTHONPATH")]))
+    ended = subprocess.run(
+        [sys.executable, "-P", str(ROOT / "tests" / "transport" / "ucx_users.py"), str(tmp_path)],
+        env=os.environ | {"PYTHONPATH": paths},
+        capture_output=True,
+        text=True,
+        timeout=2 * DEADLINE_S,
+    )
+    assert (ended.stdout, ended.returncode) == ("nothing is left\n", 0), ended.stderr[-5000:]
+    assert "UCX" not in ended.stderr
+
+
 def test_who_is_killed_in_the_middle_of_a_message_keeps_nobody_waiting() -> None:
     with start() as server:
         endpoint = f"127.0.0.1:{said(server)}"

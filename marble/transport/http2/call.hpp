@@ -24,6 +24,7 @@
 #include <condition_variable>
 #include <cstdint>
 #include <cstring>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -45,6 +46,7 @@ struct CallPlace {
   std::string host, port, path;
   std::string identity{};  // by which certificates the two ends know each other
   int connect_ms = 2000, unacknowledged_ms = 2000;
+  std::function<void(std::shared_ptr<void>)> keep{};  // has its client hold what would else begin anew for each call
 };
 
 class GrpcCall {

@@ -7,6 +7,7 @@
 #include <deque>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <string>
 #include <system_error>
 #include <utility>
@@ -100,6 +101,10 @@ class PromptClient final : public fl::internal::ClientTransport {
 
   arrow::Status Init(const fl::FlightClientOptions& options, const fl::Location&, const arrow::util::Uri& uri) override {
     place_ = {uri.host(), uri.port_text(), "/arrow.flight.protocol.FlightService/DoExchange"};
+    place_.keep = [this](std::shared_ptr<void> used) {
+      const std::lock_guard lock(keeping_);
+      kept_.insert(std::move(used));
+    };
     tls_ = uri.scheme() == scheme_ + "+tls";
     if (tls_) {
       place_.identity = Joined({options.tls_root_certs, options.override_hostname, options.cert_chain, options.disable_server_verification ? "any" : ""});
@@ -124,7 +129,11 @@ class PromptClient final : public fl::internal::ClientTransport {
       return Unavailable(arrow::Status::IOError("can't start new thread"));
     }
   }
-  arrow::Status Close() override { return others_ == nullptr ? arrow::Status::OK() : others_->Close(); }
+  arrow::Status Close() override {
+    const std::lock_guard lock(keeping_);
+    kept_.clear();
+    return others_ == nullptr ? arrow::Status::OK() : others_->Close();
+  }
 
   arrow::Status DoExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
     ARROW_RETURN_NOT_OK(BeginExchange(options, stream));
@@ -224,6 +233,8 @@ class PromptClient final : public fl::internal::ClientTransport {
   const std::string scheme_;
   std::unique_ptr<fl::internal::ClientTransport> others_;
   CallPlace place_;
+  std::mutex keeping_;  // guards the next
+  std::set<std::shared_ptr<void>> kept_;
   bool tls_ = false;
   std::vector<std::shared_ptr<fl::ClientMiddlewareFactory>> middleware_;
 };

@@ -154,7 +154,7 @@ class SocketPlaces {
       *way = {local ? "unix" : "tcp", offer.no_ucx};
       if (!local && offer.ucx.empty() && offer.no_ucx.empty() && HasRdma()) way->why = "this machine has a device for RDMA, and ucx is off there";
       if (!local && is_here) *way = {"tcp", "its Unix socket did not answer when the stream began", true};
-      if (!offer.ucx.empty()) Lift(socket, offer.ucx == "auto", local, end, &link, way);
+      if (!offer.ucx.empty()) Lift(place, socket, offer.ucx == "auto", local, end, &link, way);
       if (!socket->Send(MessageLink::kWords, Joined(request.Words()))) continue;
       socket->ReadUntil(SocketReader::kNever);
       return link;
@@ -162,8 +162,8 @@ class SocketPlaces {
     return nullptr;
   }
   // Lets UCX carry what began on `socket`, if that is possible, and as far as it is known sensible.
-  static void Lift(const std::shared_ptr<MessageSocket>& socket, bool rdma, bool local, Clock::time_point end, std::shared_ptr<MessageLink>* link,
-                   Way* way) {
+  static void Lift(const CallPlace& place, const std::shared_ptr<MessageSocket>& socket, bool rdma, bool local, Clock::time_point end,
+                   std::shared_ptr<MessageLink>* link, Way* way) {
     if (rdma && local) return;  // Nothing is quicker there.
     if (rdma && !HasRdma()) {
       way->why = "this machine has no device for RDMA";
@@ -171,7 +171,9 @@ class SocketPlaces {
     }
     // The first time the library is loaded, which may take longer than an attempt to connect.
     const auto begun = Clock::now();
-    if (UcxWorker::Get(rdma, &way->why) != nullptr) way->detour = true;
+    const auto worker = UcxWorker::Get(rdma, &way->why);
+    if (worker != nullptr) way->detour = true;
+    if (worker != nullptr && place.keep) place.keep(worker);
     end += Clock::now() - begun;
     socket->ReadUntil(end);
     if (auto lifted = UcxLink::Offer(socket, rdma, INT32_MAX, end, &way->why)) {

@@ -185,19 +185,23 @@ class GateTransport final : public fl::internal::ServerTransport {
     if (sockets_ != nullptr) sockets_->Close();
     const Status status = inner_->Shutdown(deadline);
     if (sockets_ != nullptr) sockets_->Shutdown(deadline);
+    std::shared_ptr<UcxWorker> ucx;
+    const std::lock_guard lock(keeping_);
+    ucx_.swap(ucx);
     return status;
   }
   Status Wait() override { return inner_->Wait(); }
   fl::Location location() const override { return inner_->location(); }
 
  private:
-  SocketServer::Lift LiftFor(bool tls) const {
+  SocketServer::Lift LiftFor(bool tls) {
     if (state_->ucx == "off") return {"", "", nullptr};
     if (tls) return {"", "streams are encrypted, which UCX cannot do", nullptr};
     const bool rdma = state_->ucx == "auto";
     if (rdma && !HasRdma()) return {"", "the node has no device for RDMA", nullptr};
     std::string why;
-    if (UcxWorker::Get(rdma, &why) == nullptr) return {"", "of the node: " + why, nullptr};
+    ucx_ = UcxWorker::Get(rdma, &why);
+    if (ucx_ == nullptr) return {"", "of the node: " + why, nullptr};
     return {state_->ucx, "", [rdma, bytes_max = state_->message_bytes_max](const auto& socket, const Texts& words) {
               return UcxLink::Accept(socket, rdma, words, bytes_max);
             }};
@@ -223,6 +227,8 @@ class GateTransport final : public fl::internal::ServerTransport {
   }
 
   std::shared_ptr<GateState> state_;
+  std::mutex keeping_;              // guards the next: two may shut down at once
+  std::shared_ptr<UcxWorker> ucx_;  // or it would begin anew for each call
   std::unique_ptr<Gate> gate_;
   std::unique_ptr<fl::internal::ServerTransport> inner_;  // goes first: its calls use the gate
   std::unique_ptr<SocketServer> sockets_;

@@ -19,9 +19,6 @@
 #include "../sockets/texts.hpp"
 #include "worker.hpp"
 
-#define XXH_INLINE_ALL
-#include "arrow/vendored/xxhash/xxhash.h"
-
 namespace marble {
 
 // Whether this machine has a device for RDMA.
@@ -42,7 +39,7 @@ class UcxLink final : public MessageLink {
   // other end has left an answer out, which could still come. `rdma`: see `Get`.
   static std::unique_ptr<UcxLink> Offer(const std::shared_ptr<MessageSocket>& socket, bool rdma, int64_t bytes_max, UcxWorker::Clock::time_point end,
                                         std::string* why) {
-    UcxWorker* worker = UcxWorker::Get(rdma, why);
+    const auto worker = UcxWorker::Get(rdma, why);
     if (worker == nullptr) return nullptr;
     auto link = std::unique_ptr<UcxLink>(new UcxLink(worker, socket, bytes_max));
     std::string said;
@@ -63,7 +60,7 @@ class UcxLink final : public MessageLink {
   // For a node, when a client has said so. Null: the call stays on `socket`, or that is broken off.
   static std::unique_ptr<UcxLink> Accept(const std::shared_ptr<MessageSocket>& socket, bool rdma, const Texts& words, int64_t bytes_max) {
     std::string why, said;
-    UcxWorker* worker = UcxWorker::Get(rdma, &why);
+    const auto worker = UcxWorker::Get(rdma, &why);
     std::unique_ptr<UcxLink> link;
     if (worker != nullptr) link.reset(new UcxLink(worker, socket, bytes_max));
     if (link == nullptr || !link->Join(words, &why)) {
@@ -137,19 +134,18 @@ class UcxLink final : public MessageLink {
   const std::string& refusal() const override { return refusal_; }
 
  private:
-  UcxLink(UcxWorker* worker, std::shared_ptr<MessageSocket> socket, int64_t bytes_max)
+  UcxLink(const std::shared_ptr<UcxWorker>& worker, std::shared_ptr<MessageSocket> socket, int64_t bytes_max)
       : worker_(worker), socket_(std::move(socket)), bytes_max_(bytes_max), channel_(std::make_shared<UcxChannel>(bytes_max)) {
     number_ = worker->Open(channel_, socket_->descriptor());
   }
   // What each end says first: where it is. UCX believes every address and ends the program over a wrong one, so a checksum goes along.
   std::string Words() const {
     const std::string& address = worker_->address();
-    return Joined({std::string(SocketOffer::kUcx), address, std::to_string(number_), std::to_string(ChecksumOf(address))});
+    return Joined({std::string(SocketOffer::kUcx), address, std::to_string(number_), std::to_string(UcxWorker::ChecksumOf(address))});
   }
-  static uint64_t ChecksumOf(const std::string& address) { return XXH3_64bits(address.data(), address.size()); }
   // With the other end's words.
   bool Join(const Texts& words, std::string* why) {
-    if (words.size() < 4 || words[1].empty() || words[3] != std::to_string(ChecksumOf(words[1]))) {
+    if (words.size() < 4 || words[1].empty() || words[3] != std::to_string(UcxWorker::ChecksumOf(words[1]))) {
       *why = "the other end gives no address of UCX's";
       return false;
     }
@@ -167,7 +163,7 @@ class UcxLink final : public MessageLink {
     return false;
   }
 
-  UcxWorker* const worker_;
+  const std::shared_ptr<UcxWorker> worker_;
   const std::shared_ptr<MessageSocket> socket_;
   const int64_t bytes_max_;
   const std::shared_ptr<UcxChannel> channel_;

@@ -1,7 +1,7 @@
 // This process's end of UCX: its address, the ways to other processes, and the thread that waits for all of them.
 //
-// Owner: `Get` makes it when it is first needed, and it lasts until the program ends; a forked child has one of its own. Its thread,
-// "marble-ucx", sleeps on a descriptor of UCX's and on the sockets beside which calls run.
+// Owner: all who have it from `Get`, which makes it for the first. It ends with the last, or with the program; a forked child has one of its
+// own. Its thread, "marble-ucx", sleeps on a descriptor of UCX's and on the sockets beside which calls run.
 // Thread safety: all of it. UCX is for one thread at a time, who has `mutex_`; whoever that is gets its calls back.
 // Invariants:
 //  1. `Send` returns when UCX needs the parts no more: where nobody answers, that is after the way was given up.
@@ -34,17 +34,20 @@
 #include "channel.hpp"
 #include "library.hpp"
 
+#define XXH_INLINE_ALL
+#include "arrow/vendored/xxhash/xxhash.h"
+
 namespace marble {
 
 class UcxWorker {
  public:
   using Clock = UcxChannel::Clock;
-  enum Kind : uint8_t { kAsk = 16, kHere = 17, kTaken = 18 };  // beside those of `MessageLink`
+  enum Kind : uint8_t { kAsk = 16, kHere = 17, kTaken = 18, kGone = 19 };  // beside those of `MessageLink`
 
   // What stands before a frame. What of that is short may follow, since UCX fetches only one run of bytes without a copy.
   struct Head {
     uint64_t channel;  // of who gets it
-    uint64_t number;   // of the frame, or for `kTaken` how much was
+    uint64_t number;   // of the frame; for `kTaken` how much was, for `kGone` the checksum of its sender's address
     uint8_t kind;
     uint8_t front;  // as in a frame on a socket
     uint16_t begins;  // So many of the bytes behind this stand before the body, the others after it.
@@ -66,12 +69,14 @@ class UcxWorker {
   };
 
   // `rdma`: the one that uses nothing but RDMA; else all that UCX may. Null, and why, if there is no such UCX here.
-  static UcxWorker* Get(bool rdma, std::string* why) {
-    static std::mutex making;
-    static UcxWorker* all[2] = {};
-    const std::lock_guard lock(making);
-    UcxWorker*& made = all[rdma ? 1 : 0];
-    if (made != nullptr && !made->IsElsewhere()) return made;
+  static std::shared_ptr<UcxWorker> Get(bool rdma, std::string* why) {
+    Workers& all = *All();
+    const std::lock_guard lock(all.mutex);
+    if (all.over) {
+      *why = "the program ends";
+      return nullptr;
+    }
+    if (auto found = all.used[rdma].lock()) return found;
     const Ucx* ucx = Ucx::Get();
     if (ucx == nullptr) {
       *why = "there is no libucp.so.0 here";
@@ -81,21 +86,20 @@ class UcxWorker {
     const Ucx::Status status = worker->Begin(rdma);
     if (status != Ucx::kOk) {
       *why = std::string("UCX does not begin") + (rdma ? " with RDMA: " : ": ") + ucx->ucs_status_string(status);
+      worker->End();
       return nullptr;
     }
-    if (all[0] == nullptr && all[1] == nullptr) {
-      std::atexit([] {
-        for (UcxWorker* each : all) {
-          if (each != nullptr && !each->IsElsewhere()) each->End();
-        }
-      });
-    }
-    return made = worker.release();  // Threads may still call when the program ends.
+    [[maybe_unused]] static const int at_exit = std::atexit(EndAll);  // Only now, so that it comes before what UCX does then.
+    all.running.push_back(worker.get());
+    std::shared_ptr<UcxWorker> made(worker.release(), Release);
+    all.used[rdma] = made;
+    return made;
   }
   // How long whoever waits for a frame asks for it again and again before he sleeps, in microseconds: it comes sooner, for his processor.
   inline static std::atomic<int64_t> spin_us = 0;
 
   const std::string& address() const { return address_; }
+  static uint64_t ChecksumOf(const std::string& address) { return XXH3_64bits(address.data(), address.size()); }
   // Whether this is a forked child's copy, which is of no use.
   bool IsElsewhere() const { return getpid() != process_; }
 
@@ -130,8 +134,7 @@ class UcxWorker {
       params.errors = Ucx::EndpointParams::kOfPeer;
       params.on_error = [](void* data, void*, Ucx::Status) {
         auto* failed = static_cast<Peer*>(data);
-        failed->worker->failed_.push_back(failed);
-        failed->worker->ucx_.ucp_worker_signal(failed->worker->worker_);
+        failed->worker->Lose(failed);
       };
       params.data = made.get();
       const Ucx::Status status = ucx_.ucp_ep_create(worker_, &params, &made->endpoint);
@@ -222,7 +225,7 @@ class UcxWorker {
       {
         const Turn turn(this);
         GiveUp(line.peer.get());
-        ucx_.ucp_worker_signal(worker_);
+        if (!ending_) ucx_.ucp_worker_signal(worker_);
       }
       line.channel->AwaitLeft(UcxChannel::kNever, true);
     }
@@ -250,6 +253,33 @@ class UcxWorker {
     UcxWorker* const worker_;
   };
 
+  // Those of this process. They begin and end under `mutex`, so that the program's end waits for that.
+  struct Workers {
+    std::mutex mutex;
+    std::weak_ptr<UcxWorker> used[2];  // by `rdma`
+    std::vector<UcxWorker*> running;
+    bool over = false;
+  };
+  // Never freed: threads may still call when the program ends, and a forked child may find the parent's locked.
+  static Workers*& All() {
+    static Workers* all = [] {
+      pthread_atfork(nullptr, nullptr, [] { All() = new Workers; });
+      return new Workers;
+    }();
+    return all;
+  }
+  static void Release(UcxWorker* worker) {
+    if (worker->IsElsewhere()) return;  // Its thread is the parent's, and so is all that it would close.
+    const std::lock_guard lock(All()->mutex);
+    if (std::erase(All()->running, worker) != 0) worker->End();
+    delete worker;
+  }
+  static void EndAll() {
+    const std::lock_guard lock(All()->mutex);
+    All()->over = true;
+    for (UcxWorker* each : std::exchange(All()->running, {})) each->End();
+  }
+
   explicit UcxWorker(const Ucx& ucx) : ucx_(ucx) {}
 
   Ucx::Status Begin(bool rdma) {
@@ -271,10 +301,7 @@ class UcxWorker {
     how.mask = Ucx::WorkerParams::kThreads;
     how.threads = Ucx::WorkerParams::kOneAtATime;
     status = ucx_.ucp_worker_create(context_, &how, &worker_);
-    if (status != Ucx::kOk) {
-      ucx_.ucp_cleanup(context_);
-      return status;
-    }
+    if (status != Ucx::kOk) return status;
     Ucx::HandlerParams handler{};
     handler.mask = Ucx::HandlerParams::kId | Ucx::HandlerParams::kCall | Ucx::HandlerParams::kData;
     handler.id = kId;
@@ -305,18 +332,30 @@ class UcxWorker {
     }
     return status;
   }
+  // Also of what `Begin` has left unfinished.
   void End() {
+    if (thread_.joinable()) Stop();
+    // UCX has a thread of its own, which must not meet the end of its library.
+    const Turn turn(this);
+    if (worker_ != nullptr) {
+      Progress();
+      while (!peers_.empty()) GiveUp(peers_.begin()->second.get());
+      Progress();
+      ucx_.ucp_worker_destroy(worker_);
+    }
+    if (context_ != nullptr) ucx_.ucp_cleanup(context_);
+    if (waits_ >= 0) close(std::exchange(waits_, -1));
+  }
+  void Stop() {
     {
       const Turn turn(this);
+      // Over shared memory the others would keep their ways here for as long as this process lives.
+      for (const auto& [address, peer] : peers_) SayLocked(Line{nullptr, peer}, kGone, ChecksumOf(address_));
       ending_ = true;
       ucx_.ucp_worker_signal(worker_);
       spun_.notify_one();
     }
     thread_.join();
-    // UCX has a thread of its own, which must not meet the end of its library.
-    const Turn turn(this);
-    ucx_.ucp_worker_destroy(worker_);
-    ucx_.ucp_cleanup(context_);
   }
 
   void Run() {
@@ -325,8 +364,7 @@ class UcxWorker {
       {
         std::unique_lock lock(mutex_);
         if (ending_) return;
-        unsigned steps = 0;
-        while (steps < kTurns && ucx_.ucp_worker_progress(worker_) != 0) ++steps;
+        const unsigned steps = Progress();
         for (const Peer* peer : std::exchange(failed_, {})) GiveUp(peer);
         if (steps == 0 && spinning_ > 0) spun_.wait_for(lock, std::chrono::microseconds(spin_us));
         sleeps = steps == 0 && spinning_ == 0 && ucx_.ucp_worker_arm(worker_) == Ucx::kOk;
@@ -350,6 +388,17 @@ class UcxWorker {
 
   // The rest is for who has `mutex_`.
 
+  // Lets UCX do what it has to, for a while. Returns how often it had something.
+  unsigned Progress() {
+    unsigned steps = 0;
+    while (steps < kTurns && ucx_.ucp_worker_progress(worker_) != 0) ++steps;
+    return steps;
+  }
+  // Has the thread give `peer` up: within a call back from UCX that cannot be done.
+  void Lose(const Peer* peer) {
+    failed_.push_back(peer);
+    ucx_.ucp_worker_signal(worker_);
+  }
   // Ends all that goes to `gone`: what waits to leave does so now, without effect.
   void GiveUp(const Peer* gone) {
     const auto found = std::find_if(peers_.begin(), peers_.end(), [&](const auto& each) { return each.second.get() == gone; });
@@ -407,6 +456,12 @@ class UcxWorker {
     if (head_size < sizeof(head)) return Ucx::kOk;
     std::memcpy(&head, head_bytes, sizeof(head));
     const size_t beside = head_size - sizeof(head), begins = std::min<size_t>(head.begins, beside);
+    if (head.kind == kGone) {
+      for (const auto& [address, peer] : self->peers_) {
+        if (ChecksumOf(address) == head.number) self->Lose(peer.get());
+      }
+      return Ucx::kOk;
+    }
     const auto found = self->lines_.find(head.channel);
     if (found == self->lines_.end()) return Ucx::kOk;  // The call has ended here.
     const Line& line = found->second;
