@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.commands.columns import in_columns
+from marble.commands.roles import role_of
 from marble.commands.ways import peers_of, way_lines
 from marble.config import parse_url
 from marble.errors import MarbleError
@@ -231,7 +232,7 @@ def row_of(board: StatusBoard, seen: NodeStatus) -> dict[str, str]:
     return {
         "node": _known(node.get("node_id")),
         "endpoint": seen.endpoint,
-        "role": _known(node.get("role")),
+        "role": _known(role_of(node, (board.leader or seen).node)),
         "term": _known(node.get("term")),
         "applied": _count(node.get("applied_index")),
         "behind": _count(_lag(board, seen)),

@@ -171,3 +171,9 @@ def test_health_in_a_form_that_is_not_known_is_not_judged(health: dict[str, Any]
     check_node(collector, probe)
     assert collector.findings == []
     assert told(check_cluster([probe, node(2), node(3)])) == []
+
+
+def test_a_learner_is_called_so() -> None:
+    collector = FindingCollector("c:1")
+    check_identity(collector, node(3, members=[1, 2], learners=[3]), "c", 3)
+    assert [finding.words for finding in collector.findings] == ["node 3 of cluster 'c': learner in term 4"]

@@ -117,6 +117,18 @@ def test_one_node_is_named_and_all_are_shown() -> None:
     )
 
 
+@pytest.mark.parametrize(("leader", "own"), [([3], [3]), ([3], []), (None, [3])])
+def test_a_learner_is_called_so_also_before_it_has_heard_of_that(leader: list[int] | None, own: list[int]) -> None:
+    answers = {"h2:1": picture(2), "h3:1": picture(3, learners=own)}
+    if leader is not None:
+        answers["h1:1"] = picture(1, learners=leader)
+    board = StatusBoard(["h2:1"], Told(answers))
+    board.look()
+    roles = {cells[0]: cells[2] for cells in (re.split(r"\s{2,}", line) for line in table_of(board)[3:])}
+    assert (roles["2"], roles["3"]) == ("follower", "learner")
+    assert board.nodes["h3:1"].node["role"] == "follower", "programs read that"
+
+
 def test_with_partitions_the_writes_of_all_nodes_count() -> None:
     held = {"partitions": 8, "partitions_led": 3, "partitions_moving": 1}
     answers = {f"h{number}:1": picture(number, **held) for number in (1, 2, 3)}

@@ -13,6 +13,7 @@ from typing import Any, Final
 from marble.commands.doctor.findings import Finding, FindingCollector
 from marble.commands.doctor.partitions import check_partitions
 from marble.commands.doctor.refusals import check_refusals
+from marble.commands.roles import role_of
 from marble.commands.ways import way_lines
 from marble.transport.security.validity import RENEW
 
@@ -83,7 +84,7 @@ def check_identity(collector: FindingCollector, probe: Probe, cluster_id: str | 
         lag = _number(status, "commit_index") - _number(status, "applied_index")
         behind = f", {lag:,.0f} entries behind in applying" if lag > LAG_ENTRIES_MAX else ""
         collector.good(
-            "node", f"node {node} of cluster {found!r}: {status.get('role')} in term {status.get('term')}{behind}"
+            "node", f"node {node} of cluster {found!r}: {role_of(status, status)} in term {status.get('term')}{behind}"
         )
 
 

@@ -71,7 +71,8 @@ export const subline = (node, peers) => {
   const parts = [`term ${node.term.toLocaleString("en")}`];
   if (node.joint) parts.push("members are changing");
   if (votes > 1 || learners) parts.push(`${votes} ${votes === 1 ? "vote" : "votes"}${learners ? `, ${learners} without` : ""}`);
-  if (peers.length > 1) parts.push(node.role === "leader" ? "you are looking at it" : `seen from node ${node.node_id}, a ${node.role}`);
+  const role = node.role === "follower" && node.learners?.includes(node.node_id) ? "learner" : node.role;
+  if (peers.length > 1) parts.push(role === "leader" ? "you are looking at it" : `seen from node ${node.node_id}, a ${role}`);
   return parts.join("  ·  ");
 };
 
