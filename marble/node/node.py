@@ -626,6 +626,8 @@ class Node:
                     raise  # Else the partition has left this node.
         try:
             self._log.roll()
+            if self._engine.partitions is not None:
+                self._engine.ask(self._engine.partitions.release_dropped)
             self._engine.ask(lambda: self._groups.shorten_log(asked=True))
             self._log.sync()
             self._log.purge()

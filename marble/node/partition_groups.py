@@ -224,6 +224,8 @@ class _End:
     """In which tick this node, as its leader, saw that it has no table any more."""
     followed: bool = False
     """Whether somebody has asked for its changes here. He may be slow, so it stays for all of `DROPPED_S`."""
+    released: bool = False
+    """Whether somebody has asked for its space, which counts more."""
 
 
 class PartitionGroups:
@@ -781,7 +783,7 @@ class PartitionGroups:
                 if is_over and self._ticks % CARE_TICKS == 0:
                     self._host.request_snapshot()
                 continue
-            if end.followed and not is_over:
+            if end.followed and not (is_over or end.released):
                 self._host.keep_only_changes(group)
                 continue
             self._host.forget_group(group)
@@ -790,6 +792,11 @@ class PartitionGroups:
             del self._ended[group]
         if gone:
             self._ended_files.remove(gone, *DIRECTORIES)
+
+    def release_dropped(self) -> None:
+        """Keep nothing for those who follow tables that are gone by now."""
+        for end in self._ended.values():
+            end.released = True
 
     def _finish(self, group: int, end: _End) -> bool:
         """Have a group drop its tables, as group 0 has done. Returns whether it may end here."""

@@ -69,7 +69,10 @@ def test_a_slow_follower_gets_all_beside_a_quick_one(make_cluster: Callable[...,
                 each.changes()
 
 
-def test_so_does_one_without_a_cluster_until_the_time_is_over(tmp_path: Path) -> None:
+@pytest.mark.parametrize("end", ["time", "asked"])
+def test_so_does_one_without_a_cluster_until_the_time_is_over_or_the_space_is_asked_for(
+    tmp_path: Path, end: str
+) -> None:
     with marble.open(tmp_path) as db:
         node = db._backend.node
         table = db.create_table("t", SCHEMA, ["id"], partitions=PARTITIONS, keep_before=True)
@@ -78,7 +81,10 @@ def test_so_does_one_without_a_cluster_until_the_time_is_over(tmp_path: Path) ->
             write_and_drop(table, db, [node])
             assert told(slow) == ([*range(100)], [*range(PARTITIONS)])
         assert told(table.changes(since=position)) == ([*range(100)], [*range(PARTITIONS)])
-        node._engine.partitions._dropped_ticks = 0
+        if end == "time":
+            node._engine.partitions._dropped_ticks = 0
+        else:
+            node.shorten_log(60)
 
         def is_refused() -> bool:
             with contextlib.suppress(UsageError):
