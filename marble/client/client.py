@@ -407,7 +407,7 @@ class RemoteBackend:
             self._learn(status)
             if status["role"] == "leader":
                 tracker.helped(endpoint)  # Whatever it refused before: only who is asked first is found to be gone.
-                tracker.leader = endpoint
+                tracker.leader, tracker.term = endpoint, status["term"]
                 return endpoint, ""
             named = status["leader_endpoint"]
             # Its followers may not have noticed yet that it is gone.

@@ -105,6 +105,8 @@ class EndpointTracker:
         self.given = tuple(given)
         self.learnt: tuple[str, ...] = ()
         self._leader: str | None = None
+        self.term = 0
+        """In which the last node that was found to lead did so."""
         self._clock = clock
         self.presence = presence or Presence()
         self._silent = self.presence.silent

@@ -256,7 +256,12 @@ class StreamWatchdog:
             if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint):
                 cancels.setdefault(endpoint, []).append(cancel)
         questions: list[Callable[[], None]] = [partial(self._cancel_if_gone, *each) for each in cancels.items()]
-        questions += [partial(self._give_up_if_lost, put, client, now) for put in puts if (client := put.suspect(now))]
+        for put in puts:
+            suspected, doubted = put.suspect(now), put.doubt(now)
+            if suspected is not None:
+                questions.append(partial(self._give_up_if_lost, put, suspected, now))
+            elif doubted is not None:
+                questions.append(partial(self._give_up_if_replaced, put, doubted, now))
         if self._refresh is not None and now >= self._refreshed + REFRESH_S:
             self._refreshed = now
             questions.append(self._refresh)
@@ -282,6 +287,24 @@ class StreamWatchdog:
 
     def _give_up_if_lost(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
         if not (self._is_there(client) and self._leads(client)):
+            put.give_up_silent(since)
+
+    def _give_up_if_replaced(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
+        """A question to the node of `client` would wait behind large writes. Another one can tell that it leads no more."""
+        tracker, clients = self._tracker, self._clients
+        other = next((each for each in tracker.candidates() if not clients.is_of(client, each)), None)
+        if other is None:
+            return
+        try:
+            status = as_object(act(clients.get(other), "status", BRIEF, PROBE_TIMEOUT_S))
+        except MarbleError:
+            tracker.refused(other)  # The next time another one is asked.
+            return
+        leader = status["leader_endpoint"]
+        # The term, too: a node may be known by two addresses.
+        if leader and status["term"] > tracker.term and not clients.is_of(client, leader):
+            if (endpoint := clients.forget(client)) is not None:
+                tracker.refused(endpoint)
             put.give_up_silent(since)
 
     def _is_there(self, client: fl.FlightClient) -> bool:

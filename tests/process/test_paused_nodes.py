@@ -24,6 +24,7 @@ from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.server.serving import WorkerTables
 from marble.transport.security.files import PLAIN
+from marble.transport.stream import limits
 
 CONNECT_S = 2.0
 """What an attempt to connect may take otherwise."""
@@ -159,3 +160,23 @@ def test_closing_does_not_wait_for_reads_that_were_cancelled(tmp_path: Path, mon
         before = {*threading.enumerate()}
         asyncio.run(main(url, nodes.processes[1].pid))
         wait_for(lambda: {*threading.enumerate()} <= before)
+
+
+def test_a_large_write_leaves_a_paused_leader_when_another_is_elected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Neither its silence nor a question to it ends the wait.
+    monkeypatch.setattr(limits, "SILENCE_MAX_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(limits, "SLOW_BYTES_PER_S", 1)
+    rows = [{"id": key, "value": bytes(1 << 20)} for key in range(3)]
+    with limited(tmp_path, 3, "1000") as (nodes, url), marble.connect(url, timeout_s=DEADLINE_S) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        before = table.write(rows[:1])
+        leader = nodes.processes[db.status()["leader_id"]].pid
+        os.kill(leader, signal.SIGSTOP)
+        os.waitpid(leader, os.WUNTRACED)
+        try:
+            assert table.write(rows) > before
+            assert table.count_rows() == len(rows)
+        finally:
+            os.kill(leader, signal.SIGCONT)

@@ -135,6 +135,10 @@ class GroupClients:
     def get(self, endpoint: str) -> fl.FlightClient:
         return _GroupClient(self.pool.get(endpoint), (*self._headers, *self.pool.headers))
 
+    def is_of(self, client: fl.FlightClient, endpoint: str) -> bool:
+        """Whether `client`, one of these, is the one that `get` gives."""
+        return client.shared is self.pool.get(endpoint)
+
     def forget(self, client: fl.FlightClient) -> str | None:
         return self.pool.forget(client.shared)
 

@@ -121,7 +121,7 @@ class WriteStream:
         self._alone_s = patience.ALONE_MIN_S
         self._alone_until = 0.0 if share is not None else math.inf
         """Until then it has a stream of its own."""
-        self._probed_s = 0.0
+        self._probed_s = self._doubted_s = 0.0
         self._cut: tuple[int, int] | None = None
         """The stamp of the write with which a proxy has cut off the last stream."""
         self._lock = threading.Lock()
@@ -227,6 +227,14 @@ class WriteStream:
         if now < max(heard, self._probed_s) + patience.PROBE_AFTER_S + nbytes / patience.SLOW_BYTES_PER_S:
             return None
         self._probed_s = now
+        return self._client
+
+    def doubt(self, now: float) -> fl.FlightClient | None:
+        """As `suspect`, also while the writes may be on their way still: whoever asks is to find out from others whether they lead."""
+        owed = self._pipeline.owed()
+        if owed is None or now < max(owed[1], self._doubted_s) + patience.PROBE_AFTER_S:
+            return None
+        self._doubted_s = now
         return self._client
 
     def give_up_silent(self, heard_before: float) -> bool:
