@@ -16,6 +16,7 @@ Pure like the driver: no thread, and no clock of its own.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -23,7 +24,7 @@ from typing import Final, TypeVar
 
 import pyarrow as pa
 
-from marble.errors import UsageError
+from marble.errors import ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.terms import VOTE_REQUESTS
 from marble.replica.catch_up import CatchUpBudget
@@ -44,6 +45,9 @@ NO_LIFE: Final = 0
 
 ASKED_MAX: Final = 256
 """Who asks does so again: what is more than this is passed over."""
+
+EARLY_MAX: Final = 4096
+"""So many requests for votes are kept for groups that may be about to begin here."""
 
 FILES_LOOKED_AT: Final = 64
 """Of so many groups that sleep the files are looked after at a time: a thousand of them cost no more."""
@@ -116,6 +120,8 @@ class Groups:
         self._drivers: dict[int, Driver] = {}
         self.calls: set[int] = set()
         """Groups that are not here, in which another node wants this one's vote."""
+        self._early: dict[int, tuple[int, Envelope]] = {}
+        """The last such request in each, with the tick up to which it waits for its group."""
         self.asked: list[pa.RecordBatch] = []
         """Entries that other nodes want to have in the log of group 0."""
         self._touched: set[int] = set()
@@ -231,6 +237,8 @@ class Groups:
         if envelope.group not in self._drivers:
             if message.kind in VOTE_REQUESTS:
                 self.calls.add(envelope.group)
+                if len(self._early) < EARLY_MAX:
+                    self._early[envelope.group] = self._ticks + self._election_ticks, envelope
             return False
         self.use_alone(envelope.group).receive(envelope)
         return True
@@ -239,6 +247,8 @@ class Groups:
         """One tick of the clock, for every group that is awake; see `Raft.tick`."""
         if lacks_space:
             self._wake(self._node_id)  # Others may have to lead them.
+        if self._early:
+            self._hear_early()
         if self._ticks % self._election_ticks == 0:
             self._look_after_files()
             if self.memory is not None:  # Files may be written by now that could not be before.
@@ -263,6 +273,15 @@ class Groups:
         self._leaderless_ticks = self._leaderless_ticks + 1 if main is not None and main.raft.leader == NO_NODE else 0
         if self._leaderless_ticks == 2 * self._election_ticks:
             self._wake(self._node_id)
+
+    def _hear_early(self) -> None:
+        """Who is to lead a new group may have begun it before the others. If they forgot that he asked, the next one would be elected."""
+        for group, (until, envelope) in sorted(self._early.items()):
+            if group in self._drivers or until <= self._ticks:
+                del self._early[group]
+            if group in self._drivers:
+                with contextlib.suppress(ProtocolError):  # It changed nothing.
+                    self.use_alone(group).receive(envelope)
 
     def _look_after_files(self) -> None:
         if not self._unasked:
