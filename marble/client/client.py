@@ -96,6 +96,7 @@ from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.stream._calls import Followed
+from marble.transport.stream._pipeline import any_pending
 from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
@@ -282,7 +283,7 @@ class RemoteBackend:
             table,
             lambda: self._stream(table, UPSERT, table.schema),
             lambda: self._stream(table, DELETE, table.key_schema),
-            lambda: not self._unsettled((table,), (UPSERT,)),
+            lambda: not (any_pending() and self._unsettled((table,), (UPSERT,))),
             self._check_open,
         )
 
@@ -528,7 +529,7 @@ class RemoteBackend:
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         self._check_open(begins=True)
         deadline = until(self._options.timeout_s)
-        if self._puts:
+        if any_pending():
             self._settle(*_tables_of(changes, conditions))
         kind, body = payload.encode_together(changes, conditions)
         answer = LazyFuture()  # Nobody has it before it has ended.
@@ -543,7 +544,7 @@ class RemoteBackend:
         self._check_open(begins=True)
         leader = self._tracker.leader
         calls = None if leader is None else self._call_streams.at(leader, connected=True)
-        if calls is None or self._unsettled(_tables_of(changes, conditions)):
+        if calls is None or (any_pending() and self._unsettled(_tables_of(changes, conditions))):
             return None
         batches = [part.batch for parts in (changes, conditions) for part in parts if part.batch is not None]
         if sum(map(size_of, batches)) >= LONG_BYTES:

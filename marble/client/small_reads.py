@@ -226,12 +226,13 @@ class SmallReads:
         return place, calls
 
     def _to_leader(self, seek_s: float | None) -> CallStream | None:
-        if seek_s and self._tracker.leader is None and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
+        leader = self._tracker.leader
+        if leader is None and seek_s and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
             try:
                 self._locate(until(seek_s))
             except MarbleError:
                 self._sought_in_vain = time.monotonic()
-        leader = self._tracker.leader
+            leader = self._tracker.leader
         return None if leader is None else self._streams.at(leader, connected=seek_s is None)
 
     def _to_replica(self, seek_s: float | None) -> CallStream | None:

@@ -209,15 +209,13 @@ def conditions_of(
     unchanged_since: int | None = None,
 ) -> list[TableCondition]:
     """What `Transaction.require` demands of the row with `key`: one condition, or several of one row. `plain`: as for `rows_for`."""
-    comparisons = [
-        (kind, given)
-        for kind, given in (
-            (ConditionKind.EQUALS, equals),
-            (ConditionKind.AT_LEAST, at_least),
-            (ConditionKind.AT_MOST, at_most),
-        )
-        if given is not None
-    ]
+    comparisons: list[tuple[ConditionKind, object]] = []
+    if equals is not None:
+        comparisons.append((ConditionKind.EQUALS, equals))
+    if at_least is not None:
+        comparisons.append((ConditionKind.AT_LEAST, at_least))
+    if at_most is not None:
+        comparisons.append((ConditionKind.AT_MOST, at_most))
     if plain is not None and len(comparisons) == 1 and not absent and unchanged_since is None:
         kind, given = comparisons[0]
         asked = plain.asked_of(kind, key, given) if type(given) is dict else None

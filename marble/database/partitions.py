@@ -1124,7 +1124,10 @@ def _in_parts(changes: Sequence[TableChange], conditions: Sequence[TableConditio
     for change in changes:
         if change.table.partitioning is not None:
             return True
-    return any(each.table.partitioning is not None or each.place is not None for each in conditions)
+    for each in conditions:  # noqa: SIM110 (a generator takes longer)
+        if each.table.partitioning is not None or each.place is not None:
+            return True
+    return False
 
 
 def _of_ranges(change: TableChange, ranges: KeyRanges) -> dict[int, TableChange]:

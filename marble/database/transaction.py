@@ -221,10 +221,12 @@ class Transaction:
         self._add(change)
 
     def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable]:
-        self._latest = table._check_in(self._database, self._named) if isinstance(table, Table) else self._named(table)
-        info, plain = self._latest.plain
-        whole = self._latest.whole
-        return (info if whole is self._latest.info else whole), plain
+        if not isinstance(table, Table):
+            table = self._named(table)
+        elif table._database is not self._database:
+            table._check_in(self._database, self._named)
+        self._latest = table
+        return table.plain if table._all is None else (table._all, table.plain[1])
 
     def _named(self, name: str) -> Table:
         known = check_table_name(name), Table._redefined

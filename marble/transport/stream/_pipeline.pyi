@@ -12,6 +12,9 @@ from marble._core.plain_table import PlainTable
 FLIGHT_ERRORS: tuple[type[fl.FlightError], ...]
 """By the codes of Flight's statuses."""
 
+def any_pending() -> bool:
+    """False if `Pipeline.pending` is empty for all of this process."""
+
 @final
 class Message:
     """One batch on its way, of one write or of several that share its fate.

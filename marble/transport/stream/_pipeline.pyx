@@ -144,6 +144,28 @@ def _send_as_named(send):
     send()
 
 
+# How many futures all pipelines hold. Mostly none, and then a transaction need not look for those of its tables.
+cdef int64_t _pending = 0
+
+
+def any_pending():
+    return _pending > 0
+
+
+cdef int _keep_future(dict futures, uint64_t ticket, future) except -1:
+    global _pending
+    _pending += 1
+    futures[ticket] = future
+    return 0
+
+
+cdef object _take_future(dict futures, uint64_t ticket):
+    global _pending
+    future = futures.pop(ticket, None)
+    _pending -= future is not None
+    return future
+
+
 cdef list messages_of(vector[CMessage]& values):
     cdef Message message
     found = []
@@ -183,7 +205,7 @@ cdef class Pipeline:
             raise UsageError("the connection is closed")
         if future is not None:
             # Nobody else could end it before this: that takes Python's lock.
-            self._futures[ticket] = future
+            _keep_future(self._futures, ticket, future)
         if self.sleeps:
             self.sleeps = False
             self._wake()
@@ -278,7 +300,7 @@ cdef class Pipeline:
 
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1:
         for ticket in tickets:
-            future = self._futures.pop(ticket, None)
+            future = _take_future(self._futures, ticket)
             if future is not None:
                 future.set_result(index)
         return 0
@@ -374,7 +396,7 @@ cdef class Pipeline:
         cdef vector[uint64_t] others = self.core.get().Settle(message.value, 0)
         for ticket in others:
             del self._errors[ticket]
-            future = self._futures.pop(ticket, None)
+            future = _take_future(self._futures, ticket)
             if future is not None:
                 future.set_exception(error)
 
