@@ -123,3 +123,36 @@ def test_who_waits_hears_of_an_outage_and_goes_on_after_it(kind: str, monkeypatc
                 await wait_until(lambda: not following_threads(), "the end of the follower's threads")
 
     run(main)
+
+
+@pytest.mark.parametrize("kind", ["timeout", "before", "tables"])
+def test_it_gives_what_a_thread_gets_up_to_the_drop(connect: Connect, kind: str) -> None:
+    options, follow = KINDS[kind]
+
+    def rows_in(items: list[Any]) -> list[dict[str, Any]]:
+        batches = (batch for item in items for batch in (item.values() if isinstance(item, dict) else [item]))
+        return [row for batch in batches for row in batch.to_pylist()]
+
+    async def gather(changes: AsyncIterator[Any]) -> list[Any]:
+        return [item async for item in changes]
+
+    async def main() -> None:
+        async with connect() as db:
+            table = await made(db, **options)
+            with follow(db._plain, table._plain) as by_thread:
+                expected = asyncio.ensure_future(asyncio.to_thread(list, by_thread))
+                quick, slow = [await follow(db, table).__aenter__() for _ in range(2)]
+                found = asyncio.ensure_future(gather(quick))
+                await write(table, range(5))
+                async with db.transaction() as t:
+                    t.require(table, 1)
+                    t.write(table, {"id": 1, "name": "b"})
+                await table.alter(add={"more": pa.int64()})
+                await table.write({"id": 2, "name": "c", "more": 1})
+                await table.delete_range(between=(3, 4))
+                await db.drop_table(table.name)
+                assert rows_in(await found) == rows_in(await expected) == rows_in(await gather(slow))
+            operations = [row["_marble_operation"] for row in rows_in(found.result())]
+            assert (operations.count("write"), operations.count("alter"), operations[-1]) == (7, 1, "drop")
+
+    run(main)
