@@ -14,7 +14,8 @@ class Calm(PlacementSimulation):
         super().__init__(seed)
         self.faulty = False
         self.longest_us = 0
-        self._led_at: dict[int, int] = {}
+        self._unled_since: dict[int, int | None] = {}
+        """None: it had a leader after the last step, and so has one until the next, however long that takes."""
 
     def until(self, what: str, lives: int = 1) -> None:
         """Go on until all is where it belongs, and the nodes have begun so many lives together."""
@@ -31,14 +32,16 @@ class Calm(PlacementSimulation):
         """From now on, over all groups that can do without one of their nodes."""
         running = [node.process.hosted for node in self.nodes.values() if node.process is not None]
         groups = {group for hosted in running for group in hosted.requests if len(hosted.core(group).voters) >= 3}
-        self._led_at = dict.fromkeys(groups, self.loop.now)
+        self._unled_since = dict.fromkeys(groups)
 
     def _watch(self) -> None:
-        for group in self._led_at:
+        now = self.loop.now
+        for group, since in self._unled_since.items():
             process = self.leader(group)
-            if process is not None and process.hosted.core(group).transferee == NO_NODE:
-                self.longest_us = max(self.longest_us, self.loop.now - self._led_at[group])
-                self._led_at[group] = self.loop.now
+            if since is not None:
+                self.longest_us = max(self.longest_us, now - since)
+            is_led = process is not None and process.hosted.core(group).transferee == NO_NODE
+            self._unled_since[group] = None if is_led else since or now
 
 
 def cluster(seed: int) -> Calm:

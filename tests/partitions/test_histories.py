@@ -49,7 +49,7 @@ def test_money_moves_between_partitions_and_none_is_lost(seed: int) -> None:
 
 # The names of tests must be the same in every process of a run.
 @pytest.mark.long(sample=1)
-@pytest.mark.parametrize("seed", [7, 2, 5, pytest.param(FRESH_SEED, id="fresh")])
+@pytest.mark.parametrize("seed", [7, 2, 8, pytest.param(FRESH_SEED, id="fresh")])
 def test_a_backup_taken_meanwhile_becomes_another_cluster(seed: int) -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     made = simulate_placed_backups(seed, 1000)

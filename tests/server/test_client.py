@@ -57,7 +57,7 @@ class Node(fl.FlightServerBase):
 
     def says(self, role: str, leader: str | None, nodes: list[str]) -> None:
         named = {str(number): endpoint for number, endpoint in enumerate(nodes, 1)}
-        self.status = lambda: {"role": role, "leader_endpoint": leader, "nodes": named}
+        self.status = lambda: {"role": role, "term": 1, "leader_endpoint": leader, "nodes": named}
 
 
 @pytest.fixture
