@@ -2,20 +2,24 @@
 
 Rule 1: whoever ends a future, on whatever thread, only puts it down here, and wakes the loop unless it was woken already: one wake-up
 brings all answers that have come by then.
-Rule 2: a write keeps its room in the window until it has ended, also when nobody waits for it any more.
+Rule 2: look-ups of one turn of the loop are asked for together: what each would cost by itself is more than all the rest of it.
+Rule 3: a write keeps its room in the window until it has ended, also when nobody waits for it any more.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 from collections import deque
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from itertools import repeat, takewhile
+from typing import Any, Final, Literal, TypeVar
 
 from marble.aio.patience import Patience
 from marble.aio.window import Window
+from marble.database.backend import AskedKeys
 from marble.database.window import undecided
 from marble.errors import UsageError
 
@@ -24,12 +28,19 @@ T = TypeVar("T")
 READ_PATIENCE_S: Final = 2.0
 """After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
+KEYS_TOGETHER: Final = 256
+"""So many look-ups go out before the loop's turn ends: the node works on them meanwhile."""
+
+Ask = Callable[[list[tuple[object, ...]]], AskedKeys]
+"""Asks for the rows with these keys."""
 
 Room = tuple[Window, int]
 """Where a write has taken how many bytes."""
 
 GivenUp = Callable[[Future[Any]], object]
 """Hears of a source for which nobody waits any more, perhaps twice."""
+
+_log = logging.getLogger("marble.aio")
 
 
 class _Waiter(asyncio.Future[T]):
@@ -42,6 +53,23 @@ class _Waiter(asyncio.Future[T]):
     def cancel(self, msg: object = None) -> bool:
         self.given_up(self.source)
         return super().cancel(msg)
+
+
+class _Rows:
+    """Stands for the waiters of look-ups that share an answer."""
+
+    def __init__(self, waiters: list[asyncio.Future[Any]], owed: dict[Any, float]) -> None:
+        self._waiters = waiters
+        self._owed = owed
+
+    def done(self) -> bool:
+        return self not in self._owed
+
+    def set_result(self, rows: list[Any] | Literal[False]) -> None:
+        del self._owed[self]
+        for waiter, row in zip(self._waiters, rows or repeat(False), strict=False):
+            if not waiter.done():
+                waiter.set_result(row)
 
 
 class Answers:
@@ -61,7 +89,8 @@ class Answers:
         self.window: Final = Window()
         self._of_partitions = Window(counts=False)
         self._windows: dict[Hashable, Window] = {None: self.window}
-        self._done: deque[tuple[asyncio.Future[Any], Future[Any], Room | None]] = deque()
+        self._done: deque[tuple[Any, Future[Any], Room | None]] = deque()
+        self._gathered: dict[Ask, tuple[list[tuple[object, ...]], list[asyncio.Future[Any]]]] = {}
         self._woken = False
         self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
@@ -90,14 +119,54 @@ class Answers:
         finally:
             del self._writes.owed[waiter]
 
-    async def row(self, asked: Future[Any]) -> Any:
+    async def rows(self, asked: Future[Any]) -> Any:
         """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
-        waiter = self._reads.watch(self.loop.create_future(), min(READ_PATIENCE_S, self._patience.timeout_s / 2))
-        asked.add_done_callback(functools.partial(self._put, waiter, None))
+        waiter = self.loop.create_future()
+        self._expect(waiter, asked)
         try:
             return await waiter
         finally:
             del self._reads.owed[waiter]
+
+    def row(self, ask: Ask, key: tuple[object, ...]) -> asyncio.Future[Any]:
+        """What `ask` finds for `key`. False if it is late, or is to be asked for in another way."""
+        waiter: asyncio.Future[Any] = self.loop.create_future()
+        gathered = self._gathered.get(ask)
+        if gathered is not None:
+            keys, waiters = gathered
+            keys.append(key)
+            waiters.append(waiter)
+            if len(keys) == KEYS_TOGETHER:
+                self._ask(ask, *self._gathered.pop(ask))
+        elif self._reads.owed:
+            if not self._gathered:
+                self.loop.call_soon(self._ask_gathered)
+            self._gathered[ask] = [key], [waiter]
+        else:
+            self._ask(ask, [key], [waiter])  # Who is alone would only lose time.
+        return waiter
+
+    def _ask_gathered(self) -> None:
+        gathered, self._gathered = self._gathered, {}
+        for ask, (keys, waiters) in gathered.items():
+            self._ask(ask, keys, waiters)
+
+    def _ask(self, ask: Ask, keys: list[tuple[object, ...]], waiters: list[asyncio.Future[Any]]) -> None:
+        left = set(range(len(keys)))
+        try:
+            for places, asked in ask(keys):
+                self._expect(_Rows([waiters[at] for at in places], self._reads.owed), asked)
+                left.difference_update(places)
+        except Exception:
+            _log.debug("look-ups could not be asked for together; each one meets its own error", exc_info=True)
+        finally:
+            for at in left:
+                if not waiters[at].done():
+                    waiters[at].set_result(False)
+
+    def _expect(self, waiter: Any, asked: Future[Any]) -> None:
+        self._reads.watch(waiter, min(READ_PATIENCE_S, self._patience.timeout_s / 2))
+        asked.add_done_callback(functools.partial(self._put, waiter, None))
 
     def _waiter(self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
         waiter: _Waiter[T] = _Waiter(loop=self.loop)
@@ -170,12 +239,11 @@ class _Deadlines:
     def _expire(self) -> None:
         self._timer = None
         now = self._loop.time()
-        for waiter, deadline in self.owed.items():
-            if deadline > now:
-                self._timer = self._loop.call_at(deadline, self._expire)
-                return
+        for waiter in [*takewhile(lambda each: self.owed[each] <= now, self.owed)]:
             if not waiter.done():
                 self._late(waiter)
+        if (deadline := next((each for each in self.owed.values() if each > now), None)) is not None:
+            self._timer = self._loop.call_at(deadline, self._expire)
 
 
 def closed() -> UsageError:

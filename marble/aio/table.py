@@ -42,6 +42,8 @@ T = TypeVar("T")
 AT_ONCE_KEYS_MAX: Final = 1000
 """So many are converted and sent on the loop's own thread: that takes less than a millisecond."""
 
+_PLAIN_KEYS: Final = frozenset({int, str, bytes})
+
 
 class Table:
     """As `marble.database.Table`, which describes the arguments, the results and the errors."""
@@ -52,6 +54,7 @@ class Table:
         self._calls = calls.about(subject_of([plain.whole]))
         self._prompt = backend if isinstance(backend, PromptBackend) else None
         self._asking = backend if isinstance(backend, AskingBackend) else None
+        self._ask = {each: functools.partial(_ask_each, backend, plain, each) for each in ("linearizable", "local")}
 
     @property
     def info(self) -> TableInfo:
@@ -183,15 +186,15 @@ class Table:
             if found := await self._answer(asking.ask_rows(self.info, self._plain._keys([key]), consistency)):
                 return self._plain._row_in(found[0]), self._plain._marked(found[1])
         elif asking is not None:
-            values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
-            asked = None if values is None else asking.ask_row(self.info, values, consistency)
-            if asked is None and values is not None and (spelled := without_uuids(self.info, values)) is not values:
-                asked = asking.ask_row(self.info, spelled, consistency)
-            row = False if asked is None else await self._calls.here.row(asked)
-            if row is not False:
+            values = (key,) if type(key) in _PLAIN_KEYS else self._values_of(key)
+            if values is not None and (row := await self._calls.here.row(self._ask[consistency], values)) is not False:
                 return row
         again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
+
+    def _values_of(self, key: object) -> tuple[object, ...] | None:
+        values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
+        return None if values is None else without_uuids(self.info, values)
 
     async def get_many(
         self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
@@ -208,11 +211,11 @@ class Table:
     def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
         """Who takes such a look-up without a thread."""
         self._calls.check_open()
-        known = isinstance(consistency, str) and consistency in ("linearizable", "local")
+        known = isinstance(consistency, str) and consistency in self._ask
         return self._asking if at_index is None and known else None
 
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
-        return False if asked is None else await self._calls.here.row(asked)
+        return False if asked is None else await self._calls.here.rows(asked)
 
     async def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
         """How many rows the table has."""
@@ -389,6 +392,10 @@ class Rows:
     async def aclose(self) -> None:
         """Read no more, and give back what is held for it."""
         self._batches, self._step = iter(()), None
+
+
+def _ask_each(backend: Any, table: database.Table, consistency: str, keys: list[tuple[object, ...]]) -> Any:
+    return backend.ask_each(table.info, keys, consistency)
 
 
 def _are_few(keys: object) -> bool:

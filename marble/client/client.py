@@ -55,7 +55,7 @@ from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
-from marble.database.backend import RETRIED, Begun, check_scan
+from marble.database.backend import RETRIED, AskedKeys, Begun, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.write_gathering import size_of
 from marble.errors import (
@@ -783,9 +783,9 @@ class RemoteBackend:
             raise
         return True
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`."""
-        return self._small_reads.ask_row(table, key, consistency)
+        return self._small_reads.ask_each(table, keys, consistency)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""

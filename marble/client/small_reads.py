@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
 from marble.client.endpoints import EndpointTracker
+from marble.database.backend import AskedKeys
 from marble.errors import MarbleError
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches
@@ -133,10 +134,11 @@ class SmallReads:
         rows, index = found
         return None if rows is None else (rows, index)
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`."""
         place, calls = self._way(table, consistency, None)
-        return None if calls is None else calls.get_async(place.table, key)
+        asked = None if calls is None else calls.get_each_async(place.table, keys)
+        return [] if asked is None else [(range(len(keys)), asked)]
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
         """See `marble.database.backend.AskingBackend`."""

@@ -167,12 +167,16 @@ class InProcessBackend(Protocol):
         ...
 
 
+AskedKeys = list[tuple[Sequence[int], Future[Any]]]
+"""Places in a list of keys, and what will give a list with their rows, or False for all."""
+
+
 @runtime_checkable
 class AskingBackend(Protocol):
     """A `Backend` that can be asked for rows without anybody waiting for it."""
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
-        """What `InProcessBackend.get_row` gives, later. None: this key must go through `Backend.get_many`."""
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: Consistency) -> AskedKeys:
+        """What `InProcessBackend.get_row` gives for each key, later. Those that get no answer must go through `Backend.get_many`."""
         ...
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> Future[Any] | None:
@@ -250,7 +254,7 @@ class JoiningBackend(Protocol):
     """Sends what is written into several partitions in few messages."""
 
     def together(self, table: TableInfo) -> AbstractContextManager[None]:
-        """What is written into partitions of `table` in here, or asked by `ask_rows`, goes out with its end, at the latest."""
+        """What is written into partitions of `table` in here, or asked of an `AskingBackend`, goes out with its end, at the latest."""
 
 
 @runtime_checkable

@@ -29,6 +29,7 @@ from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
 from marble.database.backend import (
     AnnouncedBackend,
+    AskedKeys,
     Backend,
     BeginningBackend,
     Begun,
@@ -380,10 +381,10 @@ class Partitions:
         rows = self.writer(table)
         return False if rows is None else rows.get_row(names, key, consistency)
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: Consistency) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`."""
         rows = self.writer(table)
-        return None if rows is None else rows.ask_row(key, consistency)
+        return [] if rows is None else rows.ask_each(keys, consistency)
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> None:
         """They may be in several partitions."""

@@ -7,9 +7,9 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
 
@@ -18,6 +18,7 @@ import pyarrow as pa
 from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
 from marble.database.backend import (
+    AskedKeys,
     AskingBackend,
     Backend,
     Consistency,
@@ -101,15 +102,23 @@ class SingleRows:
         self, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
     ) -> dict[str, Any] | Literal[False] | None:
         """See `marble.database.backend.InProcessBackend`."""
-        ways = self._ways_to(key)
+        ways = self._ways_of(self._number_of(key))
         if ways is None or ways.near is None:
             return False
         return ways.near.get_row(ways.part.info, names, key, consistency)
 
-    def ask_row(self, key: tuple[object, ...], consistency: Consistency) -> Future[Any] | None:
-        """See `marble.database.backend.AskingBackend`."""
-        ways = self._ways_to(key)
-        return None if ways is None or ways.asking is None else ways.asking.ask_row(ways.part.info, key, consistency)
+    def ask_each(self, keys: list[tuple[object, ...]], consistency: Consistency) -> AskedKeys:
+        """See `marble.database.backend.AskingBackend`. A node is sent one message for all."""
+        places = defaultdict(list)
+        for at, key in enumerate(keys):
+            places[self._number_of(key)].append(at)
+        asked: AskedKeys = []
+        with self._together() if len(places) > 1 else nullcontext():
+            for number, own in places.items():
+                if (ways := self._ways_of(number)) is not None and ways.asking is not None:
+                    some = ways.asking.ask_each(ways.part.info, [keys[at] for at in own], consistency)
+                    asked += [(own, rows) for _, rows in some]
+        return asked
 
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
         """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""
@@ -160,13 +169,14 @@ class SingleRows:
             raise
         return index and GroupIndexes.of({self._first_group + ways.part.number: index})
 
-    def _ways_to(self, key: tuple[object, ...]) -> _Ways | None:
+    def _number_of(self, key: tuple[object, ...]) -> int:
+        """Of the partition that has `key`; -1 if it is none that kernels take."""
         if len(key) != self._key_length:
-            return None
+            return -1
         if (ranges := self._ranges()) is not None:
             encoded = self._codec.encode_values(key)
-            return None if encoded is None else self._ways_of(ranges.owner_of(encoded))
-        return self._ways_of(self._codec.partition_of_values(tuple([key[at] for at in self._places]), self._count))
+            return -1 if encoded is None else ranges.owner_of(encoded)
+        return self._codec.partition_of_values(tuple([key[at] for at in self._places]), self._count)
 
     def _ways_of(self, number: int) -> _Ways | None:
         part = None if number < 0 else self._known(number)

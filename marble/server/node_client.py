@@ -24,7 +24,7 @@ from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
 from marble.client.leader_client import Backoff
-from marble.database.backend import Begun
+from marble.database.backend import AskedKeys, Begun
 from marble.database.window import outcome
 from marble.errors import (
     CorruptionError,
@@ -365,8 +365,8 @@ class NodeClient(RemoteBackend):
             "linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us)
         )
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Future[Any] | None:
-        return super().ask_row(table, key, consistency) if self._reads_afar(consistency) else None
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
+        return super().ask_each(table, keys, consistency) if self._reads_afar(consistency) else []
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
         return super().ask_rows(table, keys, consistency) if self._reads_afar(consistency) else None

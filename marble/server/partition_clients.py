@@ -13,6 +13,7 @@ from marble.client.call_streams import CallStreams
 from marble.client.client import ClientOptions, RemotePartition
 from marble.client.endpoints import EndpointTracker, Presence
 from marble.client.watchdog import StreamWatchdog
+from marble.database.backend import AskedKeys
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP
@@ -70,8 +71,9 @@ class NodePartition(NodeClient, RemotePartition):
                 self._ended()
                 self._watchdog.join()
 
-    def ask_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> None:
+    def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         """The rows may be here."""
+        return []
 
     # -- its end -------------------------------------------------------------------------------------------------------
 

@@ -213,13 +213,64 @@ def test_a_look_up_that_gets_no_answer_is_asked_for_again(cluster: Cluster, monk
         async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
             table = await db.create_table("unanswered", SCHEMA, ["id"])
             await table.write(rows(0, 1))
-            with mock.patch.object(db._backend, "ask_row", return_value=Future()) as asked:
+            with mock.patch.object(db._backend, "ask_each", return_value=[([0], Future())]) as asked:
                 assert await table.get(0) == {"id": 0, "name": "x0"}
             assert asked.called
             with mock.patch.object(db._backend, "ask_rows", return_value=Future()) as asked:
                 assert await table.get_many([0]) == rows(0, 1)
                 assert (await table.get(0, with_index=True))[0] == {"id": 0, "name": "x0"}
             assert asked.call_count == 2
+
+    run(main)
+
+
+@pytest.mark.parametrize("partitions", [None, 4])
+def test_look_ups_of_one_turn_are_asked_for_together_and_each_task_gets_its_own(
+    cluster: Cluster, partitions: int | None
+) -> None:
+    count = 3 * answers.KEYS_TOGETHER
+    schema = pa.schema([("id", pa.int64()), ("day", pa.date32())])
+    days = pa.array([2**31 - 1 if key == 7 else key for key in range(count)], pa.int32()).cast(pa.date32())
+
+    async def main() -> None:
+        async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
+            table = await db.create_table(f"together{partitions}", schema, ["id"], partitions=partitions)
+            await table.write(pa.record_batch([pa.array(range(count)), days], schema=schema))
+            async with asyncio.timeout(60):
+                with mock.patch.object(table._calls, "look_up", wraps=table._calls.look_up) as on_threads:
+                    while not on_threads.call_count or on_threads.call_count > 1:
+                        on_threads.reset_mock()
+                        await asyncio.gather(*map(table.get, range(64)), return_exceptions=True)
+            keys = [0, 1, "no number", -1, (2, 3), {"id": 4}, *range(5, count)]
+            with mock.patch.object(db._backend, "ask_each", wraps=db._backend.ask_each) as asked:
+                tasks = [asyncio.create_task(table.get(key)) for key in keys]
+                await asyncio.sleep(0)
+                tasks[-1].cancel()
+                found = await asyncio.gather(*tasks, return_exceptions=True)
+            assert asked.call_count <= 5
+            failed = {at: type(row) for at, row in enumerate(found) if isinstance(row, BaseException)}
+            assert failed.keys() == {2, 4, 8, len(keys) - 1}
+            assert failed[2] is failed[4] is marble.UsageError
+            assert found[3] is None
+            right = [row for row in found if isinstance(row, dict)]
+            assert [row["id"] for row in right] == [0, 1, 4, 5, 6, *range(8, count - 1)]
+            assert all(row["day"] == days[row["id"]].as_py() for row in right)
+            assert not table._calls.here._reads.owed
+
+    run(main)
+
+
+def test_look_ups_that_have_gathered_end_with_the_database(cluster: Cluster) -> None:
+    async def main() -> None:
+        db = await marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}")
+        table = await db.create_table("gathered", SCHEMA, ["id"])
+        assert await table.get(0) is None
+        with mock.patch.object(db._backend, "ask_each", side_effect=[[([0], Future())], answers.closed()]):
+            first, *gathered = [asyncio.create_task(table.get(key)) for key in range(5)]
+            await asyncio.create_task(db.close())
+            found = await asyncio.gather(*gathered, return_exceptions=True)
+        first.cancel()
+        assert [str(each) for each in found] == ["the database is closed"] * 4
 
     run(main)
 

@@ -504,12 +504,12 @@ def test_no_look_up_is_left_waiting_by_a_stream_that_ends(shared: Cluster, table
         backend, place = after_a_look_up(db, table)
         for _ in range(20):
             stream = eventually(lambda: backend._small_reads._to_leader(WAIT_S), "a stream")
-            asked = [stream.get_async(place.table, (1,))]
+            asked = [stream.get_each_async(place.table, [(1,)])]
             stream.cancel()
             while not stream.ended:
-                asked.append(stream.get_async(place.table, (1,)))
-            assert stream.get_async(place.table, (1,)) is None
-            assert {each.result(WAIT_S) for each in asked if each is not None} <= {None, False}
+                asked.append(stream.get_each_async(place.table, [(1,)]))
+            assert stream.get_each_async(place.table, [(1,)]) is None
+            assert all(each.result(WAIT_S) in ([None], False) for each in asked if each is not None)
 
 
 @pytest.mark.parametrize("collection", range(1, 7))
@@ -535,11 +535,11 @@ def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table:
         gc.callbacks.append(end_in_time)
         gc.set_threshold(1)
         try:
-            asked = stream.get_async(place.table, key)
+            asked = stream.get_each_async(place.table, [key])
         finally:
             gc.set_threshold(*thresholds)
             gc.callbacks.remove(end_in_time)
-        assert asked is None or asked.result(WAIT_S) in (None, False)
+        assert asked is None or asked.result(WAIT_S) in ([None], False)
 
 
 def test_a_transaction_after_a_pause_asks_nobody_who_leads_and_finds_the_next_one(
@@ -604,7 +604,7 @@ def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -
         with contextlib.closing(CallStreams(lambda _: client)) as streams:
             stream = streams.at(f"127.0.0.1:{node.port}")
             assert stream is not None
-            asked = stream.get_async(CallTable(0, 1, pa.schema([SCHEMA.field("id")]), SCHEMA), (1,))
+            asked = stream.get_each_async(CallTable(0, 1, pa.schema([SCHEMA.field("id")]), SCHEMA), [(1,)])
             assert asked is not None
             assert asked.result(WAIT_S) is False
             assert stream.ended

@@ -79,7 +79,10 @@ def test_a_worker_that_only_reads_gets_its_look_ups_without_a_thread_and_again_a
     def needs_no_thread() -> bool:
         """As `marble.aio` does it."""
         backend, info = reader._backend, table.info
-        asked = backend.ask_rows(info, keys, "linearizable") if many else backend.ask_row(info, (0,), "linearizable")  # type: ignore[attr-defined]
+        if many:
+            asked = backend.ask_rows(info, keys, "linearizable")  # type: ignore[attr-defined]
+        else:
+            asked = next((rows for _, rows in backend.ask_each(info, [(0,)], "linearizable")), None)  # type: ignore[attr-defined]
         if asked is not None and asked.result(60):
             return True
         assert table.get_many(keys) if many else table.get(0)

@@ -93,8 +93,8 @@ class CallStream:
     def follow(self, group: int, tables: Sequence[int], wanted: int, since: int) -> Followed:
         """Have entries behind `since` come that change one of `tables`. `wanted`: the only one of these; 0: only word of them comes."""
 
-    def get_async(self, table: CallTable, key: tuple[object, ...]) -> Future[Any] | None:
-        """What `get_row` gives, later; None if it is to be asked for in another way."""
+    def get_each_async(self, table: CallTable, keys: list[tuple[object, ...]]) -> Future[Any] | None:
+        """What `get_row` gives for each key, or False for all, later; None if none is asked for. Held as `get_many_async`."""
 
     def get_many_async(self, table: CallTable, keys: pa.RecordBatch) -> Future[Any] | None:
         """What `get_many` gives, or False, later; None if this has ended. After `hold` it goes out with `release`."""

@@ -26,7 +26,7 @@ from marble.transport.stream._pipeline cimport (
 )
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
-from marble.runtime.lazy_future import ClientFuture, LazyFuture
+from marble.runtime.lazy_future import ClientFuture
 from marble.transport.wire.acks import decode_ack
 
 
@@ -97,8 +97,8 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         cbool empty()
 
     cdef cppclass CCallStream "marble::CallStream":
-        shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint64_t ticket, uint32_t* row)
-        cbool Gather(const shared_ptr[CCallTable]& table, const string& key, uint64_t ticket)
+        shared_ptr[CAsked] Get(const shared_ptr[CCallTable]& table, const string& key, shared_ptr[CCaller] caller, uint32_t* row)
+        void GetEach(const shared_ptr[CCallTable]& table, const vector[string]& keys, uint64_t ticket)
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
         cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
@@ -172,6 +172,17 @@ cdef class CallTable:
                 values[self.names[column]] = <object>value
                 Py_DECREF(<object>value)
         return values
+
+    cdef list fill(self, list rows, const CAsked& found, uint32_t row):
+        """`rows`, with those of `found` from `row` on in the places of None."""
+        for at in range(len(rows)):
+            if rows[at] is None:
+                try:
+                    rows[at] = self.row(found, row)
+                except Exception:
+                    rows[at] = False  # Python has no such value. Its caller asks again and is told so; the stream is everybody's.
+                row += 1
+        return rows
 
 
 @cython.final
@@ -263,7 +274,7 @@ cdef class CallStream:
             return NotImplemented
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         with nogil:
-            asked = self.core.get().Get(table.core, encoded, caller, 0, &row)
+            asked = self.core.get().Get(table.core, encoded, caller, &row)
             caller.get().Wait()
         if not self._wait(caller.get(), patience_s):
             return False
@@ -362,20 +373,27 @@ cdef class CallStream:
         followed.stream, followed.resting = self.core, self._resting
         return followed
 
-    def get_async(self, CallTable table not None, tuple key not None):
-        cdef string encoded
-        cdef uint32_t row = 0
-        if not encode_key(table.core.get().codec.get()[0], key, &encoded):
+    def get_each_async(self, CallTable table not None, list keys not None):
+        cdef vector[string] encoded
+        cdef string one
+        cdef int64_t nbytes = 0
+        cdef list rows = [False] * len(keys)
+        for at, key in enumerate(keys):
+            one.clear()
+            if encode_key(table.core.get().codec.get()[0], key, &one):
+                encoded.push_back(one)
+                nbytes += one.size()
+                rows[at] = None
+        if encoded.empty():
             return None
-        future = LazyFuture()
-        cdef uint64_t ticket = self._ticket(future, table)
+        future = ClientFuture()
+        cdef uint64_t ticket = self._ticket(future, table, rows)
         if ticket == 0:
             return None
-        if not self.core.get().Gather(table.core, encoded, ticket):
-            deferred = self._defer(encoded.size())
-            with nogil:
-                self.core.get().Get(table.core, encoded, shared_ptr[CCaller](), ticket, &row)
-            self._hand_over(deferred)
+        deferred = self._defer(nbytes)
+        with nogil:
+            self.core.get().GetEach(table.core, encoded, ticket)
+        self._hand_over(deferred)
         return future
 
     def get_many_async(self, CallTable table not None, keys):
@@ -390,12 +408,12 @@ cdef class CallStream:
         self._hand_over(deferred)
         return future
 
-    cdef uint64_t _ticket(self, future, CallTable table) except? 0:
-        """Under which `future` is told of a look-up in `table`, or without one of a change; 0 if this has ended."""
+    cdef uint64_t _ticket(self, future, CallTable table, list rows=None) except? 0:
+        """Under which `future` is told of a look-up in `table`, or without one of a change; 0 if this has ended. `rows`: see `CallTable.fill`."""
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
-        self._futures[ticket] = future, table
+        self._futures[ticket] = future, table, rows
         # Only now: to make any object, even that tuple, may collect garbage, and so let `end` run.
         if self.ended:
             self._futures.pop(ticket, None)
@@ -487,15 +505,13 @@ cdef class CallStream:
         for i in range(told.size()):
             asked = told[i].get()
             for k in range(asked.tickets.size()):
-                future, table = self._futures.pop(asked.tickets[k].first)
+                future, table, rows = self._futures.pop(asked.tickets[k].first)
                 if table is None:
                     _tell_changed(future, asked)
-                    continue
-                try:
-                    row = table.row(asked[0], asked.tickets[k].second) if asked.state > 0 else False
-                except Exception:
-                    row = False  # Python has no such value. Its caller asks again and is told so; the stream is everybody's.
-                future.set_result(row)
+                elif asked.state <= 0:
+                    future.set_result(False)
+                else:
+                    future.set_result(table.row(asked[0], kAllRows) if rows is None else table.fill(rows, asked[0], asked.tickets[k].second))
         return 0
 
     cdef int _tell_lines(self, CNews& news) except -1:
@@ -517,7 +533,7 @@ cdef class CallStream:
             (<Pipeline>pipeline).end_line(False)
         # Also who asked after the last answer was heard.
         futures, self._futures = self._futures, {}
-        for future, table in futures.values():
+        for future, table, _ in futures.values():
             if table is None:
                 _tell_changed(future, NULL)
             else:

@@ -61,7 +61,7 @@ struct Asked {
   uint32_t keys = 0;                       // and how many keys
   bool joins = false;                      // whether others may add theirs
   std::vector<CallerRef> callers;          // who waits for it
-  std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not, with their rows
+  std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not, with their first rows
 
   std::shared_ptr<size_t> message;  // how many answers are owed to what it went out with
 
@@ -100,29 +100,25 @@ class CallStream final : public LineStream {
     if (sends) Send();
   }
 
-  // Looks an encoded key up, whose row will be `*row` of the answer. Either `caller` waits for it, or somebody has a `ticket`.
-  AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint64_t ticket, uint32_t* row) {
+  // Looks an encoded key up, whose row will be `*row` of the answer.
+  AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint32_t* row) {
     std::unique_lock lock(mutex_);
-    const AskedRef asked = JoinLookUp(table, key);
-    *row = asked->keys - 1;
-    if (caller == nullptr) {
-      asked->tickets.emplace_back(ticket, *row);
-    } else {
-      asked->callers.push_back(std::move(caller));
-    }
+    const AskedRef asked = JoinLookUp(table);
+    *row = asked->keys;
+    AddKey(key.data(), key.size(), asked.get());
+    asked->callers.push_back(std::move(caller));
     SendAll(&lock);
     return asked;
   }
-  // The same with a ticket, if it can go out when an answer comes that is owed. Waits for nobody, so its caller keeps Python's lock: to give that up for
-  // each of a thousand tasks would wake who hears answers each time. False: nothing was done.
-  bool Gather(const std::shared_ptr<const CallTable>& table, const std::string& key, uint64_t ticket) {
-    const std::unique_lock lock(mutex_, std::try_to_lock);
-    if (!lock || ended_ || !owed_.contains(LineOf(HeadOfLookUp(*table)))) return false;
-    const AskedRef asked = JoinLookUp(table, key);
-    asked->tickets.emplace_back(ticket, asked->keys - 1);
-    return true;
+  // The same of several, for somebody who has a `ticket`, and is told the row of the first. They wait for the next `Release`, if one is to come.
+  void GetEach(const std::shared_ptr<const CallTable>& table, const std::vector<std::string>& keys, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    const AskedRef asked = JoinLookUp(table);
+    asked->tickets.emplace_back(ticket, asked->keys);
+    for (const std::string& key : keys) AddKey(key.data(), key.size(), asked.get());
+    if (holders_ == 0) SendAll(&lock);
   }
-  // The same of many keys, which share their answer with nobody. Those of a ticket wait for the next `Release`, if one is to come.
+  // As either, of many keys that share their answer with nobody.
   AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller, uint64_t ticket) {
     auto asked = NewLookUp(table);
     if (caller == nullptr) {
@@ -146,7 +142,8 @@ class CallStream final : public LineStream {
     SendAll(&lock);
     return asked;
   }
-  // A change of somebody who has a `ticket`, as `Gather`.
+  // A change of somebody who has a `ticket`, if it can go out when an answer comes that is owed. Waits for nobody, so its caller keeps Python's lock: to
+  // give that up for each of a thousand tasks would wake who hears answers each time. False: nothing was done.
   bool GatherChange(const Call& head, const std::string& payload, uint64_t ticket) {
     const std::unique_lock lock(mutex_, std::try_to_lock);
     if (!lock || ended_ || !owed_.contains(LineOf(head))) return false;
@@ -331,8 +328,8 @@ class CallStream final : public LineStream {
     asked->table = table;
     return asked;
   }
-  // The look-up that has `key` as its last one from now on, and has not left yet.
-  AskedRef JoinLookUp(const std::shared_ptr<const CallTable>& table, const std::string& key) {
+  // A look-up that has not left yet, and takes more keys.
+  AskedRef JoinLookUp(const std::shared_ptr<const CallTable>& table) {
     AskedRef asked;
     for (const AskedRef& each : waiting_) {
       const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group && each->table->local == table->local;
@@ -342,7 +339,6 @@ class CallStream final : public LineStream {
       asked = waiting_.emplace_back(NewLookUp(table));
       asked->joins = true;
     }
-    AddKey(key.data(), key.size(), asked.get());
     return asked;
   }
   void AddChange(const Call& head, const std::string& payload, uint64_t ticket) {
