@@ -17,12 +17,12 @@ from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
 
-from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, schema_of, unwrap_batch, wrap_array, wrap_batch
+from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_status, schema_of, wrap_array, wrap_batch
 from marble._core.memtable cimport CKeyCodec
 from marble._core.point_face cimport CSource, ImportDatetime, encode_key, point_value
 from marble.transport.stream._pipeline cimport (
-    BytesOf, CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
-    _MetadataRecordBatchReader, send_aside, wait_for, would_stall_a_loop,
+    CBuffer, CCaller, CLineStream, CPipeline, CStreamReader, CStreamWriter, Pipeline, _CRecordBatchWriter,
+    _MetadataRecordBatchReader, send_aside, unread_bytes_max, wait_for,
 )
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
@@ -111,9 +111,8 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CCaller] NewCaller()
         cbool MaySend()
         void Send()
-        int64_t unanswered_bytes()
-        void Defer()
-        void Resume(cbool sends)
+        void Hurry(int64_t unread_max)
+        cbool Relax()
         void Hold()
         void Release()
         CNews Read()
@@ -349,10 +348,10 @@ cdef class CallStream:
         if ticket == 0:
             return None
         if not self.core.get().GatherChange(head, body, ticket):
-            deferred = self._defer(body.size())
+            self.core.get().Hurry(unread_bytes_max())
             with nogil:
                 self.core.get().Change(head, body, ticket)
-            self._hand_over(deferred)
+            self._hand_over()
         return future
 
     def await_lease(self, uint32_t group, string payload):
@@ -362,8 +361,10 @@ cdef class CallStream:
         cdef uint64_t ticket = self._ticket(future, None)
         if ticket == 0:
             return None
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
             self.core.get().Park(head, payload, ticket)
+        self._hand_over()
         return future
 
     def follow(self, uint32_t group, vector[uint32_t] tables, uint32_t wanted, uint64_t since):
@@ -376,13 +377,11 @@ cdef class CallStream:
     def get_each_async(self, CallTable table not None, list keys not None):
         cdef vector[string] encoded
         cdef string one
-        cdef int64_t nbytes = 0
         cdef list rows = [False] * len(keys)
         for at, key in enumerate(keys):
             one.clear()
             if encode_key(table.core.get().codec.get()[0], key, &one):
                 encoded.push_back(one)
-                nbytes += one.size()
                 rows[at] = None
         if encoded.empty():
             return None
@@ -390,10 +389,10 @@ cdef class CallStream:
         cdef uint64_t ticket = self._ticket(future, table, rows)
         if ticket == 0:
             return None
-        deferred = self._defer(nbytes)
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
             self.core.get().GetEach(table.core, encoded, ticket)
-        self._hand_over(deferred)
+        self._hand_over()
         return future
 
     def get_many_async(self, CallTable table not None, keys):
@@ -402,10 +401,10 @@ cdef class CallStream:
         cdef uint64_t ticket = self._ticket(future, table)
         if ticket == 0:
             return None
-        deferred = self._defer(BytesOf(unwrap_batch(keys).ValueOrDie().get()[0]))
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
             self.core.get().GetMany(table.core, encoded.get()[0], shared_ptr[CCaller](), ticket)
-        self._hand_over(deferred)
+        self._hand_over()
         return future
 
     cdef uint64_t _ticket(self, future, CallTable table, list rows=None) except? 0:
@@ -443,33 +442,21 @@ cdef class CallStream:
         self.core.get().Hold()
 
     def release(self):
-        deferred = self._defer(0)
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
             self.core.get().Release()
-        self._hand_over(deferred)
+        self._hand_over()
 
-    def _take_from_a_loop(self, Pipeline pipeline not None):
-        """Send what `pipeline` has. How much that is, and so whether this thread may do it, shows only when it is here."""
-        self.core.get().Defer()
+    def _take_from(self, Pipeline pipeline not None):
+        """Send what `pipeline` has."""
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
             pipeline.core.get().Send()
-        if would_stall_a_loop(self.core.get().unanswered_bytes()):
-            self._hand_over(True)
-        else:
-            with nogil:
-                self.core.get().Resume(True)
+        self._hand_over()
 
-    cdef bint _defer(self, int64_t nbytes) except -1:
-        """Whether this thread is not to send a call of `nbytes` itself. `_hand_over` is to follow the call."""
-        if not would_stall_a_loop(self.core.get().unanswered_bytes() + nbytes):
-            return False
-        self.core.get().Defer()
-        return True
-
-    cdef int _hand_over(self, bint deferred) except -1:
-        if deferred and self._has_sender:
-            self.core.get().Resume(False)
-        elif deferred:
+    cdef int _hand_over(self) except -1:
+        """Follows each `Hurry`."""
+        if self.core.get().Relax() and not self._has_sender:
             self._has_sender = True
             send_aside(self._send_for_a_loop)
         return 0
@@ -477,7 +464,7 @@ cdef class CallStream:
     def _send_for_a_loop(self):
         self._has_sender = False
         with nogil:
-            self.core.get().Resume(True)
+            self.core.get().Send()
 
     def hear(self):
         cdef CNews news

@@ -114,5 +114,5 @@ cdef class Pipeline:
 
 
 cdef int wait_for(CCaller* caller, double patience_s) except -1
-cdef bint would_stall_a_loop(int64_t unanswered_bytes) except -1
+cdef int64_t unread_bytes_max() except -1
 cdef int send_aside(send) except -1

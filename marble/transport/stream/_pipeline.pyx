@@ -119,15 +119,11 @@ cdef int wait_for(CCaller* caller, double patience_s) except -1:
         caller.Leave()
 
 
-cdef bint _runs_a_loop() except -1:
+cdef int64_t unread_bytes_max() except -1:
+    """How much may be without an answer when this thread sends, if it is an event loop's, which must not wait; else 0."""
     # Who uses no asyncio is spared its import.
     running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
-    return running is not None and running() is not None
-
-
-cdef bint would_stall_a_loop(int64_t unanswered_bytes) except -1:
-    """Whether this thread is an event loop's, and might have to wait if it sent."""
-    return unanswered_bytes > UNREAD_BYTES_MAX and _runs_a_loop()
+    return 0 if running is None or running() is None else UNREAD_BYTES_MAX
 
 
 cdef int send_aside(send) except -1:
@@ -220,9 +216,10 @@ cdef class Pipeline:
     cdef int _send(self) except -1:
         if not self.core.get().MaySend():
             return 0
-        if (shared := self.shared) is not None and _runs_a_loop():
-            shared._take_from_a_loop(self)
-        elif shared is not None or not would_stall_a_loop(self.core.get().unanswered_bytes()):
+        cdef int64_t most = unread_bytes_max()
+        if (shared := self.shared) is not None and most:
+            shared._take_from(self)
+        elif not most or self.core.get().unanswered_bytes() <= most:
             with nogil:
                 self.core.get().Send()
         elif not self._has_sender:

@@ -9,7 +9,7 @@
 // Invariants:
 //  1. Of each group one message is under way at a time: so a group that does not answer holds up no other. Steps of transactions over several groups wait
 //     for no answer: those that are owed may wait for them.
-//  2. Whoever finds nobody sending sends all that may go, except between `Defer` and `Resume`. Nobody holds the mutex over the network.
+//  2. Whoever finds nobody sending sends all that may go, but see `Hurry`. Nobody holds the mutex over the network.
 #pragma once
 
 #include <Python.h>
@@ -91,14 +91,11 @@ class CallStream final : public LineStream {
     SendAll(&lock);
   }
 
-  // The bytes of writes, and of calls that were sent, which have no answer: the node may not have read them. Takes no lock, as `Hold`.
-  int64_t unanswered_bytes() const { return unanswered_bytes_; }
-  // Nobody begins to send until as many `Resume` have come. Takes no lock.
-  void Defer() { ++deferrers_; }
-  void Resume(bool sends) {
-    --deferrers_;
-    if (sends) Send();
-  }
+  // Until `Relax`, the calling thread sends nothing that would leave more than `unread_max` bytes without an answer: it might have to wait. That holds
+  // for each message, also for what others add while it sends. 0: it may wait.
+  void Hurry(int64_t unread_max) const { haste_ = {unread_max > 0 ? this : nullptr, unread_max, false}; }
+  // Whether another thread is to `Send` what this one has left.
+  bool Relax() const { return std::exchange(haste_, {}).has_left; }
 
   // Looks an encoded key up, whose row will be `*row` of the answer.
   AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint32_t* row) {
@@ -311,6 +308,11 @@ class CallStream final : public LineStream {
   struct UnderWay {
     size_t messages = 0, calls = 0;
   };
+  struct Haste {
+    const CallStream* stream;
+    int64_t unread_max;
+    bool has_left;
+  };
   struct WriteLine {
     std::shared_ptr<Pipeline> pipeline;
     std::vector<int64_t> unanswered;  // the bytes of each message
@@ -393,15 +395,21 @@ class CallStream final : public LineStream {
     return together;
   }
 
+  bool MightWait() const {
+    if (haste_.stream != this || (waiting_.empty() && written_.empty() && following_.empty())) return false;
+    int64_t bytes = unanswered_bytes_;
+    for (const AskedRef& asked : waiting_) bytes += std::ssize(asked->payload);
+    return haste_.has_left |= bytes > haste_.unread_max;
+  }
   void SendAll(std::unique_lock<std::mutex>* lock) {
     if (ended_) {
       for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
       waiting_.clear();
       Tell(lock);
     }
-    if (sending_ || deferrers_ > 0) return;
+    if (sending_) return;
     sending_ = true;
-    while (!ended_) {
+    while (!ended_ && !MightWait()) {
       CallMessage message;
       const auto together = TakeReady();
       std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
@@ -518,6 +526,7 @@ class CallStream final : public LineStream {
 
   const std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
   const std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
+  static inline thread_local Haste haste_{};
   std::mutex mutex_;
   std::deque<AskedRef> waiting_;
   std::unordered_map<uint64_t, AskedRef> sent_, parked_;  // by their numbers
@@ -531,8 +540,8 @@ class CallStream final : public LineStream {
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait
   std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
   int64_t written_bytes_ = 0;                                            // of these
-  std::atomic<int> holders_ = 0, deferrers_ = 0;
-  std::atomic<int64_t> unanswered_bytes_ = 0;
+  std::atomic<int> holders_ = 0;
+  int64_t unanswered_bytes_ = 0;                  // of writes, and of calls that were sent: the node may not have read them
   std::atomic<Clock::time_point> heard_{};        // when an answer came last, or the first that is owed was asked for
   std::atomic<Owed> owed_now_ = Owed::kNothing;
   uint64_t last_ = 0;
