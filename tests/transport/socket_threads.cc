@@ -31,7 +31,7 @@ void Serve(int end, SocketTickets* tickets, Way way) {
   if (way == kEncrypted) Check(socket->EncryptFor(tickets, &said) && tickets->IdentityOf(said) == "who", "nobody greets");
   if (way == kUcx) {
     Check(socket->Hear(&said, 1 << 20), "nobody asks for UCX");
-    link = UcxLink::Accept(socket, false, Split(said), 1 << 20);
+    link = UcxLink::Accept(socket, UcxReach::kLoopback, Split(said), 1 << 20);
     Check(link != nullptr, "UCX is not there for the server");
   }
   MessageLink::Kind kind{};
@@ -56,7 +56,7 @@ void Play(int round) {
   std::shared_ptr<MessageLink> link = socket;
   if (way == kUcx) {
     std::string why;
-    link = UcxLink::Offer(socket, false, 1 << 20, std::chrono::steady_clock::now() + std::chrono::seconds(30), &why);
+    link = UcxLink::Offer(socket, UcxReach::kLoopback, 1 << 20, std::chrono::steady_clock::now() + std::chrono::seconds(30), &why);
     Check(link != nullptr, why.c_str());
   }
   SocketCall call(std::move(link));

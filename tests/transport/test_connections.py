@@ -52,6 +52,20 @@ def test_only_accepted_connections_of_a_port_are_dropped() -> None:
     assert found.relieve not in descriptors.relievers
 
 
+def test_a_limit_that_is_lowered_below_the_spare_descriptor_fails_nobody_who_asks_for_relief() -> None:
+    """He may be writing the log."""
+    program = """
+import resource, socket
+from marble.transport.port.connections import Connections
+server = socket.create_server(("127.0.0.1", 0))
+found = Connections(server.getsockname()[1])
+resource.setrlimit(resource.RLIMIT_NOFILE, (server.fileno() + 1,) * 2)
+found.relieve()
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize(("used", "dropped"), [(14, 0), (15, 3), (16, 4), (99, 5)])
 def test_those_silent_longest_go_when_descriptors_are_short(
     monkeypatch: pytest.MonkeyPatch, used: int, dropped: int

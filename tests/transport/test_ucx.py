@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -41,8 +42,8 @@ def ucx() -> None:
 
 
 ENDS = """
-import os, sys, threading
-import pyarrow.flight as fl
+import mmap, os, resource, sys, threading
+import pyarrow as pa, pyarrow.flight as fl
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
 
@@ -66,8 +67,26 @@ if len(sys.argv) == 1:
     sys.stdin.read()
     os._exit(0)
 client = PLAIN.client(sys.argv[1])
+if sys.argv[2].isdigit():
+    client.wait_for_available(60)
+    limit = len(os.listdir("/proc/self/fd")) + int(sys.argv[2])
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
 writer, reader = call(client)
 print(*PLAIN.way_to(sys.argv[1]), flush=True)
+if sys.argv[2] == "dies":
+    # UCX has taken a place in the server's queue when it finds that these bytes are gone.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    os.ftruncate(file := os.memfd_create("gone"), 1 << 16)
+    gone = pa.Array.from_buffers(pa.uint8(), 1 << 16, [None, pa.py_buffer(mmap.mmap(file, 1 << 16))])
+    batch = pa.record_batch([gone], ["gone"])
+    writer.begin(batch.schema)
+    os.ftruncate(file, 0)
+    writer.write_batch(batch)
+if sys.argv[2] == "waits":
+    try:
+        reader.read_chunk()
+    except (OSError, fl.FlightError):
+        print("broken", flush=True)
 if sys.argv[2] == "flood":
     threading.Thread(target=lambda: [reader.read_chunk() for _ in range(1 << 30)], daemon=True).start()
     while True:
@@ -172,6 +191,44 @@ def test_who_is_killed_in_the_middle_of_a_message_keeps_nobody_waiting() -> None
             assert said(caller).startswith("ucx")
             server.kill()
             assert caller.wait(DEADLINE_S) != 0
+
+
+def test_who_dies_while_he_writes_into_shared_memory_spoils_it_for_nobody() -> None:
+    """All senders share one queue there, and its reader gets past no place that was left empty."""
+    shared = {"UCX_TLS": "posix,self", "UCX_RNDV_THRESH": "inf"}
+    with start(**shared) as server:
+        endpoint = f"127.0.0.1:{said(server)}"
+        for _ in range(2):
+            with start(endpoint, "waits", **shared) as bystander:
+                try:
+                    assert said(bystander).startswith("ucx posix")
+                    with start(endpoint, "dies", **shared) as caller:
+                        assert caller.wait(DEADLINE_S) == -signal.SIGBUS
+                    assert bystander.communicate(timeout=DEADLINE_S)[0] == "broken\n"
+                finally:
+                    bystander.kill()
+        with start(endpoint, "once", **shared) as caller:
+            assert said(caller).startswith("ucx posix")
+
+
+def test_ends_at_a_loopback_address_listen_at_no_other() -> None:
+    with start(UCX_TLS="tcp,self") as server, start(f"127.0.0.1:{said(server)}", "waits", UCX_TLS="tcp,self") as caller:
+        try:
+            assert said(caller) == "ucx tcp on lo"
+            own = {link.readlink().name for each in (server, caller) for link in Path(f"/proc/{each.pid}/fd").iterdir()}
+        finally:
+            table = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+            caller.kill()
+    listening = {row[1].partition(":")[0] for row in table if row[3] == "0A" and f"socket:[{row[9]}]" in own}
+    assert listening == {"0100007F"}
+
+
+@pytest.mark.parametrize("free", [7, 20])
+def test_a_client_with_few_descriptors_stays_on_its_socket(free: int) -> None:
+    """UCX would abort it."""
+    with start() as server, start(f"127.0.0.1:{said(server)}", str(free)) as caller:
+        assert said(caller).startswith("unix too few descriptors are free for UCX")
+        assert caller.wait(DEADLINE_S) == 0
 
 
 def test_who_does_not_read_is_dropped() -> None:

@@ -23,6 +23,7 @@
 #include <tuple>
 #include <utility>
 
+#include "../sockets/addresses.hpp"
 #include "../sockets/message_socket.hpp"
 #include "../sockets/socket_call.hpp"
 #include "../ucx/link.hpp"
@@ -171,12 +172,13 @@ class SocketPlaces {
     }
     // The first time the library is loaded, which may take longer than an attempt to connect.
     const auto begun = Clock::now();
-    const auto worker = UcxWorker::Get(rdma, &way->why);
+    const UcxReach reach = rdma ? UcxReach::kRdma : ReachTo(NameOfPeer(socket->descriptor()));
+    const auto worker = UcxWorker::Get(reach, &way->why);
     if (worker != nullptr) way->detour = true;
     if (worker != nullptr && place.keep) place.keep(worker);
     end += Clock::now() - begun;
     socket->ReadUntil(end);
-    if (auto lifted = UcxLink::Offer(socket, rdma, INT32_MAX, end, &way->why)) {
+    if (auto lifted = UcxLink::Offer(socket, reach, INT32_MAX, end, &way->why)) {
       *way = {"ucx", lifted->DescribeWay()};
       *link = std::move(lifted);
     }

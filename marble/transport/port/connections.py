@@ -79,7 +79,8 @@ class _Spare:
                 self._clear()
 
     def _clear(self) -> None:
-        os.dup2(self._nothing, self._copy, inheritable=False)
+        with contextlib.suppress(OSError):  # The process's limit was lowered below its number.
+            os.dup2(self._nothing, self._copy, inheritable=False)
 
     def close(self) -> None:
         os.close(self._copy)

@@ -194,16 +194,17 @@ class GateTransport final : public fl::internal::ServerTransport {
   fl::Location location() const override { return inner_->location(); }
 
  private:
-  SocketServer::Lift LiftFor(bool tls) {
+  SocketServer::Lift LiftFor(const std::string& host, bool tls) {
     if (state_->ucx == "off") return {"", "", nullptr};
     if (tls) return {"", "streams are encrypted, which UCX cannot do", nullptr};
     const bool rdma = state_->ucx == "auto";
     if (rdma && !HasRdma()) return {"", "the node has no device for RDMA", nullptr};
     std::string why;
-    ucx_ = UcxWorker::Get(rdma, &why);
+    const UcxReach reach = rdma ? UcxReach::kRdma : ReachAt(host);
+    ucx_ = UcxWorker::Get(reach, &why);
     if (ucx_ == nullptr) return {"", "of the node: " + why, nullptr};
-    return {state_->ucx, "", [rdma, bytes_max = state_->message_bytes_max](const auto& socket, const Texts& words) {
-              return UcxLink::Accept(socket, rdma, words, bytes_max);
+    return {state_->ucx, "", [reach, bytes_max = state_->message_bytes_max](const auto& socket, const Texts& words) {
+              return UcxLink::Accept(socket, reach, words, bytes_max);
             }};
   }
   // Without them everybody goes on over gRPC.
@@ -215,7 +216,7 @@ class GateTransport final : public fl::internal::ServerTransport {
           FilteredStream filtered(stream, state_.get());
           return Told(DoExchange(context, &filtered), filtered.filter());
         },
-        LiftFor(tls));
+        LiftFor(host, tls));
     const Status listens = sockets->Listen(host, state_->unix_sockets);
     const std::lock_guard<std::mutex> lock(state_->mutex);
     if (!listens.ok()) {

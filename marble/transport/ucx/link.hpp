@@ -6,11 +6,9 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <filesystem>
 #include <memory>
 #include <mutex>
 #include <string>
-#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -21,25 +19,16 @@
 
 namespace marble {
 
-// Whether this machine has a device for RDMA.
-inline bool HasRdma() {
-  static const bool has = [] {
-    std::error_code none;
-    return !std::filesystem::is_empty("/sys/class/infiniband", none) && !none;
-  }();
-  return has;
-}
-
 class UcxLink final : public MessageLink {
  public:
   static constexpr int64_t kWordsMax = 16 << 10;
   static constexpr std::chrono::seconds kGreets{1};  // less than the node waits
 
   // For a client: null, and why, if `socket` is to carry the call alone. Either way it is ready for the call's words, or broken off where the
-  // other end has left an answer out, which could still come. `rdma`: see `Get`.
-  static std::unique_ptr<UcxLink> Offer(const std::shared_ptr<MessageSocket>& socket, bool rdma, int64_t bytes_max, UcxWorker::Clock::time_point end,
+  // other end has left an answer out, which could still come.
+  static std::unique_ptr<UcxLink> Offer(const std::shared_ptr<MessageSocket>& socket, UcxReach reach, int64_t bytes_max, UcxWorker::Clock::time_point end,
                                         std::string* why) {
-    const auto worker = UcxWorker::Get(rdma, why);
+    const auto worker = UcxWorker::Get(reach, why);
     if (worker == nullptr) return nullptr;
     auto link = std::unique_ptr<UcxLink>(new UcxLink(worker, socket, bytes_max));
     std::string said;
@@ -58,9 +47,9 @@ class UcxLink final : public MessageLink {
     return works ? std::move(link) : nullptr;
   }
   // For a node, when a client has said so. Null: the call stays on `socket`, or that is broken off.
-  static std::unique_ptr<UcxLink> Accept(const std::shared_ptr<MessageSocket>& socket, bool rdma, const Texts& words, int64_t bytes_max) {
+  static std::unique_ptr<UcxLink> Accept(const std::shared_ptr<MessageSocket>& socket, UcxReach reach, const Texts& words, int64_t bytes_max) {
     std::string why, said;
-    const auto worker = UcxWorker::Get(rdma, &why);
+    const auto worker = UcxWorker::Get(reach, &why);
     std::unique_ptr<UcxLink> link;
     if (worker != nullptr) link.reset(new UcxLink(worker, socket, bytes_max));
     if (link == nullptr || !link->Join(words, &why)) {
@@ -140,7 +129,7 @@ class UcxLink final : public MessageLink {
   }
   // What each end says first: where it is. UCX believes every address and ends the program over a wrong one, so a checksum goes along.
   std::string Words() const {
-    const std::string& address = worker_->address();
+    const std::string address = worker_->address();
     return Joined({std::string(SocketOffer::kUcx), address, std::to_string(number_), std::to_string(UcxWorker::ChecksumOf(address))});
   }
   // With the other end's words.

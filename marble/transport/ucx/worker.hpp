@@ -6,11 +6,14 @@
 // Invariants:
 //  1. `Send` returns when UCX needs the parts no more: where nobody answers, that is after the way was given up.
 //  2. Where UCX broke off, no call begins for `kPause`.
+//  3. No other process can stop it for long. All write into one queue of its shared memory, where nothing gets past a place that somebody has taken and
+//     not filled: then UCX's worker is replaced, and all calls break off.
 #pragma once
 
 #include <pthread.h>
 #include <sched.h>
 #include <sys/epoll.h>
+#include <sys/eventfd.h>
 #include <sys/random.h>
 #include <sys/uio.h>
 #include <unistd.h>
@@ -33,6 +36,7 @@
 
 #include "channel.hpp"
 #include "library.hpp"
+#include "reach.hpp"
 
 #define XXH_INLINE_ALL
 #include "arrow/vendored/xxhash/xxhash.h"
@@ -68,37 +72,44 @@ class UcxWorker {
     uint64_t theirs = 0;  // the channel there
   };
 
-  // `rdma`: the one that uses nothing but RDMA; else all that UCX may. Null, and why, if there is no such UCX here.
-  static std::shared_ptr<UcxWorker> Get(bool rdma, std::string* why) {
+  // Null, and why, if there is no such UCX here.
+  static std::shared_ptr<UcxWorker> Get(UcxReach reach, std::string* why) {
     Workers& all = *All();
     const std::lock_guard lock(all.mutex);
     if (all.over) {
       *why = "the program ends";
       return nullptr;
     }
-    if (auto found = all.used[rdma].lock()) return found;
+    if (auto found = all.used[reach].lock()) return found;
     const Ucx* ucx = Ucx::Get();
     if (ucx == nullptr) {
       *why = "there is no libucp.so.0 here";
       return nullptr;
     }
+    if (!HasDescriptors()) {
+      *why = "too few descriptors are free for UCX: raise `ulimit -n`";
+      return nullptr;
+    }
     auto worker = std::unique_ptr<UcxWorker>(new UcxWorker(*ucx));
-    const Ucx::Status status = worker->Begin(rdma);
+    const Ucx::Status status = worker->Begin(reach);
     if (status != Ucx::kOk) {
-      *why = std::string("UCX does not begin") + (rdma ? " with RDMA: " : ": ") + ucx->ucs_status_string(status);
+      *why = std::string("UCX does not begin") + (reach == UcxReach::kRdma ? " with RDMA: " : ": ") + ucx->ucs_status_string(status);
       worker->End();
       return nullptr;
     }
     [[maybe_unused]] static const int at_exit = std::atexit(EndAll);  // Only now, so that it comes before what UCX does then.
     all.running.push_back(worker.get());
     std::shared_ptr<UcxWorker> made(worker.release(), Release);
-    all.used[rdma] = made;
+    all.used[reach] = made;
     return made;
   }
   // How long whoever waits for a frame asks for it again and again before he sleeps, in microseconds: it comes sooner, for his processor.
   inline static std::atomic<int64_t> spin_us = 0;
 
-  const std::string& address() const { return address_; }
+  std::string address() {
+    const Turn turn(this);
+    return address_;
+  }
   static uint64_t ChecksumOf(const std::string& address) { return XXH3_64bits(address.data(), address.size()); }
   // Whether this is a forked child's copy, which is of no use.
   bool IsElsewhere() const { return getpid() != process_; }
@@ -174,7 +185,7 @@ class UcxWorker {
     for (const auto end = Clock::now() + std::chrono::microseconds(spin_us); !found && Clock::now() < end; found = channel.HasInput()) {
       {
         const Turn turn(this);
-        if (!ending_) ucx_.ucp_worker_progress(worker_);
+        if (!ending_) has_stepped_ |= ucx_.ucp_worker_progress(worker_) != 0;
       }
       sched_yield();  // The other end may need this processor to answer.
     }
@@ -236,6 +247,10 @@ class UcxWorker {
   static constexpr unsigned kId = 77, kTurns = 64, kShmVersion = 18;
   static constexpr size_t kJoinMax = 8 << 10, kBesideMax = 8 << 10, kShunnedMax = 4096;
   static constexpr std::chrono::seconds kGrace{1}, kPause{60};
+  // Turns of the thread in which UCX does nothing and will not let it sleep: after so many it naps in each, and after so many more UCX is stuck.
+  static constexpr unsigned kSpins = 100, kNaps = 250;
+  static constexpr std::chrono::milliseconds kNap{1};
+  static constexpr size_t kDescriptors = 64;  // UCX takes some for each interface
 
   // Has `mutex_`, for others than the thread, which would seldom let anybody in while much comes.
   class Turn {
@@ -256,7 +271,7 @@ class UcxWorker {
   // Those of this process. They begin and end under `mutex`, so that the program's end waits for that.
   struct Workers {
     std::mutex mutex;
-    std::weak_ptr<UcxWorker> used[2];  // by `rdma`
+    std::map<UcxReach, std::weak_ptr<UcxWorker>> used;
     std::vector<UcxWorker*> running;
     bool over = false;
   };
@@ -282,13 +297,22 @@ class UcxWorker {
 
   explicit UcxWorker(const Ucx& ucx) : ucx_(ucx) {}
 
-  Ucx::Status Begin(bool rdma) {
-    void *config = nullptr, *address = nullptr;
+  // UCX aborts the program if they run out while it begins.
+  static bool HasDescriptors() {
+    std::vector<int> taken;
+    for (int made = 0; taken.size() < kDescriptors && (made = eventfd(0, EFD_CLOEXEC)) >= 0;) taken.push_back(made);
+    for (const int each : taken) close(each);
+    return taken.size() == kDescriptors;
+  }
+  Ucx::Status Begin(UcxReach reach) {
+    const bool rdma = reach == UcxReach::kRdma;
+    void* config = nullptr;
     Ucx::Status status = ucx_.ucp_config_read(nullptr, nullptr, &config);
     if (status != Ucx::kOk) return status;
     unsigned major = 0, minor = 0, release = 0;
     ucx_.ucp_get_version(&major, &minor, &release);
     if (rdma && getenv("UCX_TLS") == nullptr) ucx_.ucp_config_modify(config, "TLS", "ib");
+    if (reach == UcxReach::kLoopback && getenv("UCX_NET_DEVICES") == nullptr) ucx_.ucp_config_modify(config, "NET_DEVICES", "lo");
     // Shared memory is used only if UCX may notice there that the other end has gone.
     if (!rdma && minor >= kShmVersion) ucx_.ucp_config_modify(config, "POSIX_ERROR_HANDLING", "y");
     Ucx::ContextParams params{};
@@ -297,31 +321,9 @@ class UcxWorker {
     status = ucx_.ucp_init_version(1, 11, &params, config, &context_);
     ucx_.ucp_config_release(config);
     if (status != Ucx::kOk) return status;
-    Ucx::WorkerParams how{};
-    how.mask = Ucx::WorkerParams::kThreads;
-    how.threads = Ucx::WorkerParams::kOneAtATime;
-    status = ucx_.ucp_worker_create(context_, &how, &worker_);
-    if (status != Ucx::kOk) return status;
-    Ucx::HandlerParams handler{};
-    handler.mask = Ucx::HandlerParams::kId | Ucx::HandlerParams::kCall | Ucx::HandlerParams::kData;
-    handler.id = kId;
-    handler.call = Hear;
-    handler.data = this;
-    int descriptor = -1;
-    size_t bytes = 0;
-    status = ucx_.ucp_worker_set_am_recv_handler(worker_, &handler);
-    if (status == Ucx::kOk) status = ucx_.ucp_worker_get_efd(worker_, &descriptor);
-    if (status == Ucx::kOk) status = ucx_.ucp_worker_get_address(worker_, &address, &bytes);
-    Ucx::WorkerLimits limits{};
-    limits.mask = Ucx::WorkerLimits::kHead;
-    if (status == Ucx::kOk) status = ucx_.ucp_worker_query(worker_, &limits);
-    if (status != Ucx::kOk) return status;
-    head_bytes_max_ = std::min(limits.head_bytes_max, sizeof(Head) + kBesideMax);
-    address_.assign(static_cast<const char*>(address), bytes);
-    ucx_.ucp_worker_release_address(worker_, address);
     waits_ = epoll_create1(EPOLL_CLOEXEC);
-    epoll_event event{EPOLLIN, {}};
-    if (waits_ < 0 || epoll_ctl(waits_, EPOLL_CTL_ADD, descriptor, &event) != 0) return Ucx::kNoResource;
+    status = waits_ < 0 ? Ucx::kNoResource : MakeWorker();
+    if (status != Ucx::kOk) return status;
     try {
       thread_ = std::thread([this] {
         pthread_setname_np(pthread_self(), "marble-ucx");
@@ -332,15 +334,51 @@ class UcxWorker {
     }
     return status;
   }
+  // One that takes the place of `worker_`, if all goes well.
+  Ucx::Status MakeWorker() {
+    void *worker = nullptr, *address = nullptr;
+    Ucx::WorkerParams how{};
+    how.mask = Ucx::WorkerParams::kThreads;
+    how.threads = Ucx::WorkerParams::kOneAtATime;
+    Ucx::Status status = ucx_.ucp_worker_create(context_, &how, &worker);
+    if (status != Ucx::kOk) return status;
+    Ucx::HandlerParams handler{};
+    handler.mask = Ucx::HandlerParams::kId | Ucx::HandlerParams::kCall | Ucx::HandlerParams::kData;
+    handler.id = kId;
+    handler.call = Hear;
+    handler.data = this;
+    Ucx::WorkerLimits limits{};
+    limits.mask = Ucx::WorkerLimits::kHead;
+    int descriptor = -1;
+    size_t bytes = 0;
+    epoll_event event{EPOLLIN, {}};
+    status = ucx_.ucp_worker_set_am_recv_handler(worker, &handler);
+    if (status == Ucx::kOk) status = ucx_.ucp_worker_query(worker, &limits);
+    if (status == Ucx::kOk) status = ucx_.ucp_worker_get_efd(worker, &descriptor);
+    if (status == Ucx::kOk && epoll_ctl(waits_, EPOLL_CTL_ADD, descriptor, &event) != 0) status = Ucx::kNoResource;
+    if (status == Ucx::kOk) status = ucx_.ucp_worker_get_address(worker, &address, &bytes);
+    if (status != Ucx::kOk) {
+      ucx_.ucp_worker_destroy(worker);
+      return status;
+    }
+    if (worker_ != nullptr) {
+      epoll_ctl(waits_, EPOLL_CTL_DEL, descriptor_, nullptr);  // A forked child's copy would keep it there.
+      ucx_.ucp_worker_destroy(worker_);
+    }
+    worker_ = worker;
+    descriptor_ = descriptor;
+    head_bytes_max_ = std::min(limits.head_bytes_max, sizeof(Head) + kBesideMax);
+    address_.assign(static_cast<const char*>(address), bytes);
+    ucx_.ucp_worker_release_address(worker, address);
+    return status;
+  }
   // Also of what `Begin` has left unfinished.
   void End() {
     if (thread_.joinable()) Stop();
     // UCX has a thread of its own, which must not meet the end of its library.
     const Turn turn(this);
     if (worker_ != nullptr) {
-      Progress();
-      while (!peers_.empty()) GiveUp(peers_.begin()->second.get());
-      Progress();
+      GiveUpAll();
       ucx_.ucp_worker_destroy(worker_);
     }
     if (context_ != nullptr) ucx_.ucp_cleanup(context_);
@@ -349,8 +387,7 @@ class UcxWorker {
   void Stop() {
     {
       const Turn turn(this);
-      // Over shared memory the others would keep their ways here for as long as this process lives.
-      for (const auto& [address, peer] : peers_) SayLocked(Line{nullptr, peer}, kGone, ChecksumOf(address_));
+      SayGone();
       ending_ = true;
       ucx_.ucp_worker_signal(worker_);
       spun_.notify_one();
@@ -359,26 +396,34 @@ class UcxWorker {
   }
 
   void Run() {
-    while (true) {
+    for (unsigned in_vain = 0;;) {
       bool sleeps = false;
       {
         std::unique_lock lock(mutex_);
         if (ending_) return;
+        if (in_vain > kSpins + kNaps) {
+          Renew();
+          in_vain = 0;
+        }
         const unsigned steps = Progress();
         for (const Peer* peer : std::exchange(failed_, {})) GiveUp(peer);
         if (steps == 0 && spinning_ > 0) spun_.wait_for(lock, std::chrono::microseconds(spin_us));
-        sleeps = steps == 0 && spinning_ == 0 && ucx_.ucp_worker_arm(worker_) == Ucx::kOk;
+        const bool arms = steps == 0 && spinning_ == 0;
+        sleeps = arms && ucx_.ucp_worker_arm(worker_) == Ucx::kOk;
+        in_vain = sleeps || std::exchange(has_stepped_, false) ? 0 : in_vain + arms;
       }
-      if (sleeps) {
-        Sleep();
+      if (sleeps || in_vain > kSpins) {
+        Sleep(sleeps);
       } else if (wanted_ > 0) {
         sched_yield();
       }
     }
   }
-  void Sleep() {
+  // Unless UCX is `armed`, its descriptor says nothing.
+  void Sleep(bool armed) {
+    if (!armed) std::this_thread::sleep_for(kNap);
     epoll_event events[16];
-    const int count = epoll_wait(waits_, events, std::size(events), -1);
+    const int count = epoll_wait(waits_, events, std::size(events), armed ? -1 : 0);
     const std::lock_guard lock(mutex_);
     for (int i = 0; i < count; ++i) {
       const auto gone = lines_.find(events[i].data.u64);
@@ -392,7 +437,27 @@ class UcxWorker {
   unsigned Progress() {
     unsigned steps = 0;
     while (steps < kTurns && ucx_.ucp_worker_progress(worker_) != 0) ++steps;
+    has_stepped_ |= steps > 0;
     return steps;
+  }
+  // Over shared memory the others would keep their ways here for as long as this process lives.
+  void SayGone() {
+    for (const auto& [address, peer] : peers_) SayLocked(Line{nullptr, peer}, kGone, ChecksumOf(address_));
+  }
+  void GiveUpAll() {
+    Progress();
+    while (!peers_.empty()) GiveUp(peers_.begin()->second.get());
+    Progress();
+  }
+  // Keeps invariant 3. If there is no other worker to be had, this comes again.
+  void Renew() {
+    for (const auto& [number, line] : lines_) line.channel->End("UCX was stuck: a process has died or stopped while it wrote into shared memory");
+    SayGone();
+    GiveUpAll();
+    if (!HasDescriptors() || MakeWorker() != Ucx::kOk) return;
+    for (const auto& [number, line] : lines_) line.channel->Left(false);
+    failed_.clear();
+    shunned_.clear();  // It was not their fault.
   }
   // Has the thread give `peer` up: within a call back from UCX that cannot be done.
   void Lose(const Peer* peer) {
@@ -502,15 +567,16 @@ class UcxWorker {
 
   const Ucx& ucx_;
   const pid_t process_ = getpid();
-  std::string address_;
   int waits_ = -1;
-  size_t head_bytes_max_ = 0;
+  std::atomic<size_t> head_bytes_max_ = 0;
   std::thread thread_;
   std::atomic<int> wanted_ = 0, spinning_ = 0;
   std::condition_variable spun_;
   std::mutex mutex_;  // guards all below, and UCX
   void *context_ = nullptr, *worker_ = nullptr;
-  bool ending_ = false;
+  int descriptor_ = -1;  // this and the next are of `worker_`
+  std::string address_;
+  bool ending_ = false, has_stepped_ = false;
   std::map<std::string, std::shared_ptr<Peer>> peers_;  // by address
   std::vector<const Peer*> failed_;                     // which UCX has lost
   std::map<std::string, Clock::time_point> shunned_;    // by address: until when
