@@ -12,9 +12,9 @@ import asyncio
 import functools
 import logging
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future
-from itertools import repeat, takewhile
+from itertools import takewhile
 from typing import Any, Final, Literal, TypeVar
 
 from marble.aio.patience import Patience
@@ -26,13 +26,16 @@ from marble.errors import UsageError
 T = TypeVar("T")
 
 READ_PATIENCE_S: Final = 2.0
-"""After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
+"""After so long, or a quarter of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
 KEYS_TOGETHER: Final = 256
 """So many look-ups go out before the loop's turn ends: the node works on them meanwhile."""
 
 Ask = Callable[[list[tuple[object, ...]]], AskedKeys]
 """Asks for the rows with these keys."""
+
+Ways = tuple[Ask, ...]
+"""What one leaves without an answer goes the next."""
 
 Room = tuple[Window, int]
 """Where a write has taken how many bytes."""
@@ -56,20 +59,29 @@ class _Waiter(asyncio.Future[T]):
 
 
 class _Rows:
-    """Stands for the waiters of look-ups that share an answer."""
+    """Stands for the waiters of look-ups that share an answer. `otherwise` is called if they get none."""
 
-    def __init__(self, waiters: list[asyncio.Future[Any]], owed: dict[Any, float]) -> None:
+    def __init__(
+        self, waiters: list[asyncio.Future[Any]], owed: dict[Any, float], otherwise: Callable[[], None]
+    ) -> None:
         self._waiters = waiters
         self._owed = owed
+        self._otherwise = otherwise
 
     def done(self) -> bool:
         return self not in self._owed
 
     def set_result(self, rows: list[Any] | Literal[False]) -> None:
         del self._owed[self]
-        for waiter, row in zip(self._waiters, rows or repeat(False), strict=False):
+        if rows is False:
+            self._otherwise()
+            return
+        for waiter, row in zip(self._waiters, rows, strict=True):
             if not waiter.done():
                 waiter.set_result(row)
+
+    def set_exception(self, _: BaseException) -> None:
+        self.set_result(False)
 
 
 class Answers:
@@ -90,10 +102,15 @@ class Answers:
         self._of_partitions = Window(counts=False)
         self._windows: dict[Hashable, Window] = {None: self.window}
         self._done: deque[tuple[Any, Future[Any], Room | None]] = deque()
-        self._gathered: dict[Ask, tuple[list[tuple[object, ...]], list[asyncio.Future[Any]]]] = {}
+        self._gathered: dict[Ways, tuple[list[tuple[object, ...]], list[asyncio.Future[Any]]]] = {}
         self._woken = False
         self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
+
+    @property
+    def read_patience_s(self) -> float:
+        """See `READ_PATIENCE_S`."""
+        return min(READ_PATIENCE_S, self._patience.timeout_s / 4)
 
     def window_of(self, subject: Hashable) -> Window:
         """See `marble.aio.calls.Calls.about`."""
@@ -128,44 +145,52 @@ class Answers:
         finally:
             del self._reads.owed[waiter]
 
-    def row(self, ask: Ask, key: tuple[object, ...]) -> asyncio.Future[Any]:
-        """What `ask` finds for `key`. False if it is late, or is to be asked for in another way."""
+    def row(self, ways: Ways, key: tuple[object, ...]) -> asyncio.Future[Any]:
+        """What one of `ways` finds for `key`. False if they are late, or it is to be asked for by itself."""
         waiter: asyncio.Future[Any] = self.loop.create_future()
-        gathered = self._gathered.get(ask)
-        if gathered is not None:
-            keys, waiters = gathered
-            keys.append(key)
-            waiters.append(waiter)
-            if len(keys) == KEYS_TOGETHER:
-                self._ask(ask, *self._gathered.pop(ask))
-        elif self._reads.owed:
+        gathered = self._gathered.get(ways)
+        # Who may be alone would only lose time.
+        is_first = gathered is None and not self._reads.owed
+        if gathered is None:
             if not self._gathered:
                 self.loop.call_soon(self._ask_gathered)
-            self._gathered[ask] = [key], [waiter]
-        else:
-            self._ask(ask, [key], [waiter])  # Who is alone would only lose time.
+            gathered = self._gathered[ways] = [], []
+        keys, waiters = gathered
+        keys.append(key)
+        waiters.append(waiter)
+        if is_first or len(keys) == KEYS_TOGETHER:
+            self._gathered[ways] = [], []
+            self._ask(ways, keys, waiters)
         return waiter
 
     def _ask_gathered(self) -> None:
         gathered, self._gathered = self._gathered, {}
-        for ask, (keys, waiters) in gathered.items():
-            self._ask(ask, keys, waiters)
+        for ways, (keys, waiters) in gathered.items():
+            self._ask(ways, keys, waiters)
 
-    def _ask(self, ask: Ask, keys: list[tuple[object, ...]], waiters: list[asyncio.Future[Any]]) -> None:
+    def _ask(self, ways: Ways, keys: list[tuple[object, ...]], waiters: list[asyncio.Future[Any]]) -> None:
+        if not (ways and keys):
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(False)
+            return
+
+        def otherwise(places: Collection[int]) -> None:
+            self._ask(ways[1:], [keys[at] for at in places], [waiters[at] for at in places])
+
         left = set(range(len(keys)))
         try:
-            for places, asked in ask(keys):
-                self._expect(_Rows([waiters[at] for at in places], self._reads.owed), asked)
+            for places, asked in ways[0](keys):
+                rows = _Rows([waiters[at] for at in places], self._reads.owed, functools.partial(otherwise, places))
+                self._expect(rows, asked)
                 left.difference_update(places)
         except Exception:
             _log.debug("look-ups could not be asked for together; each one meets its own error", exc_info=True)
-        finally:
-            for at in left:
-                if not waiters[at].done():
-                    waiters[at].set_result(False)
+        if left:
+            otherwise(left)
 
     def _expect(self, waiter: Any, asked: Future[Any]) -> None:
-        self._reads.watch(waiter, min(READ_PATIENCE_S, self._patience.timeout_s / 2))
+        self._reads.watch(waiter, self.read_patience_s)
         asked.add_done_callback(functools.partial(self._put, waiter, None))
 
     def _waiter(self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
@@ -237,13 +262,12 @@ class _Deadlines:
             self._timer.cancel()
 
     def _expire(self) -> None:
-        self._timer = None
         now = self._loop.time()
         for waiter in [*takewhile(lambda each: self.owed[each] <= now, self.owed)]:
             if not waiter.done():
                 self._late(waiter)
-        if (deadline := next((each for each in self.owed.values() if each > now), None)) is not None:
-            self._timer = self._loop.call_at(deadline, self._expire)
+        deadline = next((each for each in self.owed.values() if each > now), None)
+        self._timer = None if deadline is None else self._loop.call_at(deadline, self._expire)
 
 
 def closed() -> UsageError:

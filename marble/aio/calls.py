@@ -16,7 +16,6 @@ import functools
 import math
 import threading
 import time
-import weakref
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
@@ -80,8 +79,6 @@ class Calls:
         self._latest = Answers(loop, self.patience)
         self._loops = [self._latest]
         self._abandoned: set[Future[Any]] = set()
-        self._lanes: weakref.WeakSet[Pool] = weakref.WeakSet()
-        self._lane_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
@@ -150,7 +147,10 @@ class Calls:
 
     async def look_up(self, read: Callable[[], T], deadline: float) -> T:
         """As `run`, of a look-up that ends at `deadline` (``time.monotonic()``), however long it has waited for a thread."""
-        return await self._result(self._submit(self._looking, call_before, deadline, read))
+        return await self._result(self.submit_look_up(read, deadline))
+
+    def submit_look_up(self, read: Callable[[], T], deadline: float) -> Future[T]:
+        return self._submit(self._looking, call_before, deadline, read)
 
     async def _result(self, source: Future[T]) -> T:
         try:
@@ -269,16 +269,9 @@ class Calls:
                     await self.wait(found)
             self._abandoned.discard(source)
 
-    def lane(self, name: str) -> Pool:
-        """A thread for one purpose, which ends with the database at the latest, if `at_end` has it end."""
-        self.check_open()
-        lane = Pool(name, started=self._lane_threads.add)
-        self._lanes.add(lane)
-        return lane
-
-    def errand_for_changes(self, step: Callable[[], None]) -> None:
+    def errand_for_changes(self, step: Callable[[], T]) -> Future[T]:
         """Have a shared thread take a `step` of changes that waits for no news. On any thread, also while the database is closed."""
-        self._changes_errands.submit(self._subject, 0, step)
+        return self._changes_errands.submit(self._subject, 0, step)
 
     def share(self, place: object, make: Callable[[], T]) -> T:
         """What all have in common at `place`, which `make` makes for the first."""
@@ -289,6 +282,10 @@ class Calls:
                 found = self._shared[place] = make()
             shared: T = found
             return shared
+
+    @property
+    def shared_count(self) -> int:
+        return len(self._shared)
 
     def give_up(self, place: object, shared: object) -> None:
         """Whoever asks for it next gets another one than `shared`."""
@@ -404,10 +401,6 @@ class Calls:
             pool.shutdown()
         self.lease_errands.join()
         self._changes_errands.join()
-        for lane in list(self._lanes):
-            lane.end()
-        for thread in list(self._lane_threads):
-            thread.join()
 
 
 def subject_of(tables: Iterable[TableInfo]) -> Hashable:

@@ -1,8 +1,8 @@
 """One stream of a table's changes for all who follow it on loops, however many they are.
 
 Invariant: each listener gets every change after its own position once, in the order of the log, as from a stream of its own.
-Rule 1: one thread reads the stream, and the latest steps are kept for a while. A listener has nothing but a position, so that one who is
-slow, or does not ask for long, costs no memory.
+Rule 1: errands read the stream, and the latest steps are kept for a while. A listener has nothing but a position, so that
+one who is slow, or does not ask for long, costs no memory.
 Rule 2: who is behind what is kept reads up to there by himself, on threads that all share. Between two steps he holds none.
 Rule 3: when the stream fails, those who wait hear why. Each goes on from his position with another one at his next step.
 """
@@ -23,6 +23,7 @@ import pyarrow.compute as pc
 from marble.aio.calls import Calls
 from marble.client.changes import is_too_old
 from marble.database import Changes
+from marble.database.followed_streams import NoNews
 from marble.errors import UsageError
 from marble.model.changes import INDEX
 from marble.model.selection import filter_rows
@@ -30,6 +31,9 @@ from marble.model.selection import filter_rows
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 KEPT_STEPS_MAX: Final = 4096
 """Of the latest steps, for listeners who have not asked for them yet."""
+
+WAITING_MAX: Final = 4
+"""Streams of a database that wait for news on a thread each, which brings these a quarter sooner."""
 
 
 class Follow(Protocol):
@@ -79,7 +83,6 @@ class SharedChanges:
         self._error: BaseException | None = None
         self._begun: Future[int] | None = None
         self._asked: Future[int] | None = None
-        self._lane = calls.lane("marble-aio-changes")
         calls.at_end(self, self.close)
 
     @property
@@ -107,7 +110,7 @@ class SharedChanges:
         """Have it run. When these have ended, the last one has an entry; with `now`, all that was acknowledged before lies up to there."""
         with self._lock:
             if self._begun is None:
-                self._begun = self._lane.submit(self._start)
+                self._begun = self._calls.errand_for_changes(self._start)
             elif now:
                 # Who comes before the question is asked shares the answer.
                 if self._asked is None:
@@ -154,7 +157,6 @@ class SharedChanges:
             self._over, changes = True, self._changes
         if changes is not None:
             changes.close()
-        self._lane.end()
         self._calls.at_end(self, None)
         self._ended(self)
         self._wake()
@@ -167,13 +169,14 @@ class SharedChanges:
         except BaseException:
             self.close()
             raise
+        changes._blocks = self._calls.shared_count <= WAITING_MAX
         index = changes.index
         assert index is not None
         with self._lock:
             self._changes, self.since, over = changes, index, self._over
         if over:
             changes.close()
-        self._lane.submit(self._run)
+        self._read_soon()
         return index
 
     def _ask(self) -> int:
@@ -183,18 +186,31 @@ class SharedChanges:
             assert changes.index is not None
             return changes.index
 
-    def _run(self) -> None:
-        changes, before = self._changes, self.since
+    def _read_soon(self) -> None:
+        self._calls.errand_for_changes(self._read)
+
+    def _read(self) -> None:
+        changes = self._changes
         assert changes is not None
         try:
-            for batch in changes:
-                index = changes.index
-                assert index is not None
-                self._keep(_Step(before, batch, index))
-                before = index
+            try:
+                self._take(changes)
+                while changes._blocks:
+                    self._take(changes)
+            except NoNews as quiet:
+                quiet.rest(self._read_soon)
+            else:
+                self._read_soon()  # Other tables are to have their turn.
+        except StopIteration:
+            self.close()
         except Exception as error:
             self._error = error
-        self.close()
+            self.close()
+
+    def _take(self, changes: Changes) -> None:
+        batch, index = next(changes), changes.index
+        assert index is not None
+        self._keep(_Step(self._steps[-1].index if self._steps else self.since, batch, index))
 
     def _keep(self, step: _Step) -> None:
         with self._lock:

@@ -17,6 +17,7 @@ from marble import database
 from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, subject_of
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
+from marble.aio.look_ups import ways_to_rows
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
 from marble.database.arguments import absence, is_one_key, key_values, rows_for, without_uuids
@@ -54,7 +55,7 @@ class Table:
         self._calls = calls.about(subject_of([plain.whole]))
         self._prompt = backend if isinstance(backend, PromptBackend) else None
         self._asking = backend if isinstance(backend, AskingBackend) else None
-        self._ask = {each: functools.partial(_ask_each, backend, plain, each) for each in ("linearizable", "local")}
+        self._ways = {each: ways_to_rows(backend, plain, self._calls, each) for each in ("linearizable", "local")}
 
     @property
     def info(self) -> TableInfo:
@@ -187,7 +188,7 @@ class Table:
                 return self._plain._row_in(found[0]), self._plain._marked(found[1])
         elif asking is not None:
             values = (key,) if type(key) in _PLAIN_KEYS else self._values_of(key)
-            if values is not None and (row := await self._calls.here.row(self._ask[consistency], values)) is not False:
+            if values is not None and (row := await self._calls.here.row(self._ways[consistency], values)) is not False:
                 return row
         again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
@@ -211,7 +212,7 @@ class Table:
     def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
         """Who takes such a look-up without a thread."""
         self._calls.check_open()
-        known = isinstance(consistency, str) and consistency in self._ask
+        known = isinstance(consistency, str) and consistency in self._ways
         return self._asking if at_index is None and known else None
 
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
@@ -392,10 +393,6 @@ class Rows:
     async def aclose(self) -> None:
         """Read no more, and give back what is held for it."""
         self._batches, self._step = iter(()), None
-
-
-def _ask_each(backend: Any, table: database.Table, consistency: str, keys: list[tuple[object, ...]]) -> Any:
-    return backend.ask_each(table.info, keys, consistency)
 
 
 def _are_few(keys: object) -> bool:

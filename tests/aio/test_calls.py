@@ -260,6 +260,31 @@ def test_look_ups_of_one_turn_are_asked_for_together_and_each_task_gets_its_own(
     run(main)
 
 
+@pytest.mark.parametrize("fault", ["altered", "no stream"])
+def test_look_ups_that_get_no_answer_together_stay_together(
+    cluster: Cluster, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        url = f"grpc://{cluster.config.endpoints[1]}"
+        async with marble.aio.connect(url) as db, marble.aio.connect(url) as other:
+            table = await db.create_table(f"burst {fault}".replace(" ", "_"), SCHEMA, ["id"])
+            await table.write(rows(0, 500))
+            assert await table.get(0)
+            more = {"note": None} if fault == "altered" else {}
+
+            monkeypatch.setattr(answers, "READ_PATIENCE_S", 60.0)
+            if more:
+                await (await other.table(table.name)).alter(add={"note": pa.string()})
+            else:
+                monkeypatch.setattr(db._backend, "ask_each", lambda *_: [])
+            with mock.patch.object(table._calls, "look_up", wraps=table._calls.look_up) as alone:
+                found = await asyncio.gather(*map(table.get, range(600)))
+            assert found == [{"id": key, "name": f"x{key}"} | more for key in range(500)] + [None] * 100
+            assert alone.call_count <= 1
+
+    run(main)
+
+
 def test_look_ups_that_have_gathered_end_with_the_database(cluster: Cluster) -> None:
     async def main() -> None:
         db = await marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}")
@@ -421,22 +446,6 @@ def test_an_engine_that_hangs_leaves_the_outcome_open(monkeypatch: pytest.Monkey
         answered.set_result(7)
         assert await own.write(window.BYTES_MAX, lambda: answered) == 7  # The room of the first is free again.
         await own.close(lambda: None)
-
-    run(main)
-
-
-def test_closing_waits_for_the_thread_of_a_lane_that_nobody_has_any_more() -> None:
-    """As that of a lease, which a busy machine has not let end yet."""
-    closing = threading.Event()
-
-    def linger() -> None:
-        closing.wait()
-        threading.Event().wait(0.1)
-
-    async def main() -> None:
-        made = Calls()
-        made.lane("marble-aio-lease").submit(linger)
-        await made.close(closing.set)
 
     run(main)
 

@@ -182,7 +182,7 @@ def test_a_change_that_came_while_its_wait_was_cancelled_is_not_lost(connect: Co
     run(main)
 
 
-def test_an_iterator_that_nobody_has_any_more_ends_its_thread(connect: Connect) -> None:
+def test_an_iterator_that_nobody_has_any_more_ends_its_stream(connect: Connect) -> None:
     async def follow(table: marble.aio.Table, begun: asyncio.Event) -> None:
         async for _ in table.changes(0):
             begun.set()
@@ -194,13 +194,13 @@ def test_an_iterator_that_nobody_has_any_more_ends_its_thread(connect: Connect) 
             begun = asyncio.Event()
             task = asyncio.create_task(follow(table, begun))
             await begun.wait()
-            assert "marble-aio-changes" in own_threads()
+            [shared] = db._calls._shared.values()
             task.cancel()
             await asyncio.wait([task])
             assert task.cancelled()
             del task
             gc.collect()  # An error's traceback may hold what it passed through.
-            await wait_until(lambda: "marble-aio-changes" not in own_threads(), "the end of the thread")
+            await wait_until(lambda: not db._calls._shared and shared._changes._closed, "the end of the stream")
             await db.drop_table("dropped")
 
     run(main)

@@ -51,8 +51,24 @@ async def take(changes: AsyncIterator[Any], count: int) -> list[int]:
 
 
 def following_threads() -> int:
-    names = "marble-aio-changes", "marble-aio-follow", "marble-changes-again", "marble-partition-changes"
+    names = "marble-aio-follow", "marble-changes-again", "marble-partition-changes"
     return sum(thread.name in names for thread in threading.enumerate())
+
+
+def test_a_table_has_no_thread_for_those_who_share_its_stream(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            tables = [await made(db) for _ in range(60)]
+            before = threading.active_count()
+            followers = await asyncio.gather(*(table.changes().__aenter__() for table in tables))
+            taking = asyncio.gather(*(take(each, 1) for each in followers))
+            await next_turn()
+            await wait_until(lambda: threading.active_count() < before + 30, "the end of the tables' threads")
+            for number, table in enumerate(tables):
+                await write(table, range(number, number + 1))
+            assert await taking == [[number] for number in range(len(tables))]
+
+    run(main)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -22,6 +22,11 @@ from marble.node.changes import LocalChanges
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 
 
+@pytest.fixture(autouse=True, params=[0, 1000], ids=["resting", "on a thread"])
+def streams(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.aio.shared_changes.WAITING_MAX", request.param)
+
+
 def row(number: int) -> dict[str, Any]:
     return {"id": number, "name": f"n{number}"}
 
@@ -34,7 +39,7 @@ async def take(changes: marble.aio.Changes, count: int) -> list[int]:
     return found
 
 
-def test_a_thousand_listeners_share_a_thread_and_a_stream(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thousand_listeners_share_a_stream(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with connect() as db:
             table = await db.create_table("followed", SCHEMA, ["id"])
@@ -52,7 +57,6 @@ def test_a_thousand_listeners_share_a_thread_and_a_stream(connect: Connect, monk
             for number in range(1, 6):
                 await table.write(row(number))
             assert await asyncio.gather(*(take(each, 5) for each in listeners)) == [[1, 2, 3, 4, 5]] * 1000
-            assert sum(thread.name == "marble-aio-changes" for thread in threading.enumerate()) == 1
             assert len(begun) < 20  # The stream, and questions about where the log is, of which many share one.
             # Whoever goes on from where he was needs no stream either.
             index, begun[:] = listeners[0].index, []
@@ -219,15 +223,14 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
 
 @pytest.mark.parametrize("who", ["waits", "idle", "behind"])
 def test_the_step_after_an_outage_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
-    away, take_step = threading.Event(), LocalChanges.__next__
+    away, read = threading.Event(), LocalChanges._read
 
-    def step(stream: LocalChanges) -> ChangeStep:
-        found = take_step(stream)
+    def step(stream: LocalChanges, first: int, end: int) -> ChangeStep | None:
         if away.is_set():
             raise marble.UnavailableError("away")
-        return found
+        return read(stream, first, end)
 
-    monkeypatch.setattr(LocalChanges, "__next__", step)
+    monkeypatch.setattr(LocalChanges, "_read", step)
 
     async def main() -> None:
         async with marble.aio.open(tmp_path) as db:

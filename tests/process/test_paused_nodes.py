@@ -11,7 +11,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import pyarrow as pa
 import pytest
 from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
@@ -180,3 +182,29 @@ def test_a_large_write_leaves_a_paused_leader_when_another_is_elected(
             assert table.count_rows() == len(rows)
         finally:
             os.kill(leader, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("then", ["write", "close"])
+def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_path: Path, then: str) -> None:
+    """Who has a table from before it was altered writes on a stream of its own for a while."""
+    row = {"id": 1, "value": b""}
+    with limited(tmp_path, 3, "1000") as (nodes, url), ThreadPoolExecutor(1) as pool:
+        with marble.connect(url, timeout_s=DEADLINE_S) as other, marble.connect(url, timeout_s=DEADLINE_S) as db:
+            table = db.create_table("t", SCHEMA, ["id"])
+            other.table("t").alter(add={"note": pa.string()})
+            leader = nodes.processes[other.status()["leader_id"]].pid
+            with mock.patch.object(limits, "ALONE_MIN_S", 10 * DEADLINE_S):
+                before = table.write(row)
+            stream = table._writer._stream
+            assert stream._alone_until > time.monotonic()
+            os.kill(leader, signal.SIGSTOP)
+            os.waitpid(leader, os.WUNTRACED)
+            try:
+                if then == "write":
+                    stream._alone_until = 0.0
+                    stream.expire(time.monotonic())
+                    assert table.write(row) > before
+                else:
+                    pool.submit(stream.close, 10 * DEADLINE_S).result(DEADLINE_S)
+            finally:
+                os.kill(leader, signal.SIGCONT)

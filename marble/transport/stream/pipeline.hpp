@@ -153,7 +153,7 @@ class Pipeline {
   void Send() {
     std::unique_lock lock(mutex_);
     SendAll(&lock, false);
-    EndWriting(&lock);
+    EndIfDone();
   }
 
   // -- the stream's own thread ---------------------------------------------------------------------------------------
@@ -238,10 +238,10 @@ class Pipeline {
   }
   // Ends the stream as soon as it has answered, so that another one is opened.
   void Renew() {
-    std::unique_lock lock(mutex_);
+    const std::lock_guard lock(mutex_);
     if (!attached_ || shared_ != nullptr) return;
     renews_ = true;
-    EndWriting(&lock);
+    EndIfDone();
   }
   // The stream is to take no more: what it owes, in order. `last`: what it said that was no plain answer, if anything.
   std::vector<Message> Detach(std::shared_ptr<arrow::Buffer>* last, arrow::Status* why, uint64_t* sequence) {
@@ -304,7 +304,7 @@ class Pipeline {
     work_.notify_all();
     if (!abort) {
       SendAll(&lock, false);
-      EndWriting(&lock);
+      EndIfDone();
     }
   }
   void CancelStream() {
@@ -344,10 +344,10 @@ class Pipeline {
     sequence_ = sequence;
     gather_max_ = gather_max;
     attached_ = true;
-    ended_ = done_writing_ = refused_ = renews_ = false;
+    ended_ = refused_ = renews_ = false;
     last_heard_ = Now();
     SendAll(lock, false);
-    EndWriting(lock);
+    EndIfDone();
   }
 
   // `reads`: the thread asks that reads answers.
@@ -478,6 +478,7 @@ class Pipeline {
     lock->unlock();
     auto chunk = reader->Next();
     lock->lock();
+    if (ended_) return;  // From here.
     last_heard_ = Now();
     if (!chunk.ok() || chunk->app_metadata == nullptr) {
       why_ = chunk.status();
@@ -494,7 +495,7 @@ class Pipeline {
     }
     TakeAnswers(lock, indexes);
     SendAll(lock, true);
-    EndWriting(lock);
+    EndIfDone();
   }
   void TakeAnswers(std::unique_lock<std::mutex>* lock, const std::vector<uint64_t>& indexes) {
     arrow::RecordBatchVector written;
@@ -527,23 +528,13 @@ class Pipeline {
     return others;
   }
 
-  // The last of what is to go there has been sent: the server ends the stream when it has answered.
-  void EndWriting(std::unique_lock<std::mutex>* lock) {
+  // Ends a stream that is to take no more, once it owes nothing. The server's word for that is not waited for: nobody watches a stream without debts.
+  void EndIfDone() {
     const bool last = renews_ || (closing_ && waiting_.empty() && again_.empty());
-    if (!last || !attached_ || done_writing_ || sending_) return;
-    if (shared_ != nullptr) {
-      ended_ |= sent_.empty();
-      work_.notify_all();
-      return;
-    }
-    done_writing_ = sending_ = true;
-    const auto writer = writer_;
-    lock->unlock();
-    // If the stream broke at the same moment, its thread finds out and ends all the same.
-    (void)static_cast<arrow::flight::FlightStreamWriter*>(writer.get())->DoneWriting();
-    lock->lock();
-    sending_ = false;
-    sent_all_.notify_all();
+    if (!last || !attached_ || ended_ || sending_ || !sent_.empty()) return;
+    ended_ = true;
+    if (shared_ == nullptr) Cancel();
+    work_.notify_all();
   }
 
   void Cancel() {
@@ -570,7 +561,7 @@ class Pipeline {
   int64_t count_ = 0, bytes_ = 0, gather_max_ = 0;
   int crowd_ = 0;
   double last_heard_ = 0;
-  bool attached_ = false, ended_ = false, sending_ = false, closing_ = false, aborted_ = false, done_writing_ = false;
+  bool attached_ = false, ended_ = false, sending_ = false, closing_ = false, aborted_ = false;
   bool refused_ = false, renews_ = false;
 };
 

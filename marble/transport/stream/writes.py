@@ -293,7 +293,8 @@ class WriteStream:
                 if ends is None and mended:
                     self._go_alone()
                 elif ends is not None:
-                    # After the end of the stream this only collects its status, which is known.
+                    ends[1].cancel()
+                    # This only collects the status, which is known.
                     with contextlib.suppress(*STREAM_ERRORS):
                         ends[0].close()
                 ends = self._client = None
@@ -377,7 +378,11 @@ class WriteStream:
                 if not owed:
                     reader.cancel()
                     break
-                metadata = reader.read_chunk().app_metadata
+                # Nobody else watches a stream that was detached.
+                with alarm(
+                    "marble-put-alarm", min(patience.SILENCE_MAX_S, owed[0].deadline - time.monotonic()), reader.cancel
+                ):
+                    metadata = reader.read_chunk().app_metadata
                 said = None if metadata is None else metadata.to_pybytes()
             except StopIteration:
                 break
