@@ -557,3 +557,18 @@ def test_closing_does_not_wait_for_a_server_that_does_not_read(server: Server, c
     assert isinstance(failures[0], UsageError | UnavailableError)
     server.answers.put(None)
     server.reading.set()
+
+
+def test_a_server_that_falls_silent_after_a_refusal_is_given_up(
+    server: Server, stream: WriteStream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(patience, "SILENCE_MAX_S", 0.1)
+    written = [stream.write_async(batch(key)) for key in range(2)]
+    first = stamps(server, 1)
+    server.answers.put(Ack.of_error(NotLeaderError("not me", None)))
+    while stamps(server, 1) != first:
+        continue
+    for _ in range(3):  # The first stream may take one.
+        server.answers.put(Ack(5, 1, 1))
+    assert [each.result(DEADLINE_S) for each in written] == [5, 5]
+    assert server.streams == 2
