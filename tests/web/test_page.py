@@ -249,6 +249,16 @@ def test_lost_partitions_are_listed_while_there_are_any(browser: Any, one: OneNo
     eventually(lambda: browser.execute_script(listed) == "", "the end of it")
 
 
+def test_a_node_without_a_vote_is_called_a_learner(browser: Any, one: OneNode) -> None:
+    numbers = ("last_index", "commit_index", "applied_index", "snapshot_index", "log_bytes", "memory_bytes")
+    status = {"node_id": 2, "role": "follower", "term": 1, "leader_id": 1, "members": [1], "learners": [2]}
+    one.node.status = status | dict.fromkeys(numbers, 0) | {"nodes": {"1": "a:1", "2": "b:1"}}
+    one.start()
+    browser.get(f"http://{one.endpoint}/")
+    eventually(lambda: "seen from node 2, a learner" in text(browser, "#subline"), "its role")
+    assert "1 vote, 1 without" in text(browser, "#subline")
+
+
 def test_what_a_node_says_is_never_markup(browser: Any, one: OneNode) -> None:
     evil = "<img src=x onerror=\"document.title='pwned'\">"
     one.node.status = {
