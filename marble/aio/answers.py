@@ -9,8 +9,10 @@ Rule 3: a write keeps its room in the window until it has ended, also when nobod
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future
@@ -21,21 +23,21 @@ from marble.aio.patience import Patience
 from marble.aio.window import Window
 from marble.database.backend import AskedKeys
 from marble.database.window import undecided
-from marble.errors import UsageError
+from marble.errors import UnavailableError, UsageError
 
 T = TypeVar("T")
 
 READ_PATIENCE_S: Final = 2.0
-"""After so long, or a quarter of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
+"""After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
 
 KEYS_TOGETHER: Final = 256
 """So many look-ups go out before the loop's turn ends: the node works on them meanwhile."""
 
-Ask = Callable[[list[tuple[object, ...]]], AskedKeys]
-"""Asks for the rows with these keys."""
+Ask = Callable[[list[tuple[object, ...]], float], AskedKeys]
+"""Asks for the rows with these keys, for tasks that came then (``time.monotonic()``)."""
 
 Ways = tuple[Ask, ...]
-"""What one leaves without an answer goes the next."""
+"""What one leaves without an answer, or is late with, goes the next. The last one keeps their time by itself."""
 
 Room = tuple[Window, int]
 """Where a write has taken how many bytes."""
@@ -69,19 +71,30 @@ class _Rows:
         self._otherwise = otherwise
 
     def done(self) -> bool:
-        return self not in self._owed
+        return not self._waiters
 
     def set_result(self, rows: list[Any] | Literal[False]) -> None:
-        del self._owed[self]
+        waiters = self._end()
         if rows is False:
             self._otherwise()
             return
-        for waiter, row in zip(self._waiters, rows, strict=True):
+        for waiter, row in zip(waiters, rows, strict=True):
             if not waiter.done():
                 waiter.set_result(row)
 
-    def set_exception(self, _: BaseException) -> None:
-        self.set_result(False)
+    def set_exception(self, error: BaseException) -> None:
+        """Any but that nobody answers may be about one of the keys."""
+        if not isinstance(error, UnavailableError):
+            self.set_result(False)
+            return
+        for waiter in self._end():
+            if not waiter.done():
+                waiter.set_exception(copy.copy(error))
+
+    def _end(self) -> list[asyncio.Future[Any]]:
+        self._owed.pop(self, None)
+        waiters, self._waiters = self._waiters, []
+        return waiters
 
 
 class Answers:
@@ -106,11 +119,6 @@ class Answers:
         self._woken = False
         self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
-
-    @property
-    def read_patience_s(self) -> float:
-        """See `READ_PATIENCE_S`."""
-        return min(READ_PATIENCE_S, self._patience.timeout_s / 4)
 
     def window_of(self, subject: Hashable) -> Window:
         """See `marble.aio.calls.Calls.about`."""
@@ -139,7 +147,7 @@ class Answers:
     async def rows(self, asked: Future[Any]) -> Any:
         """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
         waiter = self.loop.create_future()
-        self._expect(waiter, asked)
+        self._expect(waiter, asked, may_be_late=True)
         try:
             return await waiter
         finally:
@@ -160,15 +168,15 @@ class Answers:
         waiters.append(waiter)
         if is_first or len(keys) == KEYS_TOGETHER:
             self._gathered[ways] = [], []
-            self._ask(ways, keys, waiters)
+            self._ask(ways, keys, waiters, time.monotonic())
         return waiter
 
     def _ask_gathered(self) -> None:
         gathered, self._gathered = self._gathered, {}
         for ways, (keys, waiters) in gathered.items():
-            self._ask(ways, keys, waiters)
+            self._ask(ways, keys, waiters, time.monotonic())
 
-    def _ask(self, ways: Ways, keys: list[tuple[object, ...]], waiters: list[asyncio.Future[Any]]) -> None:
+    def _ask(self, ways: Ways, keys: list[tuple[object, ...]], waiters: list[asyncio.Future[Any]], came: float) -> None:
         if not (ways and keys):
             for waiter in waiters:
                 if not waiter.done():
@@ -176,21 +184,22 @@ class Answers:
             return
 
         def otherwise(places: Collection[int]) -> None:
-            self._ask(ways[1:], [keys[at] for at in places], [waiters[at] for at in places])
+            self._ask(ways[1:], [keys[at] for at in places], [waiters[at] for at in places], came)
 
         left = set(range(len(keys)))
         try:
-            for places, asked in ways[0](keys):
+            for places, asked in ways[0](keys, came):
                 rows = _Rows([waiters[at] for at in places], self._reads.owed, functools.partial(otherwise, places))
-                self._expect(rows, asked)
+                self._expect(rows, asked, may_be_late=len(ways) > 1)
                 left.difference_update(places)
         except Exception:
             _log.debug("look-ups could not be asked for together; each one meets its own error", exc_info=True)
         if left:
             otherwise(left)
 
-    def _expect(self, waiter: Any, asked: Future[Any]) -> None:
-        self._reads.watch(waiter, self.read_patience_s)
+    def _expect(self, waiter: Any, asked: Future[Any], *, may_be_late: bool) -> None:
+        if may_be_late:
+            self._reads.watch(waiter, min(READ_PATIENCE_S, self._patience.timeout_s / 2))
         asked.add_done_callback(functools.partial(self._put, waiter, None))
 
     def _waiter(self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:

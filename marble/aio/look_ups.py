@@ -1,15 +1,13 @@
 """How look-ups that have gathered on a loop are asked for.
 
 Rule 1: what a node has refused stays together: one by one on threads, a burst that met an election or an altered table would miss its time.
-Rule 2: no error comes from here. Who gets no answer asks by himself, and meets his own.
+Rule 2: keys of different partitions share no thread: one of these may be away.
 """
 
 from __future__ import annotations
 
-import contextlib
-import time
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any
 
 from marble import database
 from marble.aio.answers import Ways
@@ -17,31 +15,24 @@ from marble.aio.calls import Calls
 from marble.database import Consistency
 from marble.database.backend import AskedKeys
 
-KEYS_MIN: Final = 16
-"""Fewer have their turn at the threads soon, and need not wait for a second attempt."""
-
 
 def ways_to_rows(backend: Any, table: database.Table, calls: Calls, consistency: Consistency) -> Ways:
     """Without a thread, if `backend` is a `marble.database.backend.AskingBackend`; and with one for all."""
 
-    def ask(keys: list[tuple[object, ...]]) -> AskedKeys:
+    def ask(keys: list[tuple[object, ...]], _: float) -> AskedKeys:
         asked: AskedKeys = backend.ask_each(table.info, keys, consistency)
         return asked
 
-    def ask_on_a_thread(keys: list[tuple[object, ...]]) -> AskedKeys:
+    def ask_on_a_thread(keys: list[tuple[object, ...]], came: float) -> AskedKeys:
         # In a list, values of several types may become others than each would alone.
-        if len(keys) < KEYS_MIN or len({tuple(map(type, key)) for key in keys}) > 1:
+        if len(keys) == 1 or len({tuple(map(type, key)) for key in keys}) > 1:
             return []
-        deadline = time.monotonic() + calls.here.read_patience_s
+        deadline = came + calls.patience.timeout_s
         return [(range(len(keys)), calls.submit_look_up(partial(_get_each, table, keys, consistency), deadline))]
 
     return ask, ask_on_a_thread
 
 
-def _get_each(
-    table: database.Table, keys: list[tuple[object, ...]], consistency: Consistency
-) -> list[dict[str, Any] | None] | Literal[False]:
-    with contextlib.suppress(Exception):
-        rows = table.get_many(keys, consistency=consistency)
-        return [table._row_in(rows.slice(at, 1)) for at in range(len(keys))]
-    return False
+def _get_each(table: database.Table, keys: list[tuple[object, ...]], consistency: Consistency) -> list[Any]:
+    rows = table.get_many(keys, consistency=consistency)
+    return [table._row_in(rows.slice(at, 1)) for at in range(len(keys))]

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 import pyarrow as pa
@@ -110,11 +111,13 @@ class SharedChanges:
         """Have it run. When these have ended, the last one has an entry; with `now`, all that was acknowledged before lies up to there."""
         with self._lock:
             if self._begun is None:
-                self._begun = self._calls.errand_for_changes(self._start)
+                self._begun = self._calls.errand_for_changes(
+                    partial(self._start, self._calls.queued(self.follow, None))
+                )
             elif now:
                 # Who comes before the question is asked shares the answer.
                 if self._asked is None:
-                    self._asked = self._calls.submit(self._ask)
+                    self._asked = self._calls.submit(self._ask, self._calls.queued(self.follow, None, timeout_s=0))
                 return [self._begun, self._asked]
             return [self._begun]
 
@@ -163,9 +166,9 @@ class SharedChanges:
 
     # -- on threads --------------------------------------------------------------------------------------------------
 
-    def _start(self) -> int:
+    def _start(self, follow: Callable[[], Changes]) -> int:
         try:
-            changes = self.follow(None)
+            changes = self._calls.patience.observe(follow)
         except BaseException:
             self.close()
             raise
@@ -179,10 +182,10 @@ class SharedChanges:
         self._read_soon()
         return index
 
-    def _ask(self) -> int:
+    def _ask(self, follow: Callable[[], Changes]) -> int:
         with self._lock:
             self._asked = None
-        with self.follow(None, timeout_s=0) as changes:
+        with follow() as changes:
             assert changes.index is not None
             return changes.index
 
@@ -286,7 +289,7 @@ class Listener:
                 found = shared.find(self._index, self._number)
             if found is None:
                 if self._read is None:
-                    self._read = self._calls.submit_long(self._catch_up, shared)
+                    self._read = self._calls.submit_long(self._calls.queued(self._catch_up, shared))
                 try:
                     batch, self._index = await self._calls.wait(self._read)
                 except Exception:
@@ -335,7 +338,9 @@ class Listener:
                 for each in self._beginning:
                     now = await self._calls.wait(each)
                 if self._index is not None and self._index > now:
-                    await self._calls.wait(self._calls.submit_long(self._check, shared, self._index))
+                    await self._calls.wait(
+                        self._calls.submit_long(self._calls.queued(self._check, shared, self._index))
+                    )
             except Exception:
                 # The next call begins anew.
                 self._shared, self._beginning = None, []

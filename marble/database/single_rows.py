@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
@@ -32,6 +33,7 @@ from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import until, within
+from marble.runtime.lazy_future import ClientFuture
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
@@ -108,16 +110,18 @@ class SingleRows:
         return ways.near.get_row(ways.part.info, names, key, consistency)
 
     def ask_each(self, keys: list[tuple[object, ...]], consistency: Consistency) -> AskedKeys:
-        """See `marble.database.backend.AskingBackend`. A node is sent one message for all."""
+        """See `marble.database.backend.AskingBackend`. A node is sent one message for all, and no two partitions share an answer."""
         places = defaultdict(list)
         for at, key in enumerate(keys):
             places[self._number_of(key)].append(at)
         asked: AskedKeys = []
         with self._together() if len(places) > 1 else nullcontext():
             for number, own in places.items():
-                if (ways := self._ways_of(number)) is not None and ways.asking is not None:
-                    some = ways.asking.ask_each(ways.part.info, [keys[at] for at in own], consistency)
-                    asked += [(own, rows) for _, rows in some]
+                ways = self._ways_of(number)
+                some = (
+                    ways and ways.asking and ways.asking.ask_each(ways.part.info, [keys[at] for at in own], consistency)
+                )
+                asked.append((own, some[0][1] if some else _refused()))
         return asked
 
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
@@ -192,3 +196,9 @@ class SingleRows:
             backend if isinstance(backend, HostedBackend) else None,
         )
         return ways
+
+
+def _refused() -> Future[Any]:
+    future = ClientFuture()
+    future.set_result(False)
+    return future

@@ -24,6 +24,7 @@ import marble.aio
 from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
 from marble.aio.table import AT_ONCE_KEYS_MAX
+from marble.client.client import RemoteBackend
 from marble.database import Consistency
 from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s
@@ -281,6 +282,33 @@ def test_look_ups_that_get_no_answer_together_stay_together(
                 found = await asyncio.gather(*map(table.get, range(600)))
             assert found == [{"id": key, "name": f"x{key}"} | more for key in range(500)] + [None] * 100
             assert alone.call_count <= 1
+
+    run(main)
+
+
+def test_look_ups_that_share_a_thread_wait_for_no_other_partition_and_hear_why_theirs_is_away(cluster: Cluster) -> None:
+    back, get_many = threading.Event(), marble.Table.get_many
+
+    def away(table: marble.Table, keys: list[tuple[int]], **options: Any) -> pa.RecordBatch:
+        if any(table.partition_of(key) == 0 for (key,) in keys):
+            back.wait(60)
+            raise UnavailableError("partition 0 is away")
+        return get_many(table, keys, **options)
+
+    async def main() -> None:
+        async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
+            table = await db.create_table("half_away", SCHEMA, ["id"], partitions=2)
+            keys = sorted(range(100), key=table.partition_of, reverse=True)
+            with (
+                mock.patch.object(RemoteBackend, "ask_each", return_value=[]),
+                mock.patch.object(marble.Table, "get_many", away),
+            ):
+                tasks = [asyncio.create_task(table.get(key)) for key in keys]
+                count = sum(map(table.partition_of, keys))
+                assert await asyncio.gather(*tasks[:count]) == [None] * count
+                back.set()
+                errors = await asyncio.gather(*tasks[count:], return_exceptions=True)
+            assert {repr(error) for error in errors} == {repr(UnavailableError("partition 0 is away"))}
 
     run(main)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import threading
@@ -14,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 import pyarrow as pa
+import pyarrow.flight as fl
 import pytest
 from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
@@ -25,6 +27,7 @@ from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.server.serving import WorkerTables
+from marble.transport.port.relay import WATCH_WAIT_S
 from marble.transport.security.files import PLAIN
 from marble.transport.stream import limits
 
@@ -208,3 +211,55 @@ def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_
                     pool.submit(stream.close, 10 * DEADLINE_S).result(DEADLINE_S)
             finally:
                 os.kill(leader, signal.SIGCONT)
+
+
+def test_an_idle_stream_that_is_relayed_goes_on_with_the_next_leader(tmp_path: Path) -> None:
+    batch = pa.RecordBatch.from_pylist([{"id": 1, "value": b""}], SCHEMA)
+    with limited(tmp_path, 3, "1000") as (nodes, url), marble.connect(url, timeout_s=DEADLINE_S) as db:
+        db.create_table("t", SCHEMA, ["id"])
+        leader = db.status()["leader_id"]
+        endpoints = url.removeprefix("grpc://").split(",")
+        with fl.connect(f"grpc://{endpoints[leader % 3]}") as follower:
+            writer, reader = follower.do_put(fl.FlightDescriptor.for_path("t"), SCHEMA)
+
+            def written() -> bool:
+                writer.write_batch(batch)
+                return "index" in json.loads(reader.read().to_pybytes())
+
+            def led_by() -> int | None:
+                found: int | None = json.loads(next(follower.do_action("status")).body.to_pybytes())["leader_id"]
+                return found
+
+            assert written()
+            os.kill(nodes.processes[leader].pid, signal.SIGSTOP)
+            try:
+                wait_for(lambda: led_by() not in (0, None, leader))
+                threading.Event().wait(8 * WATCH_WAIT_S)  # Nothing shows that the node has looked.
+                assert written()
+                writer.close()
+            finally:
+                os.kill(nodes.processes[leader].pid, signal.SIGCONT)
+
+
+def test_tasks_that_begin_to_follow_many_tables_share_one_timeout(tmp_path: Path) -> None:
+    """Not one for each turn at the threads."""
+
+    async def main(url: str, node: int) -> None:
+        async with marble.aio.connect(url, timeout_s=DEADLINE_S) as db:
+            names = [(await db.create_table(f"t{number}", SCHEMA, ["id"])).name for number in range(80)]
+        async with marble.aio.connect(url, timeout_s=2) as db:
+            tables = [await db.table(name) for name in names]
+            followers = [await table.changes().__aenter__() for table in tables[:40]]
+            os.kill(node, signal.SIGSTOP)
+            os.waitpid(node, os.WUNTRACED)
+            try:
+                errors = await asyncio.gather(*(each.changes().__aenter__() for each in tables), return_exceptions=True)
+            finally:
+                os.kill(node, signal.SIGCONT)
+            assert {type(error) for error in errors} == {UnavailableError}
+            for some in (errors[:40], errors[40:]):
+                assert any("calls before this one" in str(error) for error in some)
+            del followers
+
+    with limited(tmp_path, 1, "1000") as (nodes, url):
+        asyncio.run(main(url, nodes.processes[1].pid))

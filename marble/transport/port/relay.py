@@ -12,6 +12,7 @@ Thread-safe. One thread ("marble-relay-watch", while there are streams) holds th
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -21,7 +22,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.errors import NotLeaderError, OutcomeUnknownError, ProtocolError, UnavailableError
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, ProtocolError, UnavailableError
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.main_thread import beside
 from marble.runtime.threads import Thread
@@ -257,6 +258,10 @@ class Relays:
     def _expire(self) -> None:
         with self._lock:
             streams = list(self._streams)
-        now = time.monotonic()
+        now, leader = time.monotonic(), None
+        with contextlib.suppress(MarbleError):  # This node was removed.
+            leader = self._find_leader(0.0) if streams else None
         for stream in streams:
             stream.expire(now)
+            if leader not in (None, stream.endpoint):
+                stream.leave()  # Who has led may hang: what became of the next write there would not be known.

@@ -152,6 +152,15 @@ class RelayedWrites:
             reader.cancel()
         return reader is not None
 
+    def leave(self) -> None:
+        """Have the next write find its node anew, if none is under way."""
+        with self._state:
+            reader = None if self._sent else self._reader
+            if reader is not None:
+                self._writer = None
+        if reader is not None:
+            reader.cancel()
+
     def abort(self) -> None:
         """Give up at once: what was sent and not answered ends in OutcomeUnknownError. Does not wait."""
         with self._state:
