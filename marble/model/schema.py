@@ -270,8 +270,8 @@ def check_whole(table: TableInfo) -> TableInfo:
     """Return `table` if its rows are in one group, with what else that knows, else raise UsageError."""
     if table.partitioning is not None:
         raise UsageError(
-            f"table {table.name!r} has {table.partitioning.count} partitions, which are read and written one by one: use marble.connect, "
-            "which does that, or name a partition in the header marble-group; if it was made anew, look it up again"
+            f"table {table.name!r} has {table.partitioning.count} partitions, which are read and written one by one: if it was made "
+            "anew, look it up again; else use marble.connect, which does that, or name a partition in the header marble-group"
         )
     return table
 

@@ -18,18 +18,17 @@ from marble.runtime.threads import Outcome, Thread
 
 PATIENCE_S: Final = 0.1
 
+IDLE_S: Final = 5.0
+"""A thread that has had no job for so long ends."""
+
 T = TypeVar("T")
 N = TypeVar("N")
 
 
 class Pool:
-    """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe.
+    """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe."""
 
-    `started` is told of each thread, which may outlast the pool.
-    """
-
-    def __init__(self, name: str, most: int = 1, started: Callable[[Thread], object] = lambda _: None) -> None:
-        self._started = started
+    def __init__(self, name: str, most: int = 1) -> None:
         self._name = name
         self._most = most
         self._refusal: Callable[[], Exception] | None = None
@@ -54,7 +53,6 @@ class Pool:
                 thread = Thread(self._name, work.run)
                 thread.start()
                 work.threads.append(thread)
-                self._started(thread)
             work.jobs.put((future, job))
         return future
 
@@ -88,7 +86,7 @@ class Pool:
     def join(self, timeout_s: float | None = None) -> None:
         """Wait until they have ended, or for so long."""
         begun = time.monotonic()
-        for thread in self._work.threads:
+        for thread in [*self._work.threads]:
             thread.join(None if timeout_s is None else max(0.0, begun + timeout_s - time.monotonic()))
 
 
@@ -106,7 +104,17 @@ class _Work:
         with self.lock:
             if this not in self.threads:
                 return  # Who started it was interrupted.
-        while (job := self.jobs.get()) is not None:
+        while True:
+            try:
+                job = self.jobs.get(timeout=IDLE_S)
+            except queue.Empty:
+                with self.lock:
+                    if self.jobs.empty():
+                        self.threads.remove(this)
+                        return
+                continue
+            if job is None:
+                break
             self.busy.add(this)
             carry_out(*job)
             del job  # What came of it is not kept until the next one comes.

@@ -135,6 +135,7 @@ class NodeClient(RemoteBackend):
     ) -> None:
         self._near = replicas
         self._writes: dict[tuple[int, EntryKind], OrderedWrites] = {}
+        self._forgets_at = 0
         self._pending = PendingWrites()
         self._asked_afar, self._leader_tried = False, -TRY_LEADER_S
         super().__init__(endpoints, options, credentials, presence, clients)
@@ -247,6 +248,7 @@ class NodeClient(RemoteBackend):
             with self._lock:
                 self._check_open()
                 self._watchdog.start()
+                self._forget_dropped()
                 self._written.note(table)
                 write, delete = partial(super().write, table), partial(super().delete, table)
                 client: Send = write if kind is EntryKind.WRITE else lambda keys, _: delete(keys)
@@ -256,6 +258,16 @@ class NodeClient(RemoteBackend):
                     OrderedWrites(lambda: self._leading(kind, table.id, plain), client, self._options.timeout_s),
                 )
         return found
+
+    def _forget_dropped(self) -> None:
+        """Nobody tells of tables that others drop. Under the lock; looks whenever twice as many have been written."""
+        if len(self._writes) < self._forgets_at or (here := self._here()) is None:
+            return
+        catalog = here.machine.catalog
+        for (id_, kind), writes in [*self._writes.items()]:
+            if id_ < catalog.next_id and not catalog.has(id_) and writes.is_settled:
+                del self._writes[id_, kind]
+        self._forgets_at = 2 * len(self._writes)
 
     def _expire_own(self, now: float) -> float:
         return min((each.expire(now) for each in self._writes.copy().values()), default=math.inf)

@@ -79,3 +79,15 @@ def test_who_is_interrupted_leaves_it_working() -> None:
         if interrupted is None:
             break
     assert interruptions.count > 10
+
+
+def test_threads_end_when_they_are_idle_and_others_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.runtime.pool.IDLE_S", 0.0001)
+    pool = Pool("marble-idle", 2)
+    for _ in range(500):  # Some come just while a thread ends.
+        thread = pool.submit(threading.current_thread).result(60)
+    thread.join(60)
+    assert not thread.is_alive()
+    assert pool.submit(lambda: 7).result(60) == 7
+    pool.end()
+    pool.join()

@@ -399,3 +399,15 @@ def test_a_worker_whose_token_is_refused_starts_no_cluster_of_its_own(tmp_path: 
             pass
         with second("admin") as joined:
             assert [info.name for info in joined.tables()] == ["t"]
+
+
+def test_a_worker_forgets_its_writes_into_tables_that_others_drop(workers: list[marble.Database]) -> None:
+    writer = workers[0]
+    kept = writer.create_table("kept", SCHEMA, ["id"])
+    kept.write_async(rows(0, 1)).result(60)
+    for number in range(20):
+        writer.create_table(f"t{number}", SCHEMA, ["id"]).write_async(rows(0, 1)).result(60)
+        workers[3].drop_table(f"t{number}")
+    known = {id_ for id_, _ in writer._backend._writes}  # type: ignore[attr-defined]
+    assert kept.info.id in known
+    assert len(known) < 10

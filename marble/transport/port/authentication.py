@@ -138,7 +138,9 @@ class Authenticator:
         assert security.tokens is not None
         holder = security.tokens.find_certificate(name, _now()) if name else None
         if holder is None:
-            raise self._refuse(f"it wants a token, or a certificate that its file of tokens knows, not {name[:255]!r}")
+            raise self._refuse(
+                f"it wants a token, or a certificate that its file of tokens knows, not {name[:255]!r}: its entry is missing or expired"
+            )
         return holder
 
     def check_node(self, security: Security, proved: bool, name: str) -> None:
