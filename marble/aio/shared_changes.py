@@ -1,8 +1,8 @@
 """One stream of a table's changes for all who follow it on loops, however many they are.
 
 Invariant: each listener gets every change after its own position once, in the order of the log, as from a stream of its own.
-Rule 1: errands read the stream, and the latest steps are kept for a while. A listener has nothing but a position, so that
-one who is slow, or does not ask for long, costs no memory.
+Rule 1: errands read the stream, and the latest steps are kept for a while. A listener has nothing but a position, so that one who is
+slow, or does not ask for long, costs no memory.
 Rule 2: who is behind what is kept reads up to there by himself, on threads that all share. Between two steps he holds none.
 Rule 3: when the stream fails, those who wait hear why. Each goes on from his position with another one at his next step.
 """

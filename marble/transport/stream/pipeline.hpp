@@ -478,7 +478,7 @@ class Pipeline {
     lock->unlock();
     auto chunk = reader->Next();
     lock->lock();
-    if (ended_) return;  // From here.
+    if (ended_) return;  // This end has cancelled it.
     last_heard_ = Now();
     if (!chunk.ok() || chunk->app_metadata == nullptr) {
       why_ = chunk.status();

@@ -379,9 +379,8 @@ class WriteStream:
                     reader.cancel()
                     break
                 # Nobody else watches a stream that was detached.
-                with alarm(
-                    "marble-put-alarm", min(patience.SILENCE_MAX_S, owed[0].deadline - time.monotonic()), reader.cancel
-                ):
+                patience_s = min(patience.SILENCE_MAX_S, owed[0].deadline - time.monotonic())
+                with alarm("marble-put-alarm", patience_s, reader.cancel):
                     metadata = reader.read_chunk().app_metadata
                 said = None if metadata is None else metadata.to_pybytes()
             except StopIteration:
