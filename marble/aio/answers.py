@@ -45,7 +45,7 @@ Room = tuple[Window, int]
 GivenUp = Callable[[Future[Any]], object]
 """Hears of a source for which nobody waits any more, perhaps twice."""
 
-_log = logging.getLogger("marble.aio")
+_log = logging.getLogger("marble.client")
 
 
 class _Waiter(asyncio.Future[T]):

@@ -526,8 +526,9 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   const auto shared = std::make_shared<CallStream>(std::make_shared<LineWriter>(&there), std::make_shared<LineReader>(&back));
   CallStream& stream = *shared;
   Check(back.Take().app_metadata->size() == sizeof(CallAnswer), "no greeting");
+  std::vector<AskedRef> told;
   std::thread hearing([&] {
-    while (!stream.Read().empty()) continue;
+    for (auto news = stream.Read(); !news.empty(); news = stream.Read()) told.insert(told.end(), news.asked.begin(), news.asked.end());
   });
   std::atomic<int> found = 0, refused = 0, changes = 0;
   const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .key = {0}, .codec = server.codec};
@@ -592,7 +593,13 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
         Check(server.codec->Encode(*Row(key), &encoded).ok(), "no key");
         uint32_t row = 0;
         const std::string bytes(reinterpret_cast<const char*>(encoded->data(0)), encoded->size(0));
-        const auto asked = kept[caller].emplace_back(stream.Get(table, bytes, waiter, 0, &row));
+        if (caller == 1) {
+          // As a loop asks, which waits for nothing. The ticket says which key it was.
+          stream.Hurry(i % 2 == 0 ? 1 : 1 << 20);
+          stream.GetEach(table, {bytes, bytes}, static_cast<uint64_t>(key));
+          if (stream.Relax()) stream.Send();
+        }
+        const auto asked = kept[caller].emplace_back(stream.Get(table, bytes, waiter, &row));
         Await(waiter, &stream);
         if (asked->state == Asked::kAnswered) {
           Check(asked->rows->column_data(0)->GetValues<int64_t>(1)[row] == key, "the row of somebody else");
@@ -614,6 +621,12 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   hearing.join();
   engine.join();
   Check(changes > 0, "nobody was told of a change");
+  Check(std::ranges::count(told, Asked::kAnswered, &Asked::state) > 0, "no ticket was answered");
+  for (const AskedRef& asked : told) {
+    if (asked->state != Asked::kAnswered) continue;
+    const uint64_t* keys = asked->rows->column_data(0)->GetValues<uint64_t>(1);
+    for (const auto& [ticket, row] : asked->tickets) Check(keys[row] == ticket && keys[row + 1] == ticket, "the rows of another ticket");
+  }
 }
 
 // A stream's answers have ended, as when its client is gone or has lost its rights, and what that has sent before is still read.
