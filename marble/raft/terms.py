@@ -7,7 +7,7 @@ from typing import Final
 from marble.errors import ProtocolError
 from marble.raft.messages import TRANSFER_CAMPAIGN, Message, MessageKind
 from marble.raft.state import State
-from marble.types import NO_NODE
+from marble.types import NO_NODE, Role
 
 VOTE_REQUESTS: Final = frozenset({MessageKind.REQUEST_PRE_VOTE, MessageKind.REQUEST_VOTE})
 _FROM_LEADER: Final = frozenset(
@@ -53,7 +53,9 @@ def step_past(state: State, message: Message) -> None:
 
 def step_future(state: State, message: Message) -> bool:
     """A message of a later term. Returns whether it is to be handled further."""
-    if message.kind in VOTE_REQUESTS and state.in_lease and message.context != TRANSFER_CAMPAIGN:
+    # A leader that campaigns leads no more.
+    abdicated = message.sender == state.leader and not state.promised
+    if message.kind in VOTE_REQUESTS and state.in_lease and message.context != TRANSFER_CAMPAIGN and not abdicated:
         # Who hears a leader neither enters a candidate's term nor votes for it (Raft §6, thesis §4.2.3), unless that
         # leader itself wishes it (thesis §3.10).
         return False
@@ -62,5 +64,10 @@ def step_future(state: State, message: Message) -> bool:
     if message.kind is MessageKind.REQUEST_PRE_VOTE_RESPONSE and not message.reject:
         # It carries the term that was asked for, which nobody has entered.
         return True
+    led = state.role is Role.LEADER
     state.become_follower(message.term, message.sender if message.kind in _FROM_LEADER else NO_NODE)
+    if led and state.leader == NO_NODE and state.config.pre_vote:
+        # The term may be that of a candidate who stopped, or cannot win. Unless this node votes in it or hears its
+        # leader, it soon asks around, which deposes nobody.
+        state.election_elapsed = max(0, state.randomized_election_timeout - 2 * state.config.heartbeat_ticks)
     return True

@@ -17,7 +17,7 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import own_threads, run, wait_until
+from aio.running import next_turn, own_threads, run, wait_until
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble.aio
@@ -245,7 +245,7 @@ def test_look_ups_of_one_turn_are_asked_for_together_and_each_task_gets_its_own(
             keys = [0, 1, "no number", -1, (2, 3), {"id": 4}, *range(5, count)]
             with mock.patch.object(db._backend, "ask_each", wraps=db._backend.ask_each) as asked:
                 tasks = [asyncio.create_task(table.get(key)) for key in keys]
-                await asyncio.sleep(0)
+                await next_turn()
                 tasks[-1].cancel()
                 found = await asyncio.gather(*tasks, return_exceptions=True)
             assert asked.call_count <= 5
