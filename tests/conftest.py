@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import zlib
 from collections import Counter
 from collections.abc import Iterator
 
@@ -15,6 +16,9 @@ from marble.commands.demo import processes
 
 _OURS = "MARBLE_"
 _ALL = "MARBLE_TEST_ALL"
+_ONE_IN = "MARBLE_TEST_ONE_IN"
+_IN_EVERY_TURN = ("tests/docs/", "tests/test_style.py")
+"""Any change of a text can break these."""
 
 # How long a property test takes to draw or to try an example says how busy the machine is.
 settings.register_profile("marble", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -50,8 +54,18 @@ def pytest_report_header(config: pytest.Config) -> str | None:
     return f"a sample of the long tests; {_ALL}=1 runs all" if _samples(config) else None
 
 
+def _has_turn(item: pytest.Item) -> bool:
+    """Whether this long test is among the one in so many that the seed chooses: as many seeds in a row choose each test once."""
+    if not (turns := int(os.environ.get(_ONE_IN) or 0)):
+        return False
+    seed = int(os.environ.get("MARBLE_TEST_SEED") or 0)
+    return item.nodeid.startswith(_IN_EVERY_TURN) or (zlib.crc32(item.nodeid.encode()) + seed) % turns == 0
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is long (`pytest.mark.long`), but for the `sample` that a mark names: the first so many of its tests."""
+    """Leave out what is long (`pytest.mark.long`), but for the `sample` that a mark names: the first so many of its tests; and for those
+    that have their turn.
+    """
     if not _samples(config):
         return
     seen: Counter[int] = Counter()
@@ -59,7 +73,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         mark = item.get_closest_marker("long")
         seen[id(mark)] += 1
-        (taken if mark is None or seen[id(mark)] <= mark.kwargs.get("sample", 0) else left).append(item)
+        runs = mark is None or seen[id(mark)] <= mark.kwargs.get("sample", 0) or _has_turn(item)
+        (taken if runs else left).append(item)
     items[:] = taken
     config.hook.pytest_deselected(items=left)
 

@@ -15,7 +15,8 @@ FOLDER = "tests/mutants"
 def collected(*words: str, **environment: str) -> set[str]:
     """The tests that a `pytest` in the project's directory would run."""
     command = [sys.executable, "-P", "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", *words]
-    inherited = {name: value for name, value in os.environ.items() if name not in ("MARBLE_TEST_ALL", "PYTEST_ADDOPTS")}
+    chooses = ("MARBLE_TEST_ALL", "MARBLE_TEST_ONE_IN", "PYTEST_ADDOPTS")
+    inherited = {name: value for name, value in os.environ.items() if name not in chooses}
     done = subprocess.run(
         command, cwd=Path(__file__).parents[1], env=inherited | environment, capture_output=True, text=True, check=True
     )
@@ -31,3 +32,13 @@ def test_only_who_names_neither_a_path_nor_the_variable_gets_a_sample() -> None:
     assert len(hunts) > 1
     assert len(plain & hunts) == 1
     assert plain - hunts == everything - hunts
+
+
+@pytest.mark.long
+def test_seeds_give_long_tests_their_turns() -> None:
+    words = ("-o", "testpaths=tests/process/test_flood.py tests/test_style.py")
+    even, odd = (collected(*words, MARBLE_TEST_ONE_IN="2", MARBLE_TEST_SEED=seed) for seed in "67")
+    assert even | odd == collected(*words, MARBLE_TEST_ALL="1")
+    assert even & odd == collected("tests/test_style.py")
+    assert even - odd
+    assert odd - even
