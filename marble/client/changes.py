@@ -131,13 +131,21 @@ class RemoteChanges:
         self._begun = False
         forks.keep_in_children(self)  # Its call would take its leave on the parent's stream.
         # The first message of a stream says where it begins: what is written from now on comes. A call would wait for news.
-        self._first: ChangeStep | None = None if relayed else self._take()
+        self._first: ChangeStep | None = None if relayed else self._take_first()
         self._begun = True
         self.span = None if self._first is None else self._first.span
         # A call that was refused at once came too early: the next one follows when this has caught up.
         self._again = 0.0
         if relayed:
             self._wait_later()  # A call has just failed.
+
+    def _take_first(self) -> ChangeStep | None:
+        first = self._request.first
+        # The request may be that of a stream which has gone on elsewhere since.
+        if first is None or first.index is None or self.index not in (None, first.index):
+            return self._take()
+        self.index = first.index
+        return first
 
     def __next__(self) -> ChangeStep:
         forks.check_grpc()

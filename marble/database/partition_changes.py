@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import pyarrow as pa
 
 from marble.database.backend import check_count
+from marble.database.beginnings import begin_together
 from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.indexes import index_in
@@ -104,7 +105,7 @@ def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[
             number: replace(request, since=first, until=last, timeout_s=timeout_s)
             for number, (first, last) in enumerate(zip(since, until, strict=True))
         }
-        return BegunStreams(partitions.changes(request.tables[0], requests))
+        return BegunStreams(begin_together(partitions, request.tables[0], requests))
 
     return begin
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from marble.database.beginnings import begin_together
 from marble.database.changes import deadline_of, left_until
 from marble.database.partition_changes import Beginning, BegunStreams
 from marble.database.partitions import Partitions
@@ -47,7 +48,7 @@ class FollowedKeys:
             )
             for number, since in begun
         }
-        return self._partitions.changes(self._table, requests)
+        return begin_together(self._partitions, self._table, requests)
 
     def ranges(self, splits: int) -> KeyRanges:
         known = self._known

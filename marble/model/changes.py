@@ -93,6 +93,8 @@ class ChangesRequest:
         Say for which keys the partition answers, where that changes: see `marble.model.followed_ranges`. Of one table.
     before
         Say what each change replaced, as `change_schema` does.
+    first
+        Where another stream of this request has just begun. This one may begin there, too, without asking a node.
     """
 
     tables: tuple[TableInfo, ...]
@@ -102,6 +104,7 @@ class ChangesRequest:
     snapshot: bool = False
     spans: bool = False
     before: bool = False
+    first: ChangeStep | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -204,6 +204,8 @@ def test_who_follows_has_the_table_at_every_step_of_a_split(first: int) -> None:
 class Followed:
     """A `Partitions` at which something happens whenever it is asked."""
 
+    timeout_s = None
+
     def __init__(self, groups: Groups) -> None:
         self.groups = groups
 
