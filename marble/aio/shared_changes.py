@@ -27,6 +27,7 @@ from marble.database import Changes
 from marble.database.followed_streams import NoNews
 from marble.errors import UsageError
 from marble.model.changes import INDEX
+from marble.model.refusals import is_dropped
 from marble.model.selection import filter_rows
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -259,6 +260,8 @@ class Listener:
         self._number = 0
         self._own: Changes | None = None
         """What is read up to where the shared stream has all."""
+        self._alone = False
+        """The table is gone, so that no shared stream begins: its own reads up to the drop."""
         self._read: Future[tuple[pa.RecordBatch | None, int | None]] | None = None
         self._waiter: asyncio.Future[None] | None = None
 
@@ -285,7 +288,7 @@ class Listener:
         shared = await self._begin()
         while not self.closed:
             found = None
-            if self._index is not None and self._own is None and self._read is None:
+            if self._index is not None and self._own is None and self._read is None and not self._alone:
                 found = shared.find(self._index, self._number)
             if found is None:
                 if self._read is None:
@@ -296,6 +299,8 @@ class Listener:
                     self._read = None
                     raise
                 self._read = None
+                if batch is None and self._alone:
+                    break
             else:
                 step, self._number = found
                 if step is None:
@@ -341,7 +346,10 @@ class Listener:
                     await self._calls.wait(
                         self._calls.submit_long(self._calls.queued(self._check, shared, self._index))
                     )
-            except Exception:
+            except Exception as error:
+                if is_dropped(error) and (self._index is not None or self._snapshot):
+                    self._alone = self._begun = True
+                    continue
                 # The next call begins anew.
                 self._shared, self._beginning = None, []
                 shared.leave()
@@ -380,7 +388,7 @@ class Listener:
     def _catch_up(self, shared: SharedChanges) -> tuple[pa.RecordBatch | None, int | None]:
         """The next step of those that the shared stream does not have; None after the last."""
         if self._own is None:
-            self._own = shared.follow(self._index, until=shared.since, snapshot=self._snapshot)
+            self._own = shared.follow(self._index, until=None if self._alone else shared.since, snapshot=self._snapshot)
             if self.closed:
                 self._own.close()
         batch = next(self._own, None)

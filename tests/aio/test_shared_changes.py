@@ -253,3 +253,21 @@ def test_the_step_after_an_outage_goes_on(tmp_path: Path, monkeypatch: pytest.Mo
                 assert await take(changes, 1) == [3]
 
     run(main)
+
+
+def test_who_goes_on_after_the_drop_gets_the_rest(connect: Connect) -> None:
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("gone", SCHEMA, ["id"])
+            since = await table.write(row(0))
+            await table.write(row(1))
+            await db.drop_table("gone")
+            async with table.changes(since=since) as changes:
+                assert changes.index == since
+                told = [change async for batch in changes for change in batch.to_pylist()]
+            assert [(each["_marble_operation"], each["id"]) for each in told] == [("write", 1), ("drop", None)]
+            assert [batch async for batch in table.changes(since=changes.index)] == []
+            with pytest.raises(UsageError, match="dropped"):
+                await anext(table.changes())
+
+    run(main)
