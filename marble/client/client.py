@@ -321,7 +321,7 @@ class RemoteBackend:
             self._check_open(begins=True)
             stream = self._puts.get((table.id, verb))
             if stream is None:
-                self._written.note(table)
+                self._written.note(table, self._has_queue)
                 stream = self._puts[table.id, verb] = WriteStream(
                     (table.name, verb),
                     schema,
@@ -336,6 +336,10 @@ class RemoteBackend:
                 )
             self._watchdog.start()
         return stream
+
+    def _has_queue(self, id_: int) -> bool:
+        """Whether there may be writes in this definition of a table."""
+        return (id_, UPSERT) in self._puts or (id_, DELETE) in self._puts
 
     def _sharing(self, table: TableInfo, kind: EntryKind) -> Callable[[], Shared | None]:
         """As `share` of `WriteStream`."""
@@ -916,8 +920,46 @@ class RemoteBackend:
                 self._tracker.refused(endpoint)
                 backoff.wait(UnavailableError(str(error)))  # By then others have been tried.
             else:
-                rest = self._batches(scan, endpoint if request.repeatable else None)
-                return scan, reader.schema, iter(()) if first is None else itertools.chain([first], rest)
+                rows = (
+                    iter(())
+                    if first is None
+                    else self._from_first(table, request, scan, endpoint, reader.schema, first)
+                )
+                return scan, reader.schema, rows
+
+    def _from_first(
+        self,
+        table: TableInfo,
+        request: ScanRequest,
+        scan: OpenScan,
+        endpoint: str,
+        schema: pa.Schema,
+        first: pa.RecordBatch,
+    ) -> Iterator[pa.RecordBatch]:
+        """All batches of `scan`. If its node falls silent, the rest comes from another one that has the very same state."""
+        given = 0
+        try:
+            for batch in itertools.chain([first], self._batches(scan, endpoint, patient=not request.repeatable)):
+                given += batch.num_rows
+                yield batch
+            return
+        except BrokenScanError as broken:
+            index = decode_index((schema.metadata or {}).get(INDEX_KEY))
+            # By an index, or at a moment, the same state need not give the same rows.
+            exact = index is not None and request.entries is None and request.moment is None
+            if request.repeatable or not exact or not self._tracker.is_silent(endpoint):
+                raise
+            try:
+                with within(min(self._options.timeout_s, ATTEMPT_TIMEOUT_S)):
+                    scan.successor, _, rest = self._begin_scan(
+                        table, dataclasses.replace(request, at_index=index, holder=None)
+                    )
+            except MarbleError:
+                raise broken from None
+        for batch in rest:
+            if given < batch.num_rows:
+                yield batch.slice(given)
+            given = max(0, given - batch.num_rows)
 
     def _do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
@@ -1038,27 +1080,28 @@ class RemoteBackend:
         """Whom to ask: about one replica's own state only those whom the user named."""
         return None if consistency == "linearizable" else self._tracker.given
 
-    def _batches(self, scan: OpenScan, endpoint: str | None = None) -> Iterator[pa.RecordBatch]:
-        """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint`: given up if it does not say that it is there."""
+    def _batches(self, scan: OpenScan, endpoint: str, patient: bool = False) -> Iterator[pa.RecordBatch]:
+        """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint` and `patient`: see `StreamWatchdog.watched`."""
         while True:
             asked = time.monotonic()
             try:
-                batch = self._next_batch(scan, endpoint)
+                batch = self._next_batch(scan, endpoint, patient)
             except StopIteration:
                 return
             except STREAM_ERRORS as failure:
                 self._check_open()
                 silent = isinstance(failure, fl.FlightCancelledError)
-                error = UnavailableError("no more rows have come in time") if silent else from_flight_error(failure)
+                late = f"no more rows have come from {endpoint} in time"
+                error = UnavailableError(late) if silent else from_flight_error(failure)
                 if isinstance(error, UnavailableError) and time.monotonic() - asked < self._options.timeout_s / 2:
                     raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
                 raise error from None
             yield batch
 
-    def _next_batch(self, scan: OpenScan, endpoint: str | None) -> pa.RecordBatch:
+    def _next_batch(self, scan: OpenScan, endpoint: str, patient: bool) -> pa.RecordBatch:
         if (reader := scan.reader) is None:
             raise fl.FlightCancelledError("the scan was ended")
-        with self._watched(reader, self._options.timeout_s, endpoint):
+        with self._watched(reader, self._options.timeout_s, endpoint, patient):
             return reader.read_chunk().data
 
     # -- plumbing ----------------------------------------------------------------------------------------------------
@@ -1131,11 +1174,11 @@ class RemoteBackend:
             self._watchdog.start()
 
     def _watched(
-        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None
+        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, patient: bool = False
     ) -> contextlib.AbstractContextManager[None]:
         """See `StreamWatchdog.watched`."""
         self._start_watch()
-        return self._watchdog.watched(reader, timeout_s, endpoint)
+        return self._watchdog.watched(reader, timeout_s, endpoint, patient)
 
     def _refresh(self) -> None:
         """Ask the likely leader which nodes there are, and another node the next time if it does not say."""

@@ -70,6 +70,10 @@ class FirstWrites:
         """Whether something was written there, and nothing waits, so that the next write may go out at once."""
         return place in self._begun
 
+    def forget(self, place: Place) -> None:
+        """Its table is gone."""
+        self._begun.discard(place)
+
     def write(self, place: Place, rows: pa.RecordBatch, find: Find) -> Future[int]:
         """Write `rows` when `find` has found who takes them, which may take long. The future ends as that does, or the write."""
         write = _Write(rows, Outcome(), until(self._timeout_s))

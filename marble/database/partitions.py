@@ -112,6 +112,12 @@ TOGETHER_KEYS_MAX: Final = 16_384
 DROP_S: Final = 2.0
 """How long a dropped table's partitions are told of that: one that has lost its leader gets no other."""
 
+TABLES_FEW: Final = 16
+"""Who has used no more does not ask whether they are still there."""
+
+LIST_S: Final = 0.5
+"""How long a call is held up by that question."""
+
 T = TypeVar("T")
 N = TypeVar("N")
 
@@ -158,6 +164,9 @@ class Partitions:
         """Theirs, and those that are still asked whether they know a table."""
         self._dropped: set[int] = set()
         """The origins of the tables that were dropped through this."""
+        self._sought: dict[int, TableInfo] = {}
+        """The definitions of which partitions were looked for, by their ids."""
+        self._forgets_above = TABLES_FEW
         self._gatherings: dict[int, WriteGathering] = {}
         self._written = WrittenDefinitions()
         self._single_rows: dict[int, SingleRows] = {}
@@ -184,6 +193,9 @@ class Partitions:
 
     @in_time
     def _seek(self, table: TableInfo, number: int, known: Mapping[int, Part], ready_s: float | None) -> Part:
+        if len(self._sought) > self._forgets_above:
+            self._forget_dropped()
+        self._sought[table.id] = table
         if table.origin in self._dropped:
             self._check_there(table)  # A replica of the partition may not have heard of it yet.
         deadline = until(self._ready_s if ready_s is None else ready_s)
@@ -209,6 +221,37 @@ class Partitions:
         finally:
             if backend not in (None, shared, *(part.backend for part in [*known.values()])):
                 cast(Backend, backend).close()
+
+    def _forget_dropped(self) -> None:
+        """Nobody tells of tables that others drop. Looks whenever twice as many have been used."""
+        sought = self._sought.copy()  # First, so that the list has all of these that are left.
+        self._forgets_above = 2 * len(sought)
+        try:
+            with within(LIST_S):
+                tables = self._catalog.tables()
+        except MarbleError:
+            return
+        origins, homes = {each.origin for each in tables}, {each.home for each in tables}
+        for table in sought.values():
+            if table.origin not in origins and self._is_settled(table):
+                self._forget(table, table.home in homes)
+        self._forgets_above = max(TABLES_FEW, 2 * len(self._sought))
+
+    def _forget(self, table: TableInfo, others_lie_there: bool) -> None:
+        """Nothing is closed: who still reads or follows it has his partitions."""
+        for kept in (self._sought, self._gatherings, self._single_rows, self._codecs):
+            kept.pop(table.id, None)
+        for number in range(_division(table).count):
+            self._first_writes.forget((table.origin, number))
+            parts = self._parts.get((table.home, number), {})
+            parts.pop(table.id, None)
+            if not (parts or others_lie_there):
+                self._parts.pop((table.home, number), None)
+
+    def _is_settled(self, table: TableInfo) -> bool:
+        """Whether all writes that were gathered for `table` have their answers."""
+        gatherings = map(self._gatherings.get, self._written.of(table))
+        return all(gathering is None or gathering.is_settled for gathering in gatherings)
 
     def _open(self, table: TableInfo, number: int) -> Backend:
         """A way to a partition, which `close` closes."""
@@ -359,16 +402,12 @@ class Partitions:
         catalog = self._catalog
         home, id_ = table.home, table.id
 
-        def is_settled() -> bool:
-            gatherings = map(self._gatherings.get, self._written.of(table))
-            return all(gathering is None or gathering.is_settled for gathering in gatherings)
-
         made = SingleRows(
             table,
             self._codec(table),
             partial(self._routing.ranges, table),
             lambda number: self._parts.get((home, number), {}).get(id_),
-            is_settled,
+            partial(self._is_settled, table),
             partial(self._check_there, table),
             partial(catalog.together, table) if isinstance(catalog, JoiningBackend) else contextlib.nullcontext,
         )
@@ -457,7 +496,7 @@ class Partitions:
                 table.group(0),
                 checked_table(table).writes_per_entry,
             )
-            self._written.note(table)
+            self._written.note(table, self._gatherings.__contains__)
             return self._gatherings.setdefault(table.id, made)
 
     def _settle(self, table: TableInfo, batches: Sequence[pa.RecordBatch | None]) -> None:

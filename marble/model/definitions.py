@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from marble.model.schema import TableInfo
 
 
@@ -11,11 +13,19 @@ class WrittenDefinitions:
     def __init__(self) -> None:
         self._later: dict[int, dict[int, None]] = {}
         """By the first definition of a table, the ids of others."""
+        self._forgets_at = 0
 
-    def note(self, table: TableInfo) -> None:
-        """There is a queue for `table` from now on."""
-        if table.id != table.origin:
-            self._later.setdefault(table.origin, {})[table.id] = None
+    def note(self, table: TableInfo, has_queue: Callable[[int], bool]) -> None:
+        """There is a queue for `table` from now on. Under the lock without which none is made.
+
+        Whenever it knows twice as many tables, it forgets those that have no queues left, as dropped ones.
+        """
+        if table.id == table.origin:
+            return
+        if len(self._later) >= self._forgets_at:
+            self._later = {origin: later for origin, later in self._later.items() if any(map(has_queue, later))}
+            self._forgets_at = 2 * len(self._later)
+        self._later.setdefault(table.origin, {})[table.id] = None
 
     def of(self, table: TableInfo) -> tuple[int, ...]:
         """The ids of all that may have one."""

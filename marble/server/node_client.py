@@ -249,7 +249,7 @@ class NodeClient(RemoteBackend):
                 self._check_open()
                 self._watchdog.start()
                 self._forget_dropped()
-                self._written.note(table)
+                self._written.note(table, self._has_queue)
                 write, delete = partial(super().write, table), partial(super().delete, table)
                 client: Send = write if kind is EntryKind.WRITE else lambda keys, _: delete(keys)
                 plain = free_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
@@ -258,6 +258,10 @@ class NodeClient(RemoteBackend):
                     OrderedWrites(lambda: self._leading(kind, table.id, plain), client, self._options.timeout_s),
                 )
         return found
+
+    def _has_queue(self, id_: int) -> bool:
+        here = (id_, EntryKind.WRITE) in self._writes or (id_, EntryKind.DELETE) in self._writes
+        return here or super()._has_queue(id_)
 
     def _forget_dropped(self) -> None:
         """Nobody tells of tables that others drop. Under the lock; looks whenever twice as many have been written."""

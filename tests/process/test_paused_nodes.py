@@ -17,12 +17,13 @@ from unittest import mock
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
+from process import test_descriptors
 from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S, wait_for
 
 import marble
 import marble.aio
-from marble.client import client
+from marble.client import client, watchdog
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
@@ -183,6 +184,38 @@ def test_a_large_write_leaves_a_paused_leader_when_another_is_elected(
         try:
             assert table.write(rows) > before
             assert table.count_rows() == len(rows)
+        finally:
+            os.kill(leader, signal.SIGCONT)
+
+
+def test_a_scan_leaves_a_paused_node_and_goes_on_where_its_state_is_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = test_descriptors.CONFIG.replace("[cluster]", "retention = 20\n[cluster]")
+    monkeypatch.setattr(test_descriptors, "CONFIG", config)
+    monkeypatch.setattr(watchdog, "SILENT_TIMEOUT_MAX_S", 0.1)
+    keys = range(32)  # More than is on its way when the node stops.
+    with (
+        limited(tmp_path, 3, "1000") as (nodes, url),
+        ThreadPoolExecutor(2) as pool,
+        marble.connect(url, timeout_s=10 * DEADLINE_S) as db,
+    ):
+        table = db.create_table("t", SCHEMA, ["id"])
+        table.write([{"id": key, "value": bytes(1 << 20)} for key in keys])
+        too_old = table.scan().to_reader()
+        for _ in range(30):
+            table.write({"id": 0, "value": b""})
+        kept = table.scan().to_reader()
+        first = kept.read_next_batch()
+        table.delete(keys[-1])
+        leader = nodes.processes[db.status()["leader_id"]].pid
+        os.kill(leader, signal.SIGSTOP)
+        os.waitpid(leader, os.WUNTRACED)
+        try:
+            broken, rest = pool.submit(too_old.read_all), pool.submit(kept.read_all)
+            assert first["id"].to_pylist() + rest.result(DEADLINE_S)["id"].to_pylist() == [*keys]
+            with pytest.raises(UnavailableError, match="begin it again"):
+                broken.result(DEADLINE_S)
         finally:
             os.kill(leader, signal.SIGCONT)
 
