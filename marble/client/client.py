@@ -49,10 +49,11 @@ from marble.client.leader_client import (
     open_session,
     unanswered,
 )
+from marble.client.moving_scan import MovingScan
 from marble.client.small_reads import PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
 from marble.client.turns import Turns
-from marble.client.watchdog import REFRESH_S, OpenScan, StreamWatchdog
+from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
 from marble.database.backend import RETRIED, AskedKeys, Begun, check_scan
@@ -920,46 +921,17 @@ class RemoteBackend:
                 self._tracker.refused(endpoint)
                 backoff.wait(UnavailableError(str(error)))  # By then others have been tried.
             else:
-                rows = (
-                    iter(())
-                    if first is None
-                    else self._from_first(table, request, scan, endpoint, reader.schema, first)
-                )
-                return scan, reader.schema, rows
-
-    def _from_first(
-        self,
-        table: TableInfo,
-        request: ScanRequest,
-        scan: OpenScan,
-        endpoint: str,
-        schema: pa.Schema,
-        first: pa.RecordBatch,
-    ) -> Iterator[pa.RecordBatch]:
-        """All batches of `scan`. If its node falls silent, the rest comes from another one that has the very same state."""
-        given = 0
-        try:
-            for batch in itertools.chain([first], self._batches(scan, endpoint, patient=not request.repeatable)):
-                given += batch.num_rows
-                yield batch
-            return
-        except BrokenScanError as broken:
-            index = decode_index((schema.metadata or {}).get(INDEX_KEY))
-            # By an index, or at a moment, the same state need not give the same rows.
-            exact = index is not None and request.entries is None and request.moment is None
-            if request.repeatable or not exact or not self._tracker.is_silent(endpoint):
-                raise
-            try:
-                with within(min(self._options.timeout_s, ATTEMPT_TIMEOUT_S)):
-                    scan.successor, _, rest = self._begin_scan(
-                        table, dataclasses.replace(request, at_index=index, holder=None)
-                    )
-            except MarbleError:
-                raise broken from None
-        for batch in rest:
-            if given < batch.num_rows:
-                yield batch.slice(given)
-            given = max(0, given - batch.num_rows)
+                if first is None:
+                    return scan, reader.schema, iter(())
+                index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
+                # By an index, or at a moment, the same state need not give the same rows.
+                if request.repeatable or index is None or request.entries or request.moment is not None:
+                    rest = self._batches(scan, endpoint if request.repeatable else None)
+                    return scan, reader.schema, itertools.chain([first], rest)
+                again = partial(self._begin_scan, table, dataclasses.replace(request, at_index=index, holder=None))
+                moving = MovingScan(scan, reader.schema, again, min(self._options.timeout_s, ATTEMPT_TIMEOUT_S))
+                own = itertools.chain([first], self._batches(scan, endpoint, moving.leave))
+                return scan, reader.schema, moving.batches(own)
 
     def _do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
@@ -1080,28 +1052,27 @@ class RemoteBackend:
         """Whom to ask: about one replica's own state only those whom the user named."""
         return None if consistency == "linearizable" else self._tracker.given
 
-    def _batches(self, scan: OpenScan, endpoint: str, patient: bool = False) -> Iterator[pa.RecordBatch]:
-        """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint` and `patient`: see `StreamWatchdog.watched`."""
+    def _batches(self, scan: OpenScan, endpoint: str | None = None, leave: Leave = None) -> Iterator[pa.RecordBatch]:
+        """The batches of a Flight stream; a break comes out as a MarbleError. `endpoint` and `leave`: see `StreamWatchdog.watched`."""
         while True:
             asked = time.monotonic()
             try:
-                batch = self._next_batch(scan, endpoint, patient)
+                batch = self._next_batch(scan, endpoint, leave)
             except StopIteration:
                 return
             except STREAM_ERRORS as failure:
                 self._check_open()
                 silent = isinstance(failure, fl.FlightCancelledError)
-                late = f"no more rows have come from {endpoint} in time"
-                error = UnavailableError(late) if silent else from_flight_error(failure)
+                error = UnavailableError("no more rows have come in time") if silent else from_flight_error(failure)
                 if isinstance(error, UnavailableError) and time.monotonic() - asked < self._options.timeout_s / 2:
                     raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
                 raise error from None
             yield batch
 
-    def _next_batch(self, scan: OpenScan, endpoint: str, patient: bool) -> pa.RecordBatch:
+    def _next_batch(self, scan: OpenScan, endpoint: str | None, leave: Leave) -> pa.RecordBatch:
         if (reader := scan.reader) is None:
             raise fl.FlightCancelledError("the scan was ended")
-        with self._watched(reader, self._options.timeout_s, endpoint, patient):
+        with self._watched(reader, self._options.timeout_s, endpoint, leave):
             return reader.read_chunk().data
 
     # -- plumbing ----------------------------------------------------------------------------------------------------
@@ -1174,11 +1145,11 @@ class RemoteBackend:
             self._watchdog.start()
 
     def _watched(
-        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, patient: bool = False
+        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, leave: Leave = None
     ) -> contextlib.AbstractContextManager[None]:
         """See `StreamWatchdog.watched`."""
         self._start_watch()
-        return self._watchdog.watched(reader, timeout_s, endpoint, patient)
+        return self._watchdog.watched(reader, timeout_s, endpoint, leave)
 
     def _refresh(self) -> None:
         """Ask the likely leader which nodes there are, and another node the next time if it does not say."""

@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 
 import pyarrow.flight as fl
 
-from marble.client.endpoints import PROBE_TIMEOUT_S, SILENT_TIMEOUT_MAX_S, EndpointTracker
+from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.refusals import is_dropped
@@ -39,6 +39,7 @@ from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.errors import STREAM_ERRORS, is_refusal
 
 T = TypeVar("T")
+Leave = Callable[[], None] | None
 
 REFRESH_S: Final = 10.0
 """How often a client with streams open asks which nodes there are. Those that it knows may all be removed in time."""
@@ -54,13 +55,13 @@ SHARE_MAX: Final = 0.05
 class _Wait:
     """Somebody reads from ``endpoint`` (None: it is not to be asked whether it is there) since then, and until then at the latest.
 
-    Who is ``patient`` has something to lose, and so leaves a node only when that stays silent while another one answers.
+    ``leave`` is called if it is not there.
     """
 
     deadline: float
     endpoint: str | None
     since: float
-    patient: bool
+    leave: Callable[[], None]
 
 
 @dataclass(eq=False)
@@ -150,12 +151,12 @@ class StreamWatchdog:
         return scan
 
     def watched(
-        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, patient: bool = False
+        self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, leave: Leave = None
     ) -> contextlib.AbstractContextManager[None]:
         """Cancel `reader` if what happens in here takes longer than `timeout_s`; also if `endpoint` meanwhile does not say that it
-        is there. `patient`: see `_Wait`.
+        is there, unless there is another way to `leave` it.
         """
-        return self._watched_until(reader, until(timeout_s), endpoint, patient)
+        return self._watched_until(reader, until(timeout_s), endpoint, leave)
 
     def do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, deadline: float
@@ -172,10 +173,10 @@ class StreamWatchdog:
 
     @contextlib.contextmanager
     def _watched_until(
-        self, reader: fl.FlightStreamReader | Beginning, deadline: float, endpoint: str | None, patient: bool = False
+        self, reader: fl.FlightStreamReader | Beginning, deadline: float, endpoint: str | None, leave: Leave = None
     ) -> Iterator[None]:
         with self._lock:
-            self._waits[reader] = _Wait(deadline, endpoint, time.monotonic(), patient)
+            self._waits[reader] = _Wait(deadline, endpoint, time.monotonic(), leave or reader.cancel)
         try:
             if self._closed.is_set():
                 reader.cancel()
@@ -257,17 +258,12 @@ class StreamWatchdog:
         self, now: float, waits: dict[fl.FlightStreamReader, _Wait], puts: Sequence[WriteStream]
     ) -> list[Callable[[], None]]:
         """What is to be found out now, and done about it."""
-        owed: list[tuple[str | None, float, bool, Callable[[], None]]] = [
-            (wait.endpoint, wait.since, wait.patient, partial(self._cancel_if_waiting, reader, wait))
-            for reader, wait in waits.items()
-            if wait.deadline > now
-        ]
-        owed += [(endpoint, now - calls.silent_s, False, calls.cancel) for endpoint, calls in self._silent()]
+        owed = [(wait.endpoint, wait.since, wait.leave) for wait in waits.values() if wait.deadline > now]
+        owed += [(endpoint, now - calls.silent_s, calls.cancel) for endpoint, calls in self._silent()]
         cancels: dict[str, list[Callable[[], None]]] = {}
-        late_cancels: dict[str, list[Callable[[], None]]] = {}
-        for endpoint, since, patient, cancel in owed:
+        for endpoint, since, cancel in owed:
             if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint):
-                (late_cancels if patient else cancels).setdefault(endpoint, []).append(cancel)
+                cancels.setdefault(endpoint, []).append(cancel)
         questions: list[Callable[[], None]] = [partial(self._cancel_if_gone, *each) for each in cancels.items()]
         for put in puts:
             suspected, doubted = put.suspect(now), put.doubt(now)
@@ -275,7 +271,6 @@ class StreamWatchdog:
                 questions.append(partial(self._give_up_if_lost, put, suspected, now))
             elif doubted is not None:
                 questions.append(partial(self._give_up_if_replaced, put, doubted, now))
-        questions += [partial(self._cancel_if_stays_gone, *each) for each in late_cancels.items()]
         if self._refresh is not None and now >= self._refreshed + REFRESH_S:
             self._refreshed = now
             questions.append(self._refresh)
@@ -298,28 +293,6 @@ class StreamWatchdog:
                 cancel()
         except MarbleError:
             pass  # It is there, and has something against this client, which the call itself will be told.
-
-    def _cancel_if_stays_gone(self, endpoint: str, cancels: Sequence[Callable[[], None]]) -> None:
-        """The same if it does not when asked again. While no other node answers either, waiting is the best that can be done."""
-        other = next((each for each in self._tracker.candidates() if each != endpoint), None)
-        if other is None or self._answers(endpoint, PROBE_TIMEOUT_S) or not self._answers(other, PROBE_TIMEOUT_S):
-            return
-        if not self._answers(endpoint, SILENT_TIMEOUT_MAX_S):
-            for cancel in cancels:
-                cancel()
-
-    def _answers(self, endpoint: str, timeout_s: float) -> bool:
-        """Whether a node says anything, be it a refusal."""
-        try:
-            self.ping(endpoint, timeout_s)
-        except MarbleError as error:
-            return not isinstance(error, UnavailableError) or is_refusal(error)
-        return True
-
-    def _cancel_if_waiting(self, reader: fl.FlightStreamReader, wait: _Wait) -> None:
-        """What has come meanwhile shows that the node is there: a question may have waited behind it."""
-        if self._waits.get(reader) is wait:
-            reader.cancel()
 
     def _give_up_if_lost(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
         if not (self._is_there(client) and self._leads(client)):

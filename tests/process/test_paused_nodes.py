@@ -23,8 +23,9 @@ from process.test_kill import DEADLINE_S, wait_for
 
 import marble
 import marble.aio
-from marble.client import client, watchdog
+from marble.client import client
 from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.moving_scan import MovingScan
 from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.server.serving import WorkerTables
@@ -188,12 +189,19 @@ def test_a_large_write_leaves_a_paused_leader_when_another_is_elected(
             os.kill(leader, signal.SIGCONT)
 
 
-def test_a_scan_leaves_a_paused_node_and_goes_on_where_its_state_is_kept(
+def test_a_scan_leaves_a_paused_node_if_its_state_is_kept_elsewhere_and_else_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = test_descriptors.CONFIG.replace("[cluster]", "retention = 20\n[cluster]")
     monkeypatch.setattr(test_descriptors, "CONFIG", config)
-    monkeypatch.setattr(watchdog, "SILENT_TIMEOUT_MAX_S", 0.1)
+    stays, move = threading.Event(), MovingScan._move
+
+    def observed(scan: MovingScan) -> None:
+        move(scan)
+        if scan._is_decided and scan._elsewhere is None:
+            stays.set()
+
+    monkeypatch.setattr(MovingScan, "_move", observed)
     keys = range(32)  # More than is on its way when the node stops.
     with (
         limited(tmp_path, 3, "1000") as (nodes, url),
@@ -212,12 +220,12 @@ def test_a_scan_leaves_a_paused_node_and_goes_on_where_its_state_is_kept(
         os.kill(leader, signal.SIGSTOP)
         os.waitpid(leader, os.WUNTRACED)
         try:
-            broken, rest = pool.submit(too_old.read_all), pool.submit(kept.read_all)
+            waiting, rest = pool.submit(too_old.read_all), pool.submit(kept.read_all)
             assert first["id"].to_pylist() + rest.result(DEADLINE_S)["id"].to_pylist() == [*keys]
-            with pytest.raises(UnavailableError, match="begin it again"):
-                broken.result(DEADLINE_S)
+            assert stays.wait(DEADLINE_S)
         finally:
             os.kill(leader, signal.SIGCONT)
+        assert waiting.result(DEADLINE_S)["id"].to_pylist() == [*keys]
 
 
 @pytest.mark.parametrize("then", ["write", "close"])

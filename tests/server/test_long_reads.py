@@ -261,25 +261,6 @@ def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(
         over.set()
 
 
-@pytest.mark.parametrize("unheard", ["nobody", "its node once", "all"])
-def test_who_has_seen_rows_waits_for_a_node_that_is_there_or_as_good_as_any(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch, unheard: str
-) -> None:
-    judged, judge, rows = threading.Event(), StreamWatchdog._cancel_if_stays_gone, TablesService._rows
-
-    def slowly(service: TablesService, batches: Any) -> Iterator[pa.RecordBatch]:
-        for batch in rows(service, batches):
-            yield batch.slice(0, 1)
-            assert judged.wait(WAIT_S)
-            yield batch.slice(1)
-
-    answers = iter({"nobody": [True], "its node once": [False, True, True], "all": [False, False]}[unheard])
-    monkeypatch.setattr(TablesService, "_rows", slowly)
-    monkeypatch.setattr(StreamWatchdog, "_answers", lambda *_: next(answers, True))
-    monkeypatch.setattr(StreamWatchdog, "_cancel_if_stays_gone", lambda *given: (judge(*given), judged.set()))
-    assert sum(batch.num_rows for batch in db.table("t").scan()) == ROWS
-
-
 def test_a_scan_that_is_given_up_blames_no_connection(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its reader may run before the thread that cancels it does again."""
     over, info = threading.Event(), db.table("t").info
