@@ -145,6 +145,8 @@ class RemoteChanges:
         if first is None or first.index is None or self.index not in (None, first.index):
             return self._take()
         self.index = first.index
+        if self._may_share:
+            self._rest_in_relay(lambda: None)  # Now: nobody may ask for a step until the log has forgotten this place.
         return first
 
     def __next__(self) -> ChangeStep:

@@ -16,8 +16,8 @@ import marble
 from marble.client.changes import RemoteChanges
 from marble.database import beginnings
 from marble.database.partitions import Partitions
-from marble.errors import UnavailableError
-from marble.model.changes import ChangesRequest
+from marble.errors import UnavailableError, UsageError
+from marble.model.changes import NOT_KEPT, ChangesRequest
 from marble.runtime.deadlines import left_s
 from marble.runtime.uninterrupted import acquired
 
@@ -111,3 +111,38 @@ def test_who_has_waited_for_a_failure_has_only_the_rest_of_his_time(come: list[o
         away.fails.set()
         assert [type(each.exception(WAIT_S)) for each in begun] == [UnavailableError] * 3
     assert [time_s < WAIT_S for time_s in away.times_s] == [False, True, True]
+
+
+def test_who_has_shared_a_beginning_keeps_his_place_before_his_first_step(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another table of the same partitions fills their log, of which a node without others keeps nothing."""
+    url = "grpc://" + make_cluster(1, snapshot_distance=20, segment_bytes_max=4096).config.endpoints[1]
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        table = db.create_table("orders", SCHEMA, ["id"], partitions=2)
+        busy = db.create_table("busy", SCHEMA, ["id"], together_with=table)
+        crowd = beginnings._Crowd()
+        monkeypatch.setattr(beginnings, "_Crowd", lambda: crowd)
+        own = table.changes()
+        crowd.latest = math.inf, crowd.latest[1]
+        shared = table.changes()
+        monkeypatch.undo()
+        crowd.latest = -math.inf, {}
+        begun = own.index
+        relays = [each._relay._stream for each in shared._streams._streams.values() if each._relay]
+        eventually(lambda: all(each._reader or each._waiting for each in relays), "relays that have begun")
+        table.write(rows(0, 10))
+        for _ in range(8):
+            busy.write(rows(0, 50_000))  # More than a leader keeps for calls that wait.
+
+        def is_forgotten() -> bool:
+            busy.write(rows(0, 10))
+            try:
+                table.changes(since=begun).close()
+            except UsageError as error:
+                return NOT_KEPT in str(error)
+            return False
+
+        eventually(is_forgotten, "a log without that place")
+        assert keys_until(own, 10) == [*range(10)]
+        assert keys_until(shared, 10) == [*range(10)]
