@@ -104,7 +104,8 @@ inline bool Join(ChangePart* part, std::vector<ChangePart>* parts) {
 }
 
 // The conditions, then the operations, of an entry of `kind` for `table`; of a step of a transaction over several groups without what it says of that.
-inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload) {
+// `joins`: see `Join`.
+inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload, bool joins = true) {
   std::vector<ChangePart> parts;
   if (kind == kWrite || kind == kDelete) {
     parts.push_back({kind, table, std::move(payload)});
@@ -124,7 +125,7 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     if (part.is_condition() || part.kind == kAdd) ARROW_RETURN_NOT_OK(FindColumns(all, row, &part));
     if (part.kind == kUnchanged) part.since = all.since[row];
     part.number = static_cast<int>(row);
-    if (!Join(&part, &parts)) parts.push_back(std::move(part));
+    if (!joins || !Join(&part, &parts)) parts.push_back(std::move(part));
   }
   if (kind == kConditional && !parts.front().is_condition()) return Status::Invalid("there are no conditions");
   return parts;

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import pyarrow as pa
 
 from marble._core.plain_table import PlainTable
+from marble.model.alteration import filled_bytes, mapping
 from marble.model.schema import TableInfo
 from marble.model.table_options import MERGE_OPERATORS, fill, unit_ns
+from marble.model.whole_numbers import is_float_of
+
+CARRIED_BYTES_MAX: Final = 256 << 10
+"""Of the defaults that a leader adds to a write in former columns. With more it goes into the log as it came."""
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
@@ -29,6 +36,22 @@ def free_table(table: TableInfo) -> PlainTable | None:
 
 def checked_table(table: TableInfo) -> PlainTable:
     """The same, also where applying merges or stamps rows. What fits there is acknowledged when it has been applied."""
+    return _described(table)
+
+
+def given_as(table: TableInfo, written: TableInfo) -> PlainTable | None:
+    """As `checked_table`, for a leader that is given rows of the definition `written`. None: not all of them might fit."""
+    if written.id == table.id:
+        return checked_table(table)
+    places, defaults = mapping(written, table)
+    pairs = zip(places, table.schema, strict=True)
+    if any(place >= 0 and is_float_of(written.schema.field(place), field) for place, field in pairs):
+        return None
+    rows_max = CARRIED_BYTES_MAX // max(1, filled_bytes(written, table))
+    return _described(table, (checked_table(written), places, defaults, rows_max))
+
+
+def _described(table: TableInfo, former: tuple[PlainTable, list[int], pa.RecordBatch, int] | None = None) -> PlainTable:
     key = [table.schema.get_field_index(name) for name in table.key]
     numbers = {name: MERGE_OPERATORS.index(operator) + 1 for name, operator in table.options.merge}
     return PlainTable(
@@ -39,6 +62,7 @@ def checked_table(table: TableInfo) -> PlainTable:
         expiry=_expiry(table),
         operators=[numbers.get(name, 0) for name in table.schema.names] if numbers else (),
         lacking=_lacking(table),
+        former=former,
     )
 
 

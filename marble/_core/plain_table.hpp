@@ -45,6 +45,8 @@ inline int64_t OverheadMax(const arrow::RecordBatch& rows) { return 4096 + 512 *
 // Behind kNone in the order of MERGE_OPERATORS.
 enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast };
 
+struct FormerColumns;
+
 // What is written into a table, or deleted from it: then the columns are the key's.
 struct PlainTable {
   uint32_t id = 0;
@@ -56,7 +58,9 @@ struct PlainTable {
   Expiry expiry;
   std::vector<MergeOperator> operators;         // of each column; none: a row replaces the one with its key
   std::shared_ptr<arrow::RecordBatch> lacking;  // one row of the columns that a writer may leave out; null: there are none
+  std::shared_ptr<const FormerColumns> former;  // null: rows are given in `schema`
 
+  const std::shared_ptr<arrow::Schema>& given_schema() const;
   // Else applying merges or stamps rows.
   bool as_given() const { return operators.empty() && !expiry.stamped; }
   bool TakesAdditions(int column) const { return operators.empty() && !(expiry.stamped && column == expiry.column); }
@@ -103,5 +107,15 @@ struct PlainTable {
     return (other == schema || other->Equals(*schema, /*check_metadata=*/true)) && Holds(rows);
   }
 };
+
+// In which somebody gives rows who knows a table as it was before an alteration: see former_columns.hpp.
+struct FormerColumns {
+  PlainTable table;
+  std::vector<int> places;  // this and the next: a `ColumnMapping`
+  std::shared_ptr<arrow::RecordBatch> defaults;
+  int64_t rows_max = 0;  // For more the defaults would take too much of the log.
+};
+
+inline const std::shared_ptr<arrow::Schema>& PlainTable::given_schema() const { return former == nullptr ? schema : former->table.schema; }
 
 }  // namespace marble

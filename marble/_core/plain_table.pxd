@@ -19,6 +19,7 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         cbool stamped
     cdef enum class MergeOperator(uint8_t):
         kNone
+    cdef cppclass CFormerColumns "marble::FormerColumns"
     cdef cppclass CPlainTable "marble::PlainTable":
         uint32_t id
         uint8_t kind
@@ -29,7 +30,13 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         CExpiry expiry
         vector[MergeOperator] operators
         shared_ptr[CRecordBatch] lacking
+        shared_ptr[CFormerColumns] former
         cbool Fits(const CRecordBatch& rows)
+    cdef cppclass CFormerColumns "marble::FormerColumns":
+        CPlainTable table
+        vector[int] places
+        shared_ptr[CRecordBatch] defaults
+        int64_t rows_max
 
 
 cdef class PlainTable:

@@ -19,6 +19,9 @@ class PlainTable:
         Where there are some, the merge operator of each column: its place in `MERGE_OPERATORS`, counted from 1; 0: none.
     lacking
         One row of the columns that a writer may leave out.
+    former
+        If a leader is given rows in former columns: the table as it was, what `marble.model.alteration.mapping` gives for the two, and
+        how many rows it takes so at a time.
     """
 
     def __new__(
@@ -33,6 +36,7 @@ class PlainTable:
         expiry: tuple[int, int, int, bool] | None = None,
         operators: Sequence[int] = (),
         lacking: pa.RecordBatch | None = None,
+        former: tuple[PlainTable, Sequence[int], pa.RecordBatch, int] | None = None,
     ) -> Self: ...
     def writes_per_entry(self, rows: pa.RecordBatch, writes: Sequence[tuple[int, bool]]) -> list[int]:
         """How many of `writes` go into each entry; see ``awaited_keys.hpp``. Each: how many of `rows` it has, and whether it is awaited."""

@@ -7,7 +7,7 @@ cimport cython
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t
 from libcpp cimport bool as cbool
-from libcpp.memory cimport shared_ptr
+from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport pair
 from libcpp.vector cimport vector
@@ -67,10 +67,17 @@ cdef object made(const CResult[shared_ptr[CRecordBatch]]& batch):
     return None if rows.get() == NULL else wrap_batch(rows)
 
 
+cdef shared_ptr[CFormerColumns] former_columns(PlainTable table, places, defaults, int64_t rows_max) except *:
+    cdef shared_ptr[CFormerColumns] former = make_shared[CFormerColumns]()
+    former.get().table, former.get().places, former.get().rows_max = table.core, places, rows_max
+    former.get().defaults = unwrap_batch(defaults).ValueOrDie()
+    return former
+
+
 @cython.final
 cdef class PlainTable:
     def __cinit__(self, uint32_t table, schema, key, bytes lower=None, bytes upper=None, *,
-                  deletes=False, expiry=None, operators=(), lacking=None):
+                  deletes=False, expiry=None, operators=(), lacking=None, former=None):
         self.core.id = table
         if expiry is not None:
             self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns, self.core.expiry.stamped = expiry
@@ -78,6 +85,8 @@ cdef class PlainTable:
             self.core.operators.push_back(<MergeOperator><uint8_t>number)
         if lacking is not None:
             self.core.lacking = unwrap_batch(lacking).ValueOrDie()
+        if former is not None:
+            self.core.former = former_columns(former[0], former[1], former[2], former[3])
         if deletes:
             self.core.kind = kDelete
         schema_of(schema, &self.core.schema)

@@ -889,7 +889,7 @@ class RemoteBackend:
             if present is None or not (present.is_same_table(table) or _is_alike(present, table)):
                 scan.cancel()
                 raise table_dropped(table.name)
-            read = next((each for each in present.definitions if each.id == definition), None)
+            read = present.definition(definition)
             if request.entries and (read is None or not names_agree(table, read)):
                 scan.cancel()
                 return self._unfiltered(table, dataclasses.replace(request, entries=None))

@@ -62,7 +62,7 @@ def alter_all(
             present = catalog.find(table.name)
             if present is None or present.origin != table.origin:
                 break
-            return next((each for each in present.definitions if each.id == number), present)
+            return present.definition(number) or present
     raise UnavailableError(
         f"table {table.name!r} was not altered: tables are made or altered by others all the time: retry"
     )

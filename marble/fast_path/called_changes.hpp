@@ -1,4 +1,5 @@
-// What one client's stream of calls changes beside plain writes and deletes: transactions, conditions, leases. They go into the log as they came.
+// What one client's stream of calls changes beside plain writes and deletes: transactions, conditions, leases. They go into the log as they came, but for former
+// columns of their tables.
 //
 // Ownership: what is known of tables and sessions is this object's, and the group's until `End`. Groups outlive all streams.
 // Thread safety: `Take` belongs to the thread that reads the stream, `TakeAnswers` to the one that answers; the bell is rung for that.
@@ -51,6 +52,7 @@ class CalledChanges {
     for (const ChangePart& part : parts) {
       const ClientTable* table = Find({call.group, part.table, call.session, call.kind});
       if (table == nullptr || payload->size() > table->entry_bytes_max) return nullptr;
+      if (table->table.former != nullptr) return TakeCarried(call, entry.payload);
       known_at = std::min(known_at, table->known_at);
       if (!part.is_condition()) std::ranges::copy(LastWrites::OfTable(part.table), std::back_inserter(slots));
       const PlainTable& plain = table->table;
@@ -94,6 +96,14 @@ class CalledChanges {
     ClientStream client;
   };
   using Place = std::tuple<uint32_t, uint32_t, uint64_t, uint32_t>;  // group, table, session, and the kind of what changes it
+
+  Replicator* TakeCarried(const Call& call, const std::shared_ptr<Buffer>& payload) {
+    const auto carried = CarriedParts(static_cast<uint8_t>(call.kind), payload, [&](uint32_t id) {
+      const ClientTable* found = Find({call.group, id, call.session, call.kind});
+      return found == nullptr ? nullptr : &found->table;
+    });
+    return carried.ok() ? Take(call, *carried) : nullptr;
+  }
 
   // Until the next call of this. Null: it is not to be changed here.
   const ClientTable* Find(const Place& place) {

@@ -20,7 +20,7 @@
 
 #include "aligned.hpp"
 #include "calls.hpp"
-#include "change_parts.hpp"
+#include "former_columns.hpp"
 #include "bell.hpp"
 #include "entry_batch.hpp"
 #include "plain_table.hpp"

@@ -481,7 +481,7 @@ class Replicator final : public GroupEnd {
   bool WriteHere(const PlainTable& table, int64_t entry_bytes_max, uint64_t known_at, std::shared_ptr<RecordBatch> rows,
                  LocalWrite* write) {
     ProposalData entry;
-    if (!ProposalOf(table, entry_bytes_max, rows, &entry)) return false;
+    if (!Carried(table, std::move(rows)).Value(&rows).ok() || !ProposalOf(table, entry_bytes_max, rows, &entry)) return false;
     const auto slots = SlotsOf(table, std::move(rows));
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
@@ -731,10 +731,9 @@ class Replicator final : public GroupEnd {
   }
 
   // `waits`: until the client is owed less, if that is too much.
-  bool TakeRows(const ClientTable& table, ClientStream* client, uint64_t session, uint64_t sequence,
-                const std::shared_ptr<RecordBatch>& rows, bool waits) {
+  bool TakeRows(const ClientTable& table, ClientStream* client, uint64_t session, uint64_t sequence, std::shared_ptr<RecordBatch> rows, bool waits) {
     ProposalData entry;
-    if (!ProposalOf(table.table, table.entry_bytes_max, rows, &entry)) return false;
+    if (!Carried(table.table, std::move(rows)).Value(&rows).ok() || !ProposalOf(table.table, table.entry_bytes_max, rows, &entry)) return false;
     const auto slots = SlotsOf(table.table, rows);
     entry.session = session;
     entry.sequence = sequence;

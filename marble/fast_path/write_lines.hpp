@@ -76,7 +76,7 @@ class WriteLines {
         Refuse(line.get());
         continue;
       }
-      const auto rows = payload == nullptr ? Result<std::shared_ptr<RecordBatch>>(given) : DecodePayload(payload, line->table.table.schema);
+      const auto rows = payload == nullptr ? Result<std::shared_ptr<RecordBatch>>(given) : DecodePayload(payload, line->table.table.given_schema());
       if (!rows.ok()) {
         Refuse(line.get());  // The other way tells what is wrong.
         continue;

@@ -31,8 +31,7 @@ def as_there(table: TableInfo, found: TableInfo) -> TableInfo | None:
     id_, origin = id_there(table.id, table.home), id_there(table.origin, table.home)
     if found.id < id_ or found.origin != origin:
         return None  # Or it is a former table of that name.
-    known = next((each for each in found.definitions if each.id == id_), None)
-    return known or named_there(table)  # A client is not told of those of long ago.
+    return found.definition(id_) or named_there(table)  # A client is not told of those of long ago.
 
 
 def named_there(table: TableInfo) -> TableInfo:

@@ -210,11 +210,15 @@ class TableInfo:
             yield found
             found = None if found.lineage is None else found.lineage.before
 
+    def definition(self, id_: int) -> TableInfo | None:
+        """That of `definitions` with this id, if there is one."""
+        return next((each for each in self.definitions if each.id == id_), None)
+
     def as_of(self, id_: int) -> TableInfo:
         """The definition with this id, which is this one or one before it."""
         if id_ == self.id:
             return self
-        found = next((each for each in self.definitions if each.id == id_), None)
+        found = self.definition(id_)
         check(found is not None, f"table {self.name!r} never had the id {id_}")
         assert found is not None
         return found

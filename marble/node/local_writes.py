@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core.plain import free_table, plain_keys, plain_table
+from marble._core.plain import free_table, given_as, is_as_given, is_free, plain_keys
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.machine import TableMachine
@@ -107,8 +107,9 @@ class LocalWriter:
             return  # The usual way tells the caller.
         if table is known.table:
             self._known = known._replace(at=applied)
-        elif table.id == self._id:  # Rows in former columns may be refused when they are applied.
-            self._known = _Known(applied, table, plain_table(table), plain_keys(table))
+        else:
+            rows = given_as(table, table.as_of(self._id)) if is_free(table) and is_as_given(table) else None
+            self._known = _Known(applied, table, rows, plain_keys(table))
 
     def _await(self, index: int, term: int, timeout_s: float) -> int:
         unknown = f"entry {index} of term {term} was not decided in time: it may still take effect"

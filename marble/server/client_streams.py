@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.plain import checked_table, is_free, plain_keys, plain_table
+from marble._core.plain import given_as, is_free, plain_keys, plain_table
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
 from marble.fast_path._client_streams import REFUSED, UNKNOWN, ClientCalls, PartitionWrites
@@ -120,11 +120,14 @@ class _Lines:
             demand_leases(self._context, group, machine)
         else:
             demand(self._context, Access.WRITE, info.name)
-        if not term or used_us is None or info.id != table:
+        written = info.definition(table)
+        if not term or used_us is None or written is None:
             return None
         plain = None
         if info is not LEASES and is_free(info):  # Conditions name the leases; nobody writes into them.
-            plain = plain_keys(info) if kind == EntryKind.DELETE else checked_table(info)
+            plain = plain_keys(info) if kind == EntryKind.DELETE else given_as(info, written)
+        if plain is None and written is not info:
+            return None  # Reads would not know which table it changes.
         return replicator, plain, node.options.entry_bytes_max, known_at, sequence, used_us, term
 
     def write(self, writes: Sequence[tuple[int, int, int, int, int, pa.RecordBatch, int]]) -> list[int]:
@@ -153,10 +156,10 @@ class _Lines:
         try:
             partition = self._backend if group == GROUP else self._backend.replica_of(group)
             info, term = partition.machine.table(self._name or table), term or partition.replica.leading_term
-            if not term or info.id != table:
-                return UnavailableError("this is for another node, or another definition of the table")
+            if not term or (written := info.definition(table)) is None:
+                return UnavailableError("this is for another node, or another table of that name")
             offer = partition.delete_entry if kind == EntryKind.DELETE else partition.write_entry
-            return offer(info, rows, term, stamp, stream)
+            return offer(written, rows, term, stamp, stream)
         except MarbleError as error:
             return error
 

@@ -171,7 +171,7 @@ class WriteStreams:
         except UsageError:
             raise UsageError(f"there is no table {name!r}: it has been dropped; look it up by name again") from None
         self._backend.check_meant(present, definition)
-        return _as_learnt(present, definition)
+        return present.definition(definition) or present
 
     @contextlib.contextmanager
     def _listed(self, receiver: PutReceiver) -> Iterator[None]:
@@ -244,13 +244,6 @@ def _in_parts(cut: Iterator[pa.RecordBatch], write: Callable[[pa.RecordBatch], F
     for future in futures:
         future.add_done_callback(end)
     return whole
-
-
-def _as_learnt(table: TableInfo, definition: int) -> TableInfo:
-    """`table` with the columns that it had as `definition`; the present ones if it never was that."""
-    if definition == table.id:
-        return table
-    return next((each for each in table.definitions if each.id == definition), table)
 
 
 def abroad(error: E) -> E | UnavailableError:
