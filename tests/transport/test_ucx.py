@@ -42,7 +42,7 @@ def ucx() -> None:
 
 
 ENDS = """
-import mmap, os, resource, sys, threading
+import contextlib, mmap, os, resource, sys, threading
 import pyarrow as pa, pyarrow.flight as fl
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
@@ -51,6 +51,8 @@ class Echo(fl.FlightServerBase):
     def do_exchange(self, context, descriptor, reader, writer):
         try:
             for chunk in reader:
+                if chunk.data is not None:
+                    print("got", chunk.data[0].unique().to_pylist(), flush=True)
                 writer.write_metadata(chunk.app_metadata)
         finally:
             print("over", flush=True)
@@ -82,6 +84,21 @@ if sys.argv[2] == "dies":
     writer.begin(batch.schema)
     os.ftruncate(file, 0)
     writer.write_batch(batch)
+if sys.argv[2] == "gives up":
+    values = bytearray([1]) * (1 << 22)
+    batch = pa.record_batch([pa.Array.from_buffers(pa.uint8(), len(values), [None, pa.py_buffer(values)])], ["values"])
+    writer.begin(batch.schema)
+    writer.write_metadata(b"y")
+    reader.read_chunk()
+    print("ready", flush=True)
+    input()
+    threading.Timer(0.3, reader.cancel).start()
+    with contextlib.suppress(fl.FlightError):
+        writer.write_batch(batch)
+    values[:] = bytes(len(values))
+    print("its memory is used anew", flush=True)
+    sys.stdin.read()
+    os._exit(0)
 if sys.argv[2] == "waits":
     try:
         reader.read_chunk()
@@ -236,6 +253,24 @@ def test_who_does_not_read_is_dropped() -> None:
         [sys.executable, "-P", "-c", UNREAD], capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False
     )
     assert ended.stdout.split()[:2] == ["1", "ucx"], ended.stdout + ended.stderr[-5000:]
+
+
+@pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
+def test_who_pauses_gets_nothing_that_took_the_place_of_a_message(ways: str) -> None:
+    with start(UCX_TLS=ways) as server:
+        try:
+            with start(f"127.0.0.1:{said(server)}", "gives up", UCX_TLS=ways) as caller:
+                assert said(caller).startswith("ucx")
+                assert said(caller) == "ready"
+                server.send_signal(signal.SIGSTOP)
+                os.waitpid(server.pid, os.WUNTRACED)
+                assert caller.stdin is not None
+                print(file=caller.stdin, flush=True)
+                assert said(caller) == "its memory is used anew"
+                server.send_signal(signal.SIGCONT)
+                assert said(server) in ("over", "got [1]")
+        finally:
+            server.kill()
 
 
 def test_ends_that_share_no_way_stay_on_their_socket() -> None:
