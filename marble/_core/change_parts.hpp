@@ -82,7 +82,7 @@ inline Status FindColumns(const PartColumns& all, size_t row, ChangePart* part) 
 
 // Whether an entry of `kind` may have `part`, behind parts of which the last is `before`; null: there are none.
 inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* before) {
-  if (part.kind == kWrite || part.kind == kDelete) return true;
+  if (part.kind == kWrite || part.kind == kDelete || part.kind == kDeleteRange) return true;
   const bool all = kind == kAdjustment || kind == kJoint;
   if (part.kind == kAdd) return all;
   const uint8_t last = all ? kAtMost : kind == kConditional ? kUnchanged : 0;
@@ -178,6 +178,7 @@ inline bool HasNull(const RecordBatch& rows) {
 // The columns of `part`'s payloads: the table's; or its key's, and behind them what their rows are compared with, or what is added to them.
 inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const PlainTable& table) {
   if (part.kind == kWrite) return table.schema;
+  if (part.kind == kDeleteRange) return Status::Invalid("a range has no rows");
   arrow::FieldVector fields;
   for (const int column : table.key) fields.push_back(table.schema->field(column));
   for (const std::string& name : part.columns) {

@@ -26,10 +26,10 @@ struct Expiry {
   bool exists() const { return column >= 0; }
 
   // Whether a row is gone at `time_us` whose time is in `times`.
-  bool IsOver(const arrow::ArrayData& times, int64_t row, uint64_t time_us) const {
-    if (times.IsNull(row)) return false;
-    const int64_t time = IsNarrow(times) ? times.GetValues<int32_t>(1)[row] : times.GetValues<int64_t>(1)[row];
-    return time <= InUnits<int64_t>(Wide{time_us} - ttl_us);
+  bool IsOver(const arrow::ArrayData& times, int64_t row, uint64_t time_us) const { return IsUpTo(times, row, InUnits<int64_t>(Wide{time_us} - ttl_us)); }
+  // The same, if `until` is the highest time that is gone.
+  static bool IsUpTo(const arrow::ArrayData& times, int64_t row, int64_t until) {
+    return !times.IsNull(row) && (IsNarrow(times) ? times.GetValues<int32_t>(1)[row] : times.GetValues<int64_t>(1)[row]) <= until;
   }
 
   // `rows` as an entry of `time_us` writes them.

@@ -34,6 +34,8 @@ inline Result<std::shared_ptr<RecordBatch>> Carried(const PlainTable& table, std
 // Makes a part that is for the former columns of `table` one for `table`.
 inline Status Carry(const PlainTable& table, ChangePart* part) {
   const auto& [written, places, defaults, rows_max] = *table.former;
+  part->table = table.id;
+  if (part->kind == kDeleteRange) return Status::OK();
   ARROW_ASSIGN_OR_RAISE(auto rows, RowsOf(*part, written));
   for (std::string& name : part->columns) {
     const auto found = std::ranges::find(places, written.schema->GetFieldIndex(name));
@@ -48,7 +50,6 @@ inline Status Carry(const PlainTable& table, ChangePart* part) {
     ARROW_ASSIGN_OR_RAISE(const auto schema, SchemaOf(*part, table));
     ARROW_ASSIGN_OR_RAISE(rows, MapRows(same, schema, *rows));
   }
-  part->table = table.id;
   return EncodePayload(*rows).Value(&part->payload);
 }
 

@@ -18,6 +18,8 @@
 #include "adjustments.hpp"
 #include "change_parts.hpp"
 #include "conditions.hpp"
+#include "deleted_ranges.hpp"
+#include "key_decode.hpp"
 #include "lsm.hpp"
 #include "memtable.hpp"
 #include "merge_operators.hpp"
@@ -243,6 +245,10 @@ class ChangeRun {
   Stop Prepare(Step* step, bool reads_files) {
     Changes& changes = tables_[step->part.table];
     const ChangedTable& table = *changes.table;
+    if (step->part.kind == kDeleteRange) {
+      if (table.files != nullptr && !reads_files) return Stop::kFiles;
+      if (!NameKeys(step, &changes).ok()) return Stop::kOthers;
+    }
     if (step->rows == nullptr) {
       auto rows = RowsOf(step->part, table.table);
       if (!rows.ok()) return Stop::kOthers;
@@ -256,6 +262,29 @@ class ChangeRun {
     if (const Stop stop = asks ? Find(step, &changes, reads_files, &there) : Stop::kEnd; stop != Stop::kEnd) return stop;
     if (step->part.is_condition()) return Judge(step, table, there);
     return Plan(step, table, there).ok() ? Stop::kEnd : Stop::kOthers;
+  }
+
+  // Makes a step that deletes a range one that deletes the keys which are there. An error: others are to look at it.
+  Status NameKeys(Step* step, Changes* changes) {
+    const ChangedTable& table = *changes->table;
+    const auto changes_it = [step](const Step& each) { return !each.part.is_condition() && each.part.table == step->part.table; };
+    // Who holds a range holds more than the keys that are there, and who follows what was replaced looks for the end of its rows.
+    if (batch_ == nullptr || !table.held.empty() || table.before != nullptr || std::any_of(steps_.data(), step, changes_it)) {
+      return Status::Invalid("a range that is not for here");
+    }
+    ARROW_ASSIGN_OR_RAISE(const KeyRange range, RangeOf(step->part, table.table));
+    LsmReader::States states{table.memtable->Take()};
+    states.insert(states.end(), table.frozen.begin(), table.frozen.end());
+    std::shared_ptr<const LsmReader> reader;
+    ARROW_RETURN_NOT_OK(table.files == nullptr ? LsmReader::Make(std::move(states), {}, &reader) : table.files->WithStates(std::move(states), &reader));
+    ARROW_ASSIGN_OR_RAISE(auto keys, KeysWithin(*reader, range));
+    ARROW_RETURN_NOT_OK(LearnWrites(changes));
+    std::erase_if(keys, [changes](const std::string& key) { return changes->latest.contains(key); });
+    for (const auto& [key, found] : changes->latest) {
+      if (found.source != nullptr && range.Has(key)) keys.push_back(key);
+    }
+    step->part.kind = kDelete;
+    return KeyDecoder::DecodeBatch(*table.table.codec, keys, &step->rows);
   }
 
   // The key's columns of what `step` is about.

@@ -8,6 +8,8 @@
 #include <cstdint>
 #include <cstring>
 #include <memory>
+#include <optional>
+#include <string>
 #include <string_view>
 #include <vector>
 
@@ -18,6 +20,15 @@ namespace marble {
 
 constexpr int64_t kSmallScanBytesMax = 256 << 10;
 constexpr uint64_t kSmallScanEffortMax = 4 << 20;
+
+// The encoded keys from `lower` on and before `upper`.
+struct KeyRange {
+  std::string lower;
+  std::optional<std::string> upper = std::nullopt;  // none: to the end
+
+  bool Has(std::string_view key) const { return lower <= key && (!upper || key < *upper); }
+  bool Covers(const KeyRange& other) const { return lower <= other.lower && (!upper || (other.upper && *other.upper <= *upper)); }
+};
 
 // What the payload of a call asks for. False: it is not sound.
 inline bool ReadScan(const arrow::Buffer& payload, ScanOptions* options) {

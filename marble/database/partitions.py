@@ -700,8 +700,9 @@ class Partitions:
         # If one is not there, none has lost a row.
         parts = self._each(lambda number: self.part(change.table, number), numbers)
         answer = PartialOutcomes(change.table.name, len(numbers), change.table.group(0))
-        for number, part in zip(numbers, parts, strict=True):
-            answer.wait_for(number, _begun(partial(part.backend.change, [replace(change, table=part.info)])))
+        begun = self._each(lambda part: _begun(partial(part.backend.change, [replace(change, table=part.info)])), parts)
+        for number, each in zip(numbers, begun, strict=True):
+            answer.wait_for(number, each)
         return answer
 
     # -- reads ---------------------------------------------------------------------------------------------------------

@@ -46,8 +46,8 @@ class ClientCalls:
     `owner` has these methods, which are called on threads of the stream, and raise nothing:
 
     - ``open(group, table)`` gives the `Replicator` of a group, or None if calls about that table are not answered here;
-    - ``present(group, table, index)`` gives an index and the `marble._core.lsm.Reader` of the table as it was after that entry, which
-      does not come before `index`, or None in its place if the next two are to be asked; or None if the table is not to be read here;
+    - ``present(group, table, index)`` gives a `marble.server.call_reads.Present` that does not come before `index`; or None if the table
+      is not to be read here. The next two are asked for what that cannot answer;
     - ``find(group, table, keys, index)`` gives the rows of these encoded keys and the index of their state, or None;
     - ``scan(group, table, asked, index)`` does the same for the arguments of `scan_small`, with None for rows that need a stream;
     - ``scan_index(group, table, ticket, index)`` does so for a ticket that names entries of an index;

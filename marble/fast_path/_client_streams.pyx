@@ -8,6 +8,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport shared_ptr, unique_ptr
+from libcpp.optional cimport optional
 from libcpp.string cimport string
 from libcpp.string_view cimport string_view
 from libcpp.utility cimport pair
@@ -68,10 +69,17 @@ cdef extern from "client_calls.hpp" namespace "marble" nogil:
         uint64_t altered
         cbool reads_all
 
+    cdef cppclass CKeyRange "marble::KeyRange":
+        string lower
+        optional[string] upper
+
     cdef cppclass CPresentTable "marble::PresentTable":
         cbool known
         uint64_t index
         shared_ptr[CLsmReader] reader
+        CKeyRange keys
+        int ttl_column
+        int64_t expired_until
 
     cdef cppclass CReadAnswer "marble::ReadAnswer":
         uint32_t outcome
@@ -199,9 +207,11 @@ cdef CPresentTable on_present(void* self, uint32_t group, uint32_t table, uint64
     found = (<ClientCalls>self).owner.present(group, table, index)
     if found is not None:
         present.known = True
-        present.index, reader = found
+        present.index, reader, present.keys.lower, upper, present.ttl_column, present.expired_until = found
         if reader is not None:
             present.reader = (<Reader?>reader).reader
+        if upper is not None:
+            present.keys.upper = <string>upper
     return present
 
 

@@ -16,6 +16,7 @@
 #include <memory>
 #include <mutex>
 #include <numeric>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -33,6 +34,24 @@ struct PresentTable {
   bool known = false;  // false: it is not to be read here
   uint64_t index = 0;
   std::shared_ptr<const LsmReader> reader;
+  KeyRange keys;       // for which it answers
+  int ttl_column = -1;  // below 0: no rows expire
+  int64_t expired_until = 0;
+
+  bool Answers(const std::vector<std::string>& wanted) const { return std::ranges::all_of(wanted, [this](const auto& key) { return keys.Has(key); }); }
+  bool Answers(const ScanOptions& scan) const {
+    if (ttl_column >= 0 && std::ranges::count(scan.columns, ttl_column) == 0) return false;
+    return keys.Covers({scan.lower, scan.has_upper ? std::optional(scan.upper) : std::nullopt});
+  }
+  // Of `rows` that it `Answers` with.
+  bool HasExpired(const RecordBatch& rows) const {
+    if (ttl_column < 0) return false;
+    const auto times = rows.GetColumnByName(reader->layout()->schema->field(ttl_column)->name())->data();
+    for (int64_t row = 0; row < rows.num_rows(); ++row) {
+      if (Expiry::IsUpTo(*times, row, expired_until)) return true;
+    }
+    return false;
+  }
 };
 
 struct ReadAnswer {
@@ -176,17 +195,20 @@ class CalledReads {
     if (call.kind == kGet ? !ReadKeys(*payload, &keys).ok() : !ReadScan(*payload, &scan)) return {};
     PresentTable& table = tables_[{call.group, call.table}];
     uint64_t needed = read.index;
-    if (table.index < needed) {
+    // Any entry moves the time on, by which rows expire.
+    if (table.index < needed && table.ttl_column < 0) {
       needed = group->LastWrite(needed, call.kind == kGet ? LastWrites::OfLookUp(call.table, keys) : LastWrites::OfScan(call.table));
     }
     // Nothing tells a local read that its replica has applied more.
     if (!table.known || table.index < needed || call.local) table = callbacks_.present(callbacks_.self, call.group, call.table, needed);
     if (!table.known) return {};
-    // Any entry moves the time on, by which rows expire.
-    if (table.reader == nullptr) return callbacks_.read(callbacks_.self, call, *payload, read.index);
-    std::shared_ptr<RecordBatch> rows;
-    const Status status = call.kind == kGet ? LookUp(*table.reader, keys, &rows) : ScanSmall(*table.reader, std::move(scan), &rows);
-    return status.ok() ? AnswerWith(std::max(table.index, read.index), rows) : ReadAnswer{};
+    const bool is_late = table.ttl_column >= 0 && table.index < read.index;
+    if (table.reader != nullptr && !is_late && (call.kind == kGet ? table.Answers(keys) : table.Answers(scan))) {
+      std::shared_ptr<RecordBatch> rows;
+      if (!(call.kind == kGet ? LookUp(*table.reader, keys, &rows) : ScanSmall(*table.reader, std::move(scan), &rows)).ok()) return {};
+      if (rows == nullptr || !table.HasExpired(*rows)) return AnswerWith(std::max(table.index, read.index), rows);
+    }
+    return callbacks_.read(callbacks_.self, call, *payload, read.index);
   }
 
   // One row for each of these keys; where there is none, all columns are null.

@@ -11,7 +11,7 @@ import secrets
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -25,6 +25,7 @@ from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView, here, reader_of
+from marble.model.key_ranges import KeySpan
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
@@ -50,6 +51,19 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _log = logging.getLogger("marble.server")
+
+
+class Present(NamedTuple):
+    """A table after entry ``at``, for kernels. Without a ``reader`` they answer nothing; else for the keys from ``lower`` on and
+    before ``upper``, unless a row is gone whose time in column ``times`` is ``expired_until`` or earlier. Below 0: none ever is.
+    """
+
+    at: int
+    reader: Reader | None
+    lower: bytes
+    upper: bytes | None
+    times: int
+    expired_until: int
 
 
 def or_elsewhere(method: Callable[P, T]) -> Callable[P, T | None]:
@@ -86,10 +100,12 @@ class CallReads:
         return None if self._backend.only_read else self._node.replicator(group)
 
     @or_elsewhere
-    def present(self, group: int, table: int, index: int) -> tuple[int, Reader | None]:
+    def present(self, group: int, table: int, index: int) -> Present:
         view = self._view(group, table, index)
-        plain = view.expired_until is None and view.info.span is None and not view.info.held
-        return view.index, reader_of(view.snapshot) if plain else None
+        info, span = view.info, view.info.span or KeySpan()
+        reader = None if span.closed or info.held else reader_of(view.snapshot)
+        times = -1 if view.expired_until is None else info.schema.get_field_index(info.options.ttl_column)
+        return Present(view.index, reader, span.lower, span.upper, times, view.expired_until or 0)
 
     @or_elsewhere
     def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch | None, int]:
