@@ -182,6 +182,39 @@ class Calls:
         # None of the rows that are looked up.
         return lambda: self.table.delete([self.rows + next(self.count)])
 
+    @functools.cached_property
+    def former(self) -> marble.Table:
+        made = self.db.create_table(f"altered{os.getpid()}", SCHEMA, key=["id"])
+        self.db.table(made.name).alter(add={"note": pa.string()})
+        return made
+
+    def write_former(self, _: int) -> Step:
+        former = self.former
+        return lambda: former.write(self.next_row())
+
+    def get_expiring(self, _: int) -> Step:
+        schema = SCHEMA.append(pa.field("at", pa.timestamp("us")))
+        options = {"ttl": 86400, "ttl_column": "at", "ttl_stamped": True}
+        table = self.db.create_table("expiring", schema, key=["id"], exist_ok=True, **options)
+        for first in range(0, self.rows, BATCH_ROWS) if table.get(self.rows - 1) is None else ():
+            table.write(rows_from(first, BATCH_ROWS))
+
+        def step() -> None:
+            assert table.get(self.next_key()) is not None, "a row is missing"
+
+        return step
+
+    def delete_range(self, caller: int) -> Step:
+        table = self.db.create_table("replaced", SCHEMA, key=["id"], exist_ok=True)
+        rows = rows_from(10 * caller, 10)
+
+        def step() -> None:
+            with self.db.transaction() as t:
+                t.delete_range(table, between=(10 * caller, 10 * caller + 9))
+                t.write(table, rows)
+
+        return step
+
     def row(self, _: int) -> Step:
         def step() -> None:
             with self.db.transaction() as t:

@@ -33,7 +33,7 @@ def merged(
 ) -> Iterator[pa.RecordBatch]:
     """The rows of `streams`, which have no key in common, by ascending `key`; descending if `reverse`, as they then are.
 
-    It holds a batch of each stream, and at most as much again.
+    It holds a batch of each stream and one more, and at most as much again.
     """
     names = list(key)
     wide = pa.schema([field.with_type(_WIDE_TYPES.get(field.type, field.type)) for field in map(schema.field, names)])
@@ -58,6 +58,8 @@ def merged(
 
     for number in range(len(streams)):
         fetch(number)
+    while going_on and not fetch(going_on.pop(nearest)[1]):
+        pass  # Most scans are small: where all streams are known to have ended, one sort does.
     while held:
         order = encoded(batch for _, batch in held).order().to_numpy()[:: -1 if reverse else 1]
         if going_on:

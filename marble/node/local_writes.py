@@ -78,7 +78,7 @@ class LocalWriter:
 
     def _change(self, plain: PlainTable | None, known_at: int, batch: pa.RecordBatch, timeout_s: float) -> int:
         replicator = self._node.replicator(self._group)
-        if self._gathered is None or replicator is None or self._inbox.has_offers or self._node.lacks_space:
+        if replicator is None or self._inbox.has_offers or self._node.lacks_space:
             return 0
         if is_completing() and self._is_held():
             return 0

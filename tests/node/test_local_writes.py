@@ -121,6 +121,16 @@ def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(db: Data
     assert not failures
 
 
+def test_a_delete_comes_after_the_merges_before_it(db: Database) -> None:
+    table = db.create_table("sums", pa.schema([("id", pa.int64()), ("n", pa.int64())]), ["id"], merge={"n": "sum"})
+    for count in range(60):
+        under_way = [table.write_async({"id": 1, "n": 1}) for _ in range(count % 4)]
+        deleted = table.delete(1)
+        assert all(each.result() < deleted for each in under_way)
+        table.write({"id": 1, "n": 5})
+        assert table.get(1) == {"id": 1, "n": 5}
+
+
 def test_gathered_writes_wait_within_bounds_and_nothing_passes_them() -> None:
     taken: list[GatheredWrites[LazyFuture]] = []
     inbox = Inbox(20 << 20, 1 << 20, lambda: None)

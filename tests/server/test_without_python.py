@@ -22,11 +22,16 @@ TIMED = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us", "UTC"))])
 
 
 @pytest.fixture(scope="module")
-def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
-    cluster = Cluster(tmp_path_factory.mktemp("cluster"), **PATIENT)
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    made = Cluster(tmp_path_factory.mktemp("cluster"), **PATIENT)
+    yield made
+    made.stop()
+
+
+@pytest.fixture
+def db(cluster: Cluster) -> Iterator[Database]:
     with connect(cluster) as connected:
         yield connected
-    cluster.stop()
 
 
 def unaided(call: Callable[[], T]) -> T:
@@ -58,17 +63,17 @@ def test_rows_that_may_expire(db: Database) -> None:
     assert by_call(lambda: table.scan(["id"], between=(0, 9)).to_table()["id"].to_pylist()) == [1, 2]
 
 
-def test_a_write_into_another_table_lets_a_row_expire_that_was_just_read(db: Database) -> None:
+def test_a_write_into_another_table_lets_a_row_expire_that_was_just_read(cluster: Cluster, db: Database) -> None:
     brief = datetime.timedelta(milliseconds=300)
     table = db.create_table("brief", TIMED, ["id"], ttl=brief, ttl_column="at")
     other = db.create_table("other", SCHEMA, ["id"])
+    machine = cluster.servers[cluster.leader()].backend.machine
     for _ in range(3):
         now = datetime.datetime.now(datetime.UTC)
         table.write({"id": 1, "at": now})
-        # The log's time follows the clocks, which here are one.
-        while datetime.datetime.now(datetime.UTC) < now + 1.5 * brief:
+        while machine.time_us <= (now + brief).timestamp() * 1e6 + 1:
             table.get(1)
-        other.write(rows(0, 1))
+            other.write(rows(0, 1))
         assert table.get(1) is None
 
 
