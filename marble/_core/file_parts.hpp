@@ -38,7 +38,7 @@ struct FlatColumn {
   size_t buffers;   // Validity, values or offsets, and the bytes behind offsets.
   bool is_text;     // Must be UTF-8.
   bool has_range;   // Not every number of that width is a value.
-  bool is_plain;    // PointValue makes objects of it.
+  bool is_plain;    // PointValue makes objects of all its values.
   bool in_key;
 
   // What the second buffer must have for so many rows.

@@ -1,6 +1,6 @@
 // One row as Python's objects, from a batch that has just been decoded.
 //
-// Ownership: what is returned is the caller's. Thread safety: it needs the GIL, and does not give that back.
+// Ownership: what is returned is the caller's. Thread safety: it needs the GIL, and gives that back only for a time zone that is new.
 #pragma once
 
 #include "gather.hpp"

@@ -10,6 +10,7 @@
 
 #include "gather.hpp"
 #include "key_value.hpp"
+#include "python_times.hpp"
 
 #include <arrow/type.h>
 
@@ -21,7 +22,7 @@
 
 namespace marble {
 
-// Where a row is. `source` is null where no row has the key. Its columns may be null where PointValue makes objects of the views.
+// Where a row is. `source` is null where no row has the key. Its columns may be null where PointValue always makes objects of the views.
 struct PointHit {
   const Source* source = nullptr;
   uint32_t row = 0;
@@ -75,6 +76,8 @@ inline PyObject* PointValue(const arrow::DataType& type, const Source& source, i
     case arrow::Type::LARGE_STRING:
     case arrow::Type::LARGE_BINARY:
     case arrow::Type::FIXED_SIZE_BINARY:
+    case arrow::Type::DATE32:
+    case arrow::Type::TIMESTAMP:
       if (view.validity != nullptr && !bit(view.validity)) return NewNone();
       break;
     default:
@@ -103,6 +106,10 @@ inline PyObject* PointValue(const arrow::DataType& type, const Source& source, i
       return PyFloat_FromDouble(static_cast<double>(LoadValue<float>(view, row)));
     case arrow::Type::DOUBLE:
       return PyFloat_FromDouble(LoadValue<double>(view, row));
+    case arrow::Type::DATE32:
+      return PythonDate(LoadValue<int32_t>(view, row));
+    case arrow::Type::TIMESTAMP:
+      return PythonMoment(static_cast<const arrow::TimestampType&>(type), LoadValue<int64_t>(view, row));
     case arrow::Type::STRING:
       return text(BytesOf<int32_t>(view, row));
     case arrow::Type::LARGE_STRING:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import random
+from collections.abc import Callable
 from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -77,6 +78,34 @@ def test_any_value_is_what_pyarrow_makes_of_it(type_: pa.DataType, values: list[
             found = reader.get_row(("v", "k", "b"), (row["k"],))
             assert repr(found) == repr(row)
         assert reader.get_row(("v", "k", "b"), (99,)) is None
+
+
+ZONES = [None, "UTC", "Europe/Rome", "Pacific/Kiritimati", "-09:30", "Nowhere/Else"]
+
+
+@pytest.mark.parametrize(
+    "type_", [pa.date32(), *(pa.timestamp(unit, zone) for unit in ("s", "ms", "us") for zone in ZONES)], ids=str
+)
+def test_any_time_is_what_pyarrow_makes_of_it_or_fails_alike(type_: pa.DataType) -> None:
+    def outcome(read: Callable[[], object]) -> str:
+        try:
+            return repr(read())
+        except (OverflowError, ValueError, KeyError) as error:
+            return repr(type(error))
+
+    chance, narrow = random.Random(1), type_ == pa.date32()
+    day = 1 if narrow else 86_400 * {"s": 1, "ms": 1000, "us": 10**6}[type_.unit]
+    # Around Python's first and last day, 1970, and the hour that Rome had twice in 2026.
+    starts = [days * day for days in (-719_163, -719_162, -719_161, -1, 0, 2_932_895, 2_932_896, 2_932_897)]
+    values = [start + more for start in starts for more in (-1, 0, 1, day // 2)]
+    values += [20_751 * day + half * day // 48 for half in range(6)]
+    values += [chance.randrange(-719_162 * day, 2_932_897 * day) for _ in range(200)]
+    values += [-(2**31), 2**31 - 1] if narrow else [-(2**63), 2**63 - 1]
+    times = pa.array(values, pa.int32() if narrow else pa.int64()).view(type_)
+    batch = pa.record_batch([times, range(len(values))], ["v", "k"])
+    for reader in readers(batch.schema, ["k"], batch):
+        for k, time in enumerate(times):
+            assert outcome(lambda: reader.get_row(("v", "k"), (k,))["v"]) == outcome(time.as_py)  # noqa: B023
 
 
 @pytest.mark.parametrize(("type_", "values"), KEYS, ids=lambda each: str(each) if isinstance(each, pa.DataType) else "")
