@@ -12,7 +12,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -26,6 +26,7 @@ from marble.client.turns import Turns
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
+from marble.model.schema import TableInfo
 from marble.runtime import forks
 from marble.runtime.deadlines import within
 from marble.runtime.threads import Event
@@ -50,8 +51,8 @@ AGAIN_MAX_S: Final = 60.0
 QUIET_S: Final = 10.0
 """So often a position moves on while nothing happens to the tables."""
 
-Wait = Callable[[int], Followed | None]
-"""Begins a call that waits for changes after an entry, at the leader; None: there is none that could."""
+Wait = Callable[[int, Sequence[TableInfo]], Followed | None]
+"""Begins a call that waits for changes of tables after an entry, at the leader; None: there is none that could."""
 
 Follow = Callable[[bytes, threading.Event], tuple[str, fl.FlightStreamReader]]
 """Begins the stream of a ticket at some node that has what it asks for; its endpoint, and the stream. The event ends the search."""
@@ -85,6 +86,8 @@ class RemoteChanges:
         Shared with the others who follow this group.
     relayed
         It is the stream of a relay: it begins with its first step, and joins none.
+    find
+        Gives the present definition of a table by its name, if that can be had quickly.
     """
 
     def __init__(
@@ -95,12 +98,13 @@ class RemoteChanges:
         timeout_s: float,
         closed: threading.Event,
         tracker: EndpointTracker | None = None,
-        wait: Wait = lambda _: None,
+        wait: Wait = lambda *_: None,
         applied: Callable[[str], int] = lambda _: 0,
         seek: Callable[[float], None] = lambda _: None,
         check_end: Callable[[], None] = lambda: None,
         turns: Turns | None = None,
         relayed: bool = False,
+        find: Callable[[str], TableInfo | None] = lambda _: None,
     ) -> None:
         self.index = request.since
         self._request = request
@@ -122,8 +126,11 @@ class RemoteChanges:
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
         self._waiting: Followed | None = None
-        self._tables = {info.id: TableChanges(info) for info in request.tables}
-        """For what calls bring."""
+        self._tables = {info.id: TableChanges(info, before=request.before) for info in request.tables}
+        """For what calls bring, which they do only for who names the present definition."""
+        self._find = find
+        self._is_altered = False
+        """Whether changes have come in other columns than those of `_tables`."""
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
         self._relayed = relayed
@@ -227,6 +234,7 @@ class RemoteChanges:
             self._check_end,
             self._turns,
             relayed=True,
+            find=self._find,
         )
 
     def _change_relay(self, relay: Relay | None) -> None:
@@ -298,6 +306,9 @@ class RemoteChanges:
             chunk = reader.read_chunk()
         step = decode_step(self._request.tables, chunk.data, chunk.app_metadata)
         self.index, self._backoff = step.index, None
+        self._is_altered |= any(
+            not batch.schema.equals(self._tables[id_].schema) for id_, batch in step.batches.items()
+        )
         with contextlib.suppress(MarbleError):  # The step is not to be lost: the next one meets that again.
             self._waits()  # Now: nobody may ask for the next step for long.
         return step
@@ -325,7 +336,9 @@ class RemoteChanges:
             return True
         if self.index is None or self._has_more or time.monotonic() < self._again or self._left_s < WORTH_S:
             return False
-        waiting, reader = self._wait(self.index), self._reader
+        if self._is_altered:
+            self._learn_columns()
+        waiting, reader = self._wait(self.index, [each.info for each in self._tables.values()]), self._reader
         if waiting is None or (reader is not None and not waiting.begins(min(BEGIN_S, self._left_s))):
             self._wait_later()
             if reader is not None:
@@ -341,6 +354,17 @@ class RemoteChanges:
         if self._closed.is_set():
             waiting.close()
         return True
+
+    def _learn_columns(self) -> None:
+        """Of one table: calls bring no changes of several."""
+        if len(self._tables) != 1:
+            return
+        [(id_, known)] = self._tables.items()
+        with contextlib.suppress(MarbleError):  # Until then streams tell all.
+            if (present := self._find(known.info.name)) is not None:
+                self._is_altered = False
+                if present.is_same_table(known.info):
+                    self._tables = {id_: TableChanges(present, before=known.before)}
 
     @property
     def _left_s(self) -> float:

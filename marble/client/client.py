@@ -975,15 +975,16 @@ class RemoteBackend:
     def changes(self, request: ChangesRequest) -> ChangeStream:
         self._check_open()
         self._is_followed = True
-        wanted = request.tables[0].id if len(request.tables) == 1 and not request.before and not request.spans else 0
+        is_plain = len(request.tables) == 1 and not request.before and not request.spans
 
-        def wait(since: int) -> Followed | None:
+        def wait(since: int, tables: Sequence[TableInfo]) -> Followed | None:
             leader = self._tracker.leader
             # The last entry wanted only a stream finds.
             if leader is None or request.until is not None:
                 return None
             stream = self._call_streams.at(leader)
-            return stream and stream.follow(self._group, [info.id for info in request.tables], wanted, since)
+            ids = [info.id for info in tables]
+            return stream and stream.follow(self._group, ids, ids[0] if is_plain else 0, since)
 
         return RemoteChanges(
             request,
@@ -997,6 +998,7 @@ class RemoteBackend:
             self._seek_now_and_then,
             self._check_not_dropped,
             self._turns,
+            find=self._small_reads.find,
         )
 
     def _check_not_dropped(self) -> None:

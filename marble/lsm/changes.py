@@ -56,7 +56,7 @@ class TableChanges:
     def become(self, info: TableInfo) -> None:
         """What comes now is given in the columns of `info`. Everything before was taken."""
         self.info = info
-        self._schema = change_schema(info, self.before)
+        self.schema = change_schema(info, self.before)
         self._counts = [name for name, operator in info.options.merge if operator == "count"]
         differs = self._counts or info.options.ttl_stamped or (self.before and info.options.merge)
         self.plain = None if differs else checked_table(info)
@@ -73,10 +73,10 @@ class TableChanges:
         row += [
             pa.array([value], field.type)
             for value, field in zip(
-                (*self._none_before, ALTER, index, b"", None), list(self._schema)[len(row) :], strict=True
+                (*self._none_before, ALTER, index, b"", None), list(self.schema)[len(row) :], strict=True
             )
         ]
-        self._parts.append(pa.RecordBatch.from_arrays(row, schema=self._schema))
+        self._parts.append(pa.RecordBatch.from_arrays(row, schema=self.schema))
 
     @property
     def _none_before(self) -> tuple[None, ...]:
@@ -123,8 +123,8 @@ class TableChanges:
         """Entry `index` deleted the rows with ``lower <= key < upper``."""
         self._flush()
         values = [*(None for _ in self.info.schema), *self._none_before, operation, index, lower, upper]
-        columns = [pa.array([value], field.type) for value, field in zip(values, self._schema, strict=True)]
-        self._parts.append(pa.RecordBatch.from_arrays(columns, schema=self._schema))
+        columns = [pa.array([value], field.type) for value, field in zip(values, self.schema, strict=True)]
+        self._parts.append(pa.RecordBatch.from_arrays(columns, schema=self.schema))
 
     def take(self) -> pa.RecordBatch | None:
         """All that was added since the last call; None if there is nothing."""
@@ -164,7 +164,7 @@ class TableChanges:
             self._replaced = []
             gone = former.column(self.info.key[0]).is_null()
             before = pa.StructArray.from_arrays(former.columns, fields=list(former.schema), mask=gone)
-        self._parts.append(self._codec.change_rows(self._schema, rows, before, self._operation, indexes))
+        self._parts.append(self._codec.change_rows(self.schema, rows, before, self._operation, indexes))
 
 
 def _indexes(numbers: object, rows: pa.RecordBatch) -> pa.Array:

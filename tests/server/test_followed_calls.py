@@ -117,7 +117,7 @@ def test_what_a_call_cannot_tell_comes_behind_what_it_can_though_nothing_follows
     eventually(lambda: waits_by_call(watch.changes), "a call that waits")
     begin = followed.write(rows(0, 1))
     written = [followed.write(rows(1, 2)), followed.write(rows(2, 3), if_absent=True)]
-    call = db._backend.changes(ChangesRequest((followed.info,), begin))._wait(begin)
+    call = db._backend.changes(ChangesRequest((followed.info,), begin))._wait(begin, [followed.info])
     index, entries, goes_on = call.take(WAIT_S)
     assert (written[0] <= index < written[1], entries is None, goes_on) == (True, False, True)
     assert call.take(5) == (index, None, False)
@@ -140,6 +140,32 @@ def test_columns_that_change_meanwhile_come_as_from_a_stream(db: Database, table
     follower.changes.close()
     expected = [row for batch in followed.changes(begin, until=last) for row in batch.to_pylist()]
     assert [row for batch in follower.found for row in batch.to_pylist()] == expected
+
+
+@pytest.mark.parametrize("begins", ["before", "after"])
+def test_who_knew_former_columns_gets_changes_by_calls_again(
+    db: Database, table: str, begins: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    former, altered = db.table(table), db.table(table)
+    begin = former.write(rows(0, 1))
+    follower = Follower(former.changes(begin)) if begins == "before" else None
+    altered.alter(add={"more": pa.int8()}, default={"more": 7}, rename={"name": "title"})
+    follower = follower or Follower(former.changes(begin := altered.write({"id": 0, "title": "", "more": 1})))
+    by_streams, read = [], RemoteChanges._read
+    monkeypatch.setattr(RemoteChanges, "_read", lambda *given: (by_streams.append(given), read(*given))[1])
+
+    def comes_by_a_call() -> bool:
+        eventually(lambda: waits_by_call(follower.changes), "a call that waits")
+        by_streams.clear()
+        last = former.write(rows(1, 2))
+        eventually(lambda: follower.last == last, "the change")
+        return not by_streams
+
+    eventually(comes_by_a_call, "a change by a call")
+    follower.changes.close()
+    expected = [row for batch in former.changes(begin, until=follower.last) for row in batch.to_pylist()]
+    assert [row for batch in follower.found for row in batch.to_pylist()] == expected
+    assert (expected[-1]["title"], expected[-1]["more"]) == ("x1", 7)
 
 
 def test_who_comes_back_after_the_columns_changed_misses_nothing_though_the_log_is_not_lent(
