@@ -34,7 +34,7 @@ struct PresentTable {
   bool known = false;  // false: it is not to be read here
   uint64_t index = 0;
   std::shared_ptr<const LsmReader> reader;
-  KeyRange keys;       // for which it answers
+  KeyRange keys;        // for which it answers
   int ttl_column = -1;  // below 0: no rows expire
   int64_t expired_until = 0;
 

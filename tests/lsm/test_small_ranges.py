@@ -7,6 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from core.test_point import KEYS as ANY_KEYS
 from lsm import test_small_changes
 from lsm.test_small_changes import KEYS, OPTIONS, History, operation, proposal
 
@@ -77,3 +78,22 @@ def test_a_range_of_many_keys_is_left_to_who_drops_files(count: int, is_left: bo
     tables = TableMachine()
     results = [tables.apply(build(0, index, 1, [entry], 1))[0] for index, entry in enumerate(entries, 1)]
     assert (results[-1].value, tables.read(1).row_count, bool(by_python)) == (count, 0, is_left)
+
+
+@pytest.mark.parametrize(("type_", "values"), ANY_KEYS, ids=[str(type_) for type_, _ in ANY_KEYS])
+def test_keys_of_any_type_in_any_place(type_: pa.DataType, values: list[Any], by_python: list[int]) -> None:
+    schema = pa.schema([("v", pa.int8()), ("n", pa.int32()), ("k", type_)])
+    rows = pa.RecordBatch.from_pylist([{"v": 1, "n": n, "k": values[1]} for n in range(5)], schema)
+    tables = TableMachine()
+    create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, ["k", "n"]))
+    tables.apply(build(0, 1, 1, [create, Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))], 1))
+    keys = pa.record_batch([rows["k"], rows["n"]], schema=tables.table(1).key_schema)
+    ends = KeyCodec(keys.schema).encode(keys).to_pylist()
+    operations = [
+        payload.Operation(EntryKind.DELETE_RANGE, 1, payload.encode_range(ends[1], ends[3])),
+        payload.Operation(EntryKind.DELETE, 1, payload.encode_rows(keys.slice(2, 2))),
+    ]
+    entry = Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction(operations))
+    assert tables.apply(build(0, 3, 1, [entry], 1))[0].value == 3
+    assert tables.read(1).scan().read_all()["n"].to_pylist() == [0, 4]
+    assert not by_python or type_ == pa.float64()  # Its key is a zero.
