@@ -15,7 +15,6 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 from server.test_calls import ANSWER, CALL
 
 import marble
-from marble._core.plain import free_table
 from marble.client.call_streams import CallStreams
 from marble.client.leader_client import open_session
 from marble.config import SqlConfig
@@ -100,7 +99,7 @@ def test_nor_has_a_small_call(endpoint: str, db: marble.Database, kind: int) -> 
 def test_a_node_stops_that_has_acknowledged_what_it_then_refuses(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_writes, "plain_table", free_table)  # The planted bug: partitions are overlooked.
+    monkeypatch.setattr(local_writes, "is_free", lambda _: True)  # The planted bug: partitions are overlooked.
     server = make_cluster(1).servers[1]
     info = server.database.create_table("divided", SCHEMA, ["id"], partitions=3).info
     writer = server._started("a test").service._backend.writer(info)

@@ -230,12 +230,12 @@ def test_a_scan_leaves_a_paused_node_if_its_state_is_kept_elsewhere_and_else_wai
 
 @pytest.mark.parametrize("then", ["write", "close"])
 def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_path: Path, then: str) -> None:
-    """Who has a table from before it was altered writes on a stream of its own for a while."""
-    row = {"id": 1, "value": b""}
+    """Who has a table from before its integers became floats writes on a stream of its own for a while."""
+    row = {"id": 1, "value": 1}
     with limited(tmp_path, 3, "1000") as (nodes, url), ThreadPoolExecutor(1) as pool:
         with marble.connect(url, timeout_s=DEADLINE_S) as other, marble.connect(url, timeout_s=DEADLINE_S) as db:
-            table = db.create_table("t", SCHEMA, ["id"])
-            other.table("t").alter(add={"note": pa.string()})
+            table = db.create_table("t", pa.schema([("id", pa.int64()), ("value", pa.int64())]), ["id"])
+            other.table("t").alter(widen={"value": pa.float64()})
             leader = nodes.processes[other.status()["leader_id"]].pid
             with mock.patch.object(limits, "ALONE_MIN_S", 10 * DEADLINE_S):
                 before = table.write(row)
