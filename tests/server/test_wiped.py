@@ -95,6 +95,8 @@ def test_a_wiped_node_comes_back_under_a_new_id(make_cluster: MakeCluster) -> No
     with ClusterAdmin("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as operator:
         changes = [Change(ChangeKind.ADD_VOTER, 4), Change(ChangeKind.REMOVE, wiped)]
         operator.change_membership(changes, cluster.joined)
+        # Until then both whole ones are needed, for a majority of the old members.
+        eventually(lambda: not operator.members().members.joint, "the end of the transition")
     # The new one counts: without one of the others there is a majority only with it.
     cluster.stop_node(next(node for node in cluster.servers if node not in (4, cluster.leader())))
     # On a busy machine the leader may give up first, and what becomes of a write that was under way is then not known.
