@@ -75,6 +75,7 @@ WORK: Final = {
     "batch": Work("1,000 rows a write, a thread each", {1: 0, 8: 0}),
     "delete": Work("of one row", {1: 0.9, 16: 0.9}, beside="write"),
     "row": Work("a transaction that writes one row", {1: 0.9, 16: 0.9}, beside="write"),
+    "pair": Work("a transaction that writes a row into each of two tables", {1: 0, 16: 0}, beside="write"),
     "merge": Work("a row that is summed, counted and stamped", {1: 0, 16: 0}, beside="write"),
     "write_former": Work("as write, by a Table from before an alteration", {1: 0, 16: 0}, beside="write"),
     "get_expiring": Work("as get, of rows with a time to live", {1: 0, 16: 0}, beside="get"),
@@ -85,6 +86,7 @@ WORK: Final = {
     "scan_of_64": Work("all rows in the order of their keys, out of 64 partitions", {1: 0}, beside="scan"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),
     "aio_txn": Work("as txn, by marble.aio, a task each", {1: 0, 16: 0, 64: 0}),
+    "aio_txn_of_8": Work("as aio_txn, in 8 partitions", {1: 0, 64: 0}, beside="aio_txn"),
     "txn_by_name": Work("as txn, with the name of the table", {1: 0, 16: 0}, beside="txn"),
     "txn_kept": Work("as txn, with an index and keep_before", {1: 0, 16: 0}, beside="txn"),
     "txn_refused": Work("a write if_absent of a row that is there", {1: 0, 16: 0}, beside="txn"),
@@ -97,6 +99,7 @@ WORK: Final = {
     "embedded_get": Work("get in the process that has the data", {1: 0}),
     "embedded_mixed": Work("mixed in the process that has the data", {1: 0}),
     "embedded_write": Work("write in the process that has the data", {1: 0}),
+    "embedded_pair": Work("pair in the process that has the data", {1: 0, 16: 0}, beside="embedded_write"),
 }
 
 
@@ -281,14 +284,18 @@ def measure(
 def entrants(name: str, systems: Mapping[str, System]) -> dict[str, tuple[System, str]]:
     """Who takes turns at a work, and what each calls; first the one that marble is compared with."""
     beside, call = WORK[name].beside, name.removeprefix("embedded_")
-    found = {"etcd": (systems["etcd"], call)} if beside == "etcd" else {beside: (systems["marble"], beside)}
-    for label in ("before", "marble", "secure"):
-        if label in systems and call == name:
-            found[label] = systems[label], call
-        elif label in systems and label != "secure":
-            _, directory, (*client, _), _ = systems[label]
-            found[label] = System([], directory, [*client, str(directory)]), call
+    found = {"etcd": (systems["etcd"], call)} if beside == "etcd" else {beside: entrant(systems["marble"], beside)}
+    for label in ("before", "marble", "secure") if call == name else ("before", "marble"):
+        if label in systems:
+            found[label] = entrant(systems[label], name)
     return found
+
+
+def entrant(system: System, name: str) -> tuple[System, str]:
+    """Who does this work for a marble `system`, and what it calls: one in the process needs no nodes."""
+    call = name.removeprefix("embedded_")
+    _, directory, (*client, _), _ = system
+    return system if call == name else System([], directory, [*client, str(directory)]), call
 
 
 def ratio(ours: Sequence[Mapping[str, float]], theirs: Sequence[Mapping[str, float]]) -> tuple[float, str]:

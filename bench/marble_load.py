@@ -222,6 +222,16 @@ class Calls:
 
         return step
 
+    def pair(self, _: int) -> Step:
+        other = self.db.create_table("other", SCHEMA, key=["id"], exist_ok=True)
+
+        def step() -> None:
+            with self.db.transaction() as t:
+                t.write(self.table, self.next_row())
+                t.write(other, self.next_row())
+
+        return step
+
     def batch(self, _: int) -> Step:
         batches = [rows_from(i * BATCH_ROWS % self.rows, BATCH_ROWS) for i in range(8)]
         return lambda: self.table.write(batches[next(self.count) % len(batches)])
@@ -353,11 +363,12 @@ async def run_aio(url: str, callers: int, seconds: float, rows: int) -> None:
         await run_tasks([step] * callers, seconds)
 
 
-async def run_aio_txn(url: str, callers: int, seconds: float, rows: int) -> None:
+async def run_aio_txn(url: str, callers: int, seconds: float, partitions: int | None) -> None:
     """As `Calls.txn`, of tasks."""
     async with marble.aio.connect(url) as db:
         schema = pa.schema([("id", pa.int64()), ("value", pa.int64())])
-        table = await db.create_table("conditions", schema, key=["id"], exist_ok=True)
+        name = f"conditions{partitions or ''}"
+        table = await db.create_table(name, schema, key=["id"], partitions=partitions, exist_ok=True)
         values = [0] * callers
         await table.write(pa.record_batch([range(callers), values], schema=schema))
 
@@ -372,13 +383,16 @@ async def run_aio_txn(url: str, callers: int, seconds: float, rows: int) -> None
 
 def main() -> None:
     url, work, callers, seconds, rows = sys.argv[1], sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5])
+    work, _, count = work.partition("_of_")
+    partitions = int(count) if count else None
     if work in ("aio", "aio_txn"):
-        asyncio.run((run_aio if work == "aio" else run_aio_txn)(url, callers, seconds, rows))
+        asyncio.run(
+            run_aio(url, callers, seconds, rows) if work == "aio" else run_aio_txn(url, callers, seconds, partitions)
+        )
         return
     embedded = not url.startswith("grpc")
-    work, _, partitions = work.partition("_of_")
     db = marble.open(tempfile.mkdtemp(dir=url)) if embedded else marble.connect(url)
-    calls = Calls(db, rows, int(partitions) if partitions else None)
+    calls = Calls(db, rows, partitions)
     if embedded or work == "fill" or (partitions and calls.table.count_rows() < rows):
         calls.fill()
     if work == "write_async":

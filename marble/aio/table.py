@@ -124,7 +124,7 @@ class Table:
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
         warn_beside(self._backend, "delete")
-        send = getattr(self._plain._writer, "delete_async", None)  # A client has it.
+        send = getattr(self._plain._writer, "delete_async", None)  # A client has it, and a table with partitions.
         if send is not None and (_are_few(keys) or is_one_key(self.info, keys)):
             keys = batch = self._plain._keys(keys)
             size = size_of(batch)

@@ -1,13 +1,34 @@
-"""What came of a write that several partitions have taken parts of."""
+"""What came of a call that several partitions have taken parts of."""
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from typing import Any
 
 from marble.database.indexes import GroupIndexes
 from marble.errors import REFUSALS, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.lazy_future import ClientFuture, LazyFuture
+
+
+def all_found(asked: Mapping[int, Future[Any]], join: Callable[[dict[int, Any]], object]) -> Future[Any]:
+    """What `join` makes of the answers to look-ups, by partition. False if one is, or has failed: the other way has the errors."""
+    found, turns = ClientFuture(), itertools.count(1)
+
+    def take(_: Future[Any]) -> None:
+        if next(turns) < len(asked):
+            return
+        try:
+            answers = {number: answer.result() for number, answer in asked.items()}
+            joined = all(answers.values()) and join(answers)
+        except Exception:
+            joined = False
+        found.set_result(joined)
+
+    for answer in asked.values():
+        answer.add_done_callback(take)
+    return found
 
 
 class PartialOutcomes(LazyFuture):

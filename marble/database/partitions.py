@@ -53,7 +53,7 @@ from marble.database.joint_alteration import alter_all
 from marble.database.joint_changes import GroupPart, change_all
 from marble.database.key_routing import FIRST, KeyRouting, divided, index_of, own_index
 from marble.database.merging import merged
-from marble.database.outcomes import PartialOutcomes
+from marble.database.outcomes import PartialOutcomes, all_found
 from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
 from marble.database.write_gathering import Divided, WriteGathering
@@ -425,8 +425,20 @@ class Partitions:
         rows = self.writer(table)
         return [] if rows is None else rows.ask_each(keys, consistency)
 
-    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> None:
-        """They may be in several partitions."""
+    def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> Future[Any] | None:
+        """See `marble.database.backend.AskingBackend`; also of keys in several partitions."""
+        if (short := self.writer(table)) is None:
+            return None
+        wanted, restored = self._by_partition(table, keys)
+
+        def join(found: Mapping[int, tuple[pa.RecordBatch, int]]) -> tuple[pa.RecordBatch, int] | Literal[False]:
+            batches = [rows for rows, _ in found.values()]
+            if not all(rows.schema.equals(batches[0].schema) for rows in batches[1:]):
+                return False  # It is being altered.
+            return restored(batches), _index_of_look_ups(table, {number: at for number, (_, at) in found.items()})
+
+        asked = short.ask_rows(wanted, consistency)
+        return None if asked is None else all_found(asked, join)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -569,9 +581,21 @@ class Partitions:
 
     def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
         """See `marble.database.backend.BeginningBackend`."""
-        if self._beginning is None or _in_parts(changes, conditions):
+        if self._beginning is None:
             return None
-        return self._beginning.begin_change(changes, conditions)
+        if not _in_parts(changes, conditions):
+            return self._beginning.begin_change(changes, conditions)
+        tables = [part.table for parts in (changes, conditions) for part in parts if part.table is not LEASES]
+        # Keys of ranges may have moved, and who finds that out has to wait.
+        if any(change.apart for change in changes) or any(map(_is_ranged, tables)):
+            return None
+        if not all(map(self._is_settled, tables)):
+            return None
+        try:
+            parts = self._parts_of(changes, conditions, waits=False)
+        except KeyError:
+            return None
+        return _begin_in(*parts.popitem()) if len(parts) == 1 else None
 
     @in_time
     def _change_parts(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
@@ -610,20 +634,23 @@ class Partitions:
             answer.set_exception(error)
         return answer
 
-    def _parts_of(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> dict[int, GroupPart]:
-        """What each group is to do of these."""
+    def _parts_of(
+        self, changes: Sequence[TableChange], conditions: Sequence[TableCondition], *, waits: bool = True
+    ) -> dict[int, GroupPart]:
+        """What each group is to do of these. Unless it `waits`, it raises KeyError where it would have to ask somebody."""
         found: dict[int, GroupPart] = {}
         places = self._split_all([*changes, *conditions])
         # A look at the catalog for each condition would cost as much as the tables are many.
         homes = {part.table.home: part.table for part in changes if part.table.partitioning is not None}
 
         known: dict[tuple[int, int | None], tuple[GroupPart, TableInfo]] = {}
+        find = self.part if waits else lambda table, number: self._parts[table.home, number][table.id]
 
         def part_at(table: TableInfo, number: int | None) -> tuple[GroupPart, TableInfo]:
             place = known.get((table.id, number))
             if place is None:
                 group = CATALOG_GROUP if number is None else table.group(number)
-                there = None if number is None else self.part(table, number)
+                there = None if number is None else find(table, number)
                 if group not in found:
                     found[group] = _part_of(self._catalog if there is None else there.backend)
                 place = known[table.id, number] = found[group], table if there is None else there.info
@@ -641,7 +668,8 @@ class Partitions:
         for at, condition in enumerate(conditions):
             table = condition.table
             if condition.place is not None:
-                table = homes.get(condition.place[0]) or self.at_home(condition.place[0])
+                kept = condition.place[0]
+                table = self.at_home(kept) if waits and kept not in homes else homes[kept]
             split = places.get(len(changes) + at)
             home = None if condition.place is None else condition.place[1]
             for place, batch in ({home: condition.batch} if split is None else split).items():
@@ -716,14 +744,19 @@ class Partitions:
         _refuse_index(table, at_index)
         return self._routing.retried(table, lambda: self._get_many(table, keys, consistency))
 
-    def _get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> pa.RecordBatch:
+    def _by_partition(
+        self, table: TableInfo, keys: pa.RecordBatch
+    ) -> tuple[dict[int, pa.RecordBatch], Callable[[list[pa.RecordBatch]], pa.RecordBatch]]:
+        """The `keys` of each partition that has any; and what brings their rows, one batch for each, into the order of `keys`."""
         order, parts = self._divided(table, keys)
         if len(parts) == 1:
-            part = self.part(table, next(iter(parts)))
-            return part.backend.get_many(part.info, keys, consistency, None)
+            return {next(iter(parts)): keys}, lambda found: found[0]
         sorted_keys = keys.take(order)
-
         wanted = {number: sorted_keys.slice(start, end - start) for number, (start, end) in parts.items()}
+        return wanted, lambda found: take_rows(pa.concat_batches(found), pc.sort_indices(order))
+
+    def _get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency) -> pa.RecordBatch:
+        wanted, restored = self._by_partition(table, keys)
 
         def ask(number: int) -> pa.RecordBatch:
             part = self.part(table, number)
@@ -736,9 +769,7 @@ class Partitions:
             found.update(zip(left, self._each(ask, left), strict=True))
             return [found[number] for number in wanted]
 
-        found = pa.concat_batches(self._alike(table, ask_all))
-        places = pc.sort_indices(order)  # the way back
-        return take_rows(found, places)
+        return ask(*wanted) if len(wanted) == 1 else restored(self._alike(table, ask_all))
 
     @in_time
     def get_many_indexed(
@@ -759,8 +790,7 @@ class Partitions:
             )
         part = self.part(table, parts[0])
         rows, index = part.backend.get_many_indexed(part.info, keys, consistency, None)
-        number = index_of(parts[0], index) if _is_ranged(table) else index  # For who keeps it as a plain one.
-        return rows, GroupIndexes.of({table.group(parts[0]): index}, number)
+        return rows, _index_of_look_ups(table, {parts[0]: index})
 
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
@@ -1131,6 +1161,17 @@ def _begun(send: Callable[[], Future[int]]) -> Future[int]:
         return refused
 
 
+def _begin_in(group: int, part: GroupPart) -> Begun | None:
+    """The first attempt at a transaction that is all in one partition."""
+    begin = getattr(part.backend, "begin_change", None)
+    begun: Begun | None = None if begin is None else begin(part.changes, part.conditions)
+    if begun is None:
+        return None
+    answer, finish = PartialOutcomes("", 1, group), begun.finish
+    answer.wait_for(0, begun.answer)
+    return Begun(answer, finish and (lambda: GroupIndexes.of({group: finish()})), begun.patience_s)
+
+
 def _place(table: TableInfo, number: int, said: tuple[Part, Mapping[str, Any]] | None) -> PartitionPlace:
     if said is None or not said[1]["members"]:
         return PartitionPlace(number, _division(table).voters[number], None, None)
@@ -1183,6 +1224,13 @@ def _index_in(table: TableInfo, number: int, index: int) -> int:
     if isinstance(index, GroupIndexes):
         return index.at(table.group(number))
     return own_index(number, index) if _is_ranged(table) else index
+
+
+def _index_of_look_ups(table: TableInfo, indexes: Mapping[int, int]) -> GroupIndexes:
+    """`indexes`, which are by partition, as one."""
+    number, index = next(iter(indexes.items()))
+    plain = index_of(number, index) if _is_ranged(table) else index  # For who keeps that of one partition as a number.
+    return GroupIndexes.of({table.group(each): at for each, at in indexes.items()}, plain)
 
 
 def _index_of_scans(table: TableInfo, numbers: Iterable[int], sources: Sequence[Batches]) -> GroupIndexes:

@@ -124,6 +124,20 @@ class SingleRows:
                 asked.append((own, some[0][1] if some else _refused()))
         return asked
 
+    def ask_rows(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, Future[Any]] | None:
+        """What `marble.database.backend.AskingBackend` gives for these `keys`, by partition. None: not all can be asked so."""
+        asked = {}
+        with self._together() if len(keys) > 1 else nullcontext():
+            for number, wanted in keys.items():
+                ways = self._ways_of(number)
+                # A node reads those that it has in one go.
+                if ways is None or ways.asking is None or (ways.hosted is not None and len(keys) > 1):
+                    return None
+                if (answer := ways.asking.ask_rows(ways.part.info, wanted, consistency)) is None:
+                    return None
+                asked[number] = answer
+        return asked
+
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
         """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""
         here, afar = {}, {}
@@ -155,12 +169,39 @@ class SingleRows:
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         return self._change(keys, lambda writer: writer.delete(keys, timeout_s))
 
-    def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
+    def delete_async(self, keys: pa.RecordBatch) -> Future[int] | None:
+        """As `delete`, without waiting for anything. None now, or 0 then: it must go another way."""
+        ways = self._ways_to_change(keys)
+        send = None if ways is None else getattr(ways.writer, "delete_async", None)
+        sent: Future[int] | None = None if send is None else send(keys)
+        if ways is None or sent is None:
+            return None
+        answer = ClientFuture()
+
+        def tell(done: Future[int]) -> None:
+            if (error := done.exception()) is None:
+                answer.set_result(self._index_in(ways.part, done.result()))
+            elif isinstance(error, MovedError):
+                answer.set_result(0)
+            else:
+                answer.set_exception(error)
+
+        sent.add_done_callback(tell)
+        return answer
+
+    def _ways_to_change(self, batch: pa.RecordBatch) -> _Ways | None:
+        """Those of the one partition that has all of its keys, if nothing would be overtaken."""
         if not self._is_settled():
-            return 0
+            return None
         ranges = self._ranges()
         [place] = self._codec.partition_of_each((batch,), self._count if ranges is None else ranges.starts)
-        ways = self._ways_of(place if ranges is None or place < 0 else ranges.owners[place])
+        return self._ways_of(place if ranges is None or place < 0 else ranges.owners[place])
+
+    def _index_in(self, part: Part, index: int) -> int:
+        return index and GroupIndexes.of({self._first_group + part.number: index})
+
+    def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
+        ways = self._ways_to_change(batch)
         if ways is None or ways.writer is None:
             return 0
         try:
@@ -171,7 +212,7 @@ class SingleRows:
             with within(PATIENCE_S), suppress(UnavailableError):
                 self._check_there()
             raise
-        return index and GroupIndexes.of({self._first_group + ways.part.number: index})
+        return self._index_in(ways.part, index)
 
     def _number_of(self, key: tuple[object, ...]) -> int:
         """Of the partition that has `key`; -1 if it is none that kernels take."""

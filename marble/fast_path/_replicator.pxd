@@ -49,6 +49,10 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         kCommitted
         kLeft
 
+    cdef cppclass CPlainChange "marble::PlainChange":
+        const CPlainTable* table
+        shared_ptr[CRecordBatch] rows
+
     cdef cppclass CLocalWrite "marble::LocalWrite":
         uint64_t index, term
         CWriteState state
@@ -129,8 +133,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         void Follow(uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit)
         uint64_t Stop()
         vector[uint64_t] TakeLeft()
-        cbool WriteHere(const CPlainTable& table, int64_t entry_bytes_max, uint64_t known_at, shared_ptr[CRecordBatch] rows,
-                        CLocalWrite* write)
+        cbool WriteHere(vector[CPlainChange] changes, int64_t entry_bytes_max, uint64_t known_at, CLocalWrite* write)
         uint64_t Append(const vector[const ProposalData*]& entries, uint64_t time_us)
         cbool AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)

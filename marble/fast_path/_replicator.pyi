@@ -86,9 +86,9 @@ class Replicator:
     def stop(self) -> int: ...
     def take_left(self) -> list[int]: ...
     def write(
-        self, table: PlainTable, entry_bytes_max: int, known_at: int, batch: pa.RecordBatch
+        self, changes: tuple[tuple[PlainTable | None, pa.RecordBatch], ...], entry_bytes_max: int, known_at: int
     ) -> tuple[int, int, bool] | None:
-        """Write `batch`, of the table's schema, for a caller of this process; `table` is as it was when entry `known_at` was applied.
+        """Make one entry of `changes` for a caller of this process; their tables are as when entry `known_at` was applied.
 
         Returns
         -------

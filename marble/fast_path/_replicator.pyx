@@ -182,12 +182,18 @@ cdef class Replicator:
     def take_left(self):
         return self.core.get().TakeLeft()
 
-    def write(self, PlainTable table not None, int64_t entry_bytes_max, uint64_t known_at, batch not None):
+    def write(self, tuple changes not None, int64_t entry_bytes_max, uint64_t known_at):
         cdef CLocalWrite write
         cdef cbool taken
-        cdef shared_ptr[CRecordBatch] rows = unwrap_batch(batch).ValueOrDie()
+        cdef PlainTable table
+        cdef vector[CPlainChange] given
+        for table, batch in changes:
+            if table is None:
+                return None
+            given.resize(given.size() + 1)
+            given.back().table, given.back().rows = &table.core, unwrap_batch(batch).ValueOrDie()
         with nogil:
-            taken = self.core.get().WriteHere(table.core, entry_bytes_max, known_at, rows, &write)
+            taken = self.core.get().WriteHere(given, entry_bytes_max, known_at, &write)
         return (write.index, write.term, write.state == CWriteState.kCommitted) if taken else None
 
     def append(self, proposals, uint64_t time_us):

@@ -111,6 +111,27 @@ inline bool ProposalOf(const PlainTable& table, int64_t entry_bytes_max, std::sh
   return true;
 }
 
+// Rows that are written into a table, or keys that are deleted from it.
+struct PlainChange {
+  const PlainTable* table;
+  std::shared_ptr<RecordBatch> rows;
+};
+
+// The same of `changes`, which are in their tables' present columns afterwards. Several become a transaction.
+inline bool ProposalOf(std::vector<PlainChange>* changes, int64_t entry_bytes_max, ProposalData* out) {
+  if (changes->empty() || changes->size() > kPartsMax) return false;
+  std::vector<ChangePart> parts;
+  int64_t bytes = 0;
+  for (auto& [table, rows] : *changes) {
+    if (!Carried(*table, std::move(rows)).Value(&rows).ok() || !ProposalOf(*table, entry_bytes_max - bytes, rows, out)) return false;
+    if (changes->size() == 1) return true;
+    bytes += out->payload->size();
+    parts.push_back({out->kind, out->table, out->payload});
+  }
+  *out = {.kind = kTransaction};
+  return EncodeParts(parts, /*conditional=*/false).Value(&out->payload).ok() && out->payload->size() <= entry_bytes_max;
+}
+
 // `{"index":i,"term":t,"value":rows}`, or a list of them: see marble/transport/wire/acks.py.
 inline std::string EncodeAcks(const std::vector<ClientStream::Owed>& written, uint64_t term) {
   std::string text = written.size() == 1 ? "" : "[";

@@ -476,13 +476,19 @@ class Replicator final : public GroupEnd {
   // Up to where writes were answered that may not have been applied here.
   uint64_t answered() const { return answered_; }
 
-  // Writes `rows` for a caller of this process, on its own thread, and waits for a moment until that is committed. The table is as it was when
-  // entry `known_at` had been applied. False: others are to take it.
-  bool WriteHere(const PlainTable& table, int64_t entry_bytes_max, uint64_t known_at, std::shared_ptr<RecordBatch> rows,
-                 LocalWrite* write) {
+  // Makes `changes` one entry for a caller of this process, on its own thread, and waits for a moment until that is committed. The tables are as they
+  // were when entry `known_at` had been applied. False: others are to take it.
+  bool WriteHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, LocalWrite* write) {
     ProposalData entry;
-    if (!Carried(table, std::move(rows)).Value(&rows).ok() || !ProposalOf(table, entry_bytes_max, rows, &entry)) return false;
-    const auto slots = SlotsOf(table, std::move(rows));
+    if (!ProposalOf(&changes, entry_bytes_max, &entry)) return false;
+    LastWrites::Slots slots;
+    for (const auto& [table, rows] : changes) {
+      const auto more = SlotsOf(*table, rows);
+      slots.insert(slots.end(), more.begin(), more.end());
+      if (!more.empty()) continue;
+      slots.clear();  // Some of them would let a read pass the rest.
+      break;
+    }
     const auto came = std::chrono::steady_clock::now();
     const int64_t bytes = entry.size();
     SetChecksum(&entry);

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import pyarrow as pa
 
@@ -51,12 +51,12 @@ from marble.model.table_options import TableOptions
 from marble.node.changes import LocalChanges
 from marble.node.checkpointing import place_whole
 from marble.node.held_reads import at_moment, read_settled
-from marble.node.local_writes import LocalWriter
+from marble.node.local_writes import LocalTransactions, LocalWriter
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
 from marble.node.partition_reads import look_up
-from marble.replica.futures import Committed, IndexFuture, OfferStream, promise
+from marble.replica.futures import Committed, IndexFuture, OfferStream
 from marble.replica.identity import EMBEDDED
 from marble.replica.looking import is_backup, looked_into
 from marble.runtime.deadlines import left_s
@@ -79,30 +79,6 @@ MOMENT_TIMEOUT_S: Final = 5.0
 """How far the log's time may be behind that of whoever wants the state of a moment."""
 
 MOMENT_WAIT_S: Final = 0.005
-
-A = TypeVar("A")
-B = TypeVar("B")
-
-
-def _same(error: BaseException) -> BaseException:
-    return error
-
-
-def then(
-    future: Future[A], function: Callable[[A], B], told: Callable[[BaseException], BaseException] = _same
-) -> Future[B]:
-    """A future of `function` applied to the result of `future`, or of `told` applied to its error."""
-    answer: Future[B] = promise()
-
-    def done(source: Future[A]) -> None:
-        error = source.exception()
-        if error is not None:
-            answer.set_exception(told(error))
-        else:
-            answer.set_result(function(source.result()))
-
-    future.add_done_callback(done)
-    return answer
 
 
 def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None = None) -> Batches:
@@ -180,6 +156,7 @@ class LocalBackend:
         self.at_end: Callable[[], object] | None = None
         """Called when the database has been closed."""
         self._replicator = node.replicator(group)
+        self._transactions = LocalTransactions(node, group, machine)
         self._listed: tuple[object, object, list[TableInfo]] = None, None, []
         """The last list of all tables, behind the catalogs that it was made of: each transaction of a task asks."""
         self._closed = False
@@ -251,13 +228,22 @@ class LocalBackend:
         return self._changed(EntryKind.DELETE, table, payload.encode_rows(keys))
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
+        # Those of one change have a writer; and who sends such to many partitions waits for none in between.
+        if len(changes) > 1 and not (conditions or changes[0].table.local or self.only_read):
+            self._check_open()
+            if (made := self._transactions.make(changes)) is not None:
+                return made
+        return self.offer_change(changes, conditions)
+
+    def offer_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
+        """As `change`, without any wait."""
         kind, table, body = payload.encode_changes(changes, conditions)
         local = (conditions[0] if conditions else changes[0]).table.local
         return self.propose(kind, table, body, local=local, future=IndexFuture())
 
     def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
         """See `marble.database.backend.BeginningBackend`."""
-        return Begun(self.change(changes, conditions))
+        return Begun(self.offer_change(changes, conditions))
 
     def change_jointly(
         self, step: JointStep, changes: Sequence[TableChange] = (), conditions: Sequence[TableCondition] = ()

@@ -1,7 +1,7 @@
 """Small writes of the process that a node runs in, on their way to its log.
 
-One that is waited for is appended on its caller's own thread, while the log is lent to `marble.fast_path`. Those that nobody waits for are
-gathered until the engine has time for them, and share an entry.
+One that is waited for, or a transaction of such, is appended on its caller's own thread, while the log is lent to `marble.fast_path`. Those
+that nobody waits for are gathered until the engine has time for them, and share an entry.
 
 Rule 1: what a thread writes keeps its order. Whatever is offered to the engine comes after what was gathered before, and what is written
 here only while nothing waits for the engine.
@@ -10,19 +10,27 @@ Rule 2: only writes that applying cannot refuse for their own sake (`marble._cor
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 
 from marble._core.plain import free_table, given_as, is_as_given, is_free, plain_keys
 from marble._core.plain_table import PlainTable
+from marble.database.window import nothing_done
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.machine import TableMachine
+from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
+from marble.replica.futures import then
 from marble.runtime.settling import is_completing
+from marble.types import EntryKind
+
+KNOWN_MAX: Final = 1024
+"""So many tables are kept in mind for transactions; then all are looked at anew, and those that were dropped are forgotten."""
 
 
 class _Known(NamedTuple):
@@ -32,6 +40,9 @@ class _Known(NamedTuple):
     table: TableInfo | None
     rows: PlainTable | None
     keys: PlainTable | None
+
+
+_UNKNOWN: Final = _Known(0, None, None, None)
 
 
 class LocalWriter:
@@ -46,13 +57,12 @@ class LocalWriter:
         self._node = node
         self._group = group
         self._inbox = node.inbox
-        self._entry_bytes_max = node.options.entry_bytes_max
         self._check_open = check_open
         self._machine = machine
         self._id = table.id
         self._gathered = free_table(table)
         """For writes that are answered when they have been applied."""
-        self._known = _Known(0, None, None, None)
+        self._known = _UNKNOWN
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         """The future of the index at which `batch` is written; None if it must go another way."""
@@ -77,47 +87,83 @@ class LocalWriter:
         return self._change(known.keys, known.at, keys, timeout_s)
 
     def _change(self, plain: PlainTable | None, known_at: int, batch: pa.RecordBatch, timeout_s: float) -> int:
-        replicator = self._node.replicator(self._group)
-        if replicator is None or self._inbox.has_offers or self._node.lacks_space:
-            return 0
-        if is_completing() and self._is_held():
-            return 0
-        written = None if plain is None else replicator.write(plain, self._entry_bytes_max, known_at, batch)
+        written = _append(self._node, self._group, ((plain, batch),), known_at)
         if written is None:
-            self._look()
+            self._known = _look(self._machine, self._id, self._known)
             return 0
         index, term, committed = written
-        if not committed:
-            return self._await(index, term, timeout_s)
-        return index
-
-    def _is_held(self) -> bool:
-        """Whether the engine holds the fast path, as it may while it calls back who is refused. On its thread."""
-        lending = self._node.requests(self._group).driver.lending
-        return lending is not None and lending.held
-
-    def _look(self) -> None:
-        """See what the table takes now, for the writes that come: rows of it may be held by now, or keys have moved."""
-        known, applied = self._known, self._machine.applied_index  # First: the table is then as it was there, or later.
-        if applied == known.at:
-            return
-        try:
-            table = self._machine.table(self._id)
-        except UsageError:
-            return  # The usual way tells the caller.
-        if table is known.table:
-            self._known = known._replace(at=applied)
-        else:
-            rows = given_as(table, table.as_of(self._id)) if is_free(table) and is_as_given(table) else None
-            self._known = _Known(applied, table, rows, plain_keys(table))
+        return index if committed else self._await(index, term, timeout_s)
 
     def _await(self, index: int, term: int, timeout_s: float) -> int:
-        unknown = f"entry {index} of term {term} was not decided in time: it may still take effect"
         try:
-            outcome = self._node.outcome_of(index, term, self._group)
-        except MarbleError as error:
-            raise OutcomeUnknownError(unknown) from error
-        try:
-            return outcome.result(timeout_s).index
+            return _outcome_of(self._node, self._group, index, term).result(timeout_s)
         except TimeoutError as error:
-            raise OutcomeUnknownError(unknown) from error
+            raise _undecided(index, term) from error
+
+
+class LocalTransactions:
+    """Transactions of this process that only write and delete rows of one group, on the way of `LocalWriter.write`. Thread-safe."""
+
+    def __init__(self, node: Node, group: int, machine: TableMachine) -> None:
+        self._node = node
+        self._group = group
+        self._machine = machine
+        self._known: dict[int, _Known] = {}
+
+    def make(self, changes: Sequence[TableChange]) -> Future[int] | None:
+        """The future of their index, after a wait for it of a moment. None: they must go another way."""
+        if len(self._known) >= KNOWN_MAX:
+            self._known = {}
+        known_at = self._machine.applied_index
+        parts = []
+        for change in changes:
+            if change.kind not in (EntryKind.WRITE, EntryKind.DELETE):
+                return None
+            id_ = change.table.id
+            known = self._known[id_] = _look(self._machine, id_, self._known.get(id_, _UNKNOWN))
+            known_at = min(known_at, known.at)
+            parts.append((known.rows if change.kind is EntryKind.WRITE else known.keys, change.batch))
+        written = _append(self._node, self._group, tuple(parts), known_at)
+        if written is None:
+            return None
+        index, term, committed = written
+        return nothing_done(index) if committed else _outcome_of(self._node, self._group, index, term)
+
+
+def _look(machine: TableMachine, id_: int, known: _Known) -> _Known:
+    """What a table takes now: rows of it may be held by now, or keys have moved."""
+    applied = machine.applied_index  # First: the table is then as it was there, or later.
+    if applied == known.at:
+        return known
+    try:
+        table = machine.table(id_)
+    except UsageError:
+        return _UNKNOWN  # The usual way tells the caller.
+    if table is known.table:
+        return _Known(applied, table, known.rows, known.keys)
+    rows = given_as(table, table.as_of(id_)) if is_free(table) and is_as_given(table) else None
+    return _Known(applied, table, rows, plain_keys(table))
+
+
+def _append(
+    node: Node, group: int, changes: tuple[tuple[PlainTable | None, pa.RecordBatch], ...], known_at: int
+) -> tuple[int, int, bool] | None:
+    """See `marble.fast_path._replicator.Replicator.write`."""
+    replicator = node.replicator(group)
+    if replicator is None or node.inbox.has_offers or node.lacks_space:
+        return None
+    # The engine may hold the fast path while it calls back who is refused.
+    if is_completing() and (lending := node.requests(group).driver.lending) is not None and lending.held:
+        return None
+    return replicator.write(changes, node.options.entry_bytes_max, known_at)
+
+
+def _outcome_of(node: Node, group: int, index: int, term: int) -> Future[int]:
+    try:
+        return then(node.outcome_of(index, term, group), attrgetter("index"))
+    except MarbleError as error:
+        raise _undecided(index, term) from error
+
+
+def _undecided(index: int, term: int) -> OutcomeUnknownError:
+    return OutcomeUnknownError(f"entry {index} of term {term} was not decided in time: it may still take effect")

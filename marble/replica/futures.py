@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from marble._core.entry_batch import Proposal
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
@@ -21,6 +21,9 @@ from marble.model.machine import Result
 from marble.raft.messages import ReadState
 from marble.runtime.settling import EngineFuture
 from marble.types import EntryKind
+
+A = TypeVar("A")
+B = TypeVar("B")
 
 _DRIVERS_KINDS: Final = (EntryKind.HARD_STATE, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.SNAPSHOT)
 
@@ -112,6 +115,27 @@ def promise(future: Future[Any] | None = None) -> Future[Any]:
     future = EngineFuture() if future is None else future
     future.set_running_or_notify_cancel()
     return future
+
+
+def _same(error: BaseException) -> BaseException:
+    return error
+
+
+def then(
+    future: Future[A], function: Callable[[A], B], told: Callable[[BaseException], BaseException] = _same
+) -> Future[B]:
+    """A future of `function` applied to the result of `future`, or of `told` applied to its error."""
+    answer: Future[B] = promise()
+
+    def done(source: Future[A]) -> None:
+        error = source.exception()
+        if error is not None:
+            answer.set_exception(told(error))
+        else:
+            answer.set_result(function(source.result()))
+
+    future.add_done_callback(done)
+    return answer
 
 
 class PendingFutures:

@@ -313,7 +313,7 @@ class NodeClient(RemoteBackend):
         if (leader := self._leader()) is None:
             return super().begin_change(changes, conditions)
         try:
-            answer = leader.change(changes, conditions)
+            answer = leader.offer_change(changes, conditions)
         except (NotLeaderError, UnavailableError):
             return None
 

@@ -143,7 +143,7 @@ class ServerTables(LeaderTables):
 
     def begin_change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Begun | None:
         if self.changes_here((conditions[0] if conditions else changes[0]).table):
-            return Begun(super().change(changes, conditions))
+            return super().begin_change(changes, conditions)
         return self._anywhere.begin_change(changes, conditions)
 
     def change_jointly(

@@ -21,8 +21,8 @@ from marble.database.rows import check_valid, conform_keys, conform_rows
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.node.engine import NodeStoppedError
-from marble.node.local import ANSWER_MARGIN_S, LocalBackend, then
-from marble.replica.futures import Committed, OfferStream
+from marble.node.local import ANSWER_MARGIN_S, LocalBackend
+from marble.replica.futures import Committed, OfferStream, then
 from marble.server.actions import may_forward
 from marble.server.plain_writes import PlainWrites
 from marble.transport.port.authentication import authority

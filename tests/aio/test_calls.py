@@ -139,30 +139,43 @@ async def without_a_thread(db: marble.aio.Database, calls: Callable[[], Iterable
             return found
 
 
+DIVISIONS: dict[str, dict[str, Any]] = {
+    "whole": {},
+    "hashed": {"partitions": 3},
+    "ranged": {"partitions": 3, "partition_by": marble.ranges},
+}
+
+
+@pytest.mark.parametrize("division", DIVISIONS)
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
-def test_look_ups_from_afar_need_no_thread(cluster: Cluster, consistency: Consistency) -> None:
+def test_look_ups_from_afar_need_no_thread(cluster: Cluster, consistency: Consistency, division: str) -> None:
     async def main() -> None:
         async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
-            table = await db.create_table(f"afar_{consistency}", SCHEMA, ["id"])
-            index = await table.write(rows(0, 2))
+            table = await db.create_table(f"afar_{consistency}_{division}", SCHEMA, ["id"], **DIVISIONS[division])
+            await table.write(rows(10, 40))
+            indexes = [await table.write(rows(id_, id_ + 1)) for id_ in range(2)]
             get, wanted = partial(table.get, consistency=consistency), [*rows(0, 2).to_pylist(), None]
             assert await without_a_thread(db, lambda: map(get, range(3))) == wanted
             indexed = await without_a_thread(db, lambda: (get(id_, with_index=True) for id_ in range(3)))
             assert [row for row, _ in indexed] == wanted
-            assert all(at >= index for _, at in indexed)
+            assert all(at >= index for (_, at), index in zip(indexed, indexes, strict=False))
             forms = [2, 1], pa.array([2, 1]), pa.record_batch({"id": [2, 1]})
             for found in await without_a_thread(
                 db, lambda: (table.get_many(keys, consistency=consistency) for keys in forms)
             ):
                 assert found.to_pylist() == [{"id": None, "name": None}, wanted[1]]
+            ids = [*range(39, 9, -1), 20]
+            [found] = await without_a_thread(db, lambda: [table.get_many(ids, consistency=consistency)])
+            assert found.to_pylist() == [{"id": id_, "name": f"x{id_}"} for id_ in ids]
 
     run(main)
 
 
-def test_deletes_from_afar_need_no_thread_and_share_entries(cluster: Cluster) -> None:
+@pytest.mark.parametrize("division", DIVISIONS)
+def test_deletes_from_afar_need_no_thread_and_share_entries(cluster: Cluster, division: str) -> None:
     async def main() -> None:
         async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
-            table = await db.create_table("deleted", SCHEMA, ["id"])
+            table = await db.create_table(f"deleted_{division}", SCHEMA, ["id"], **DIVISIONS[division])
             await table.write(rows(0, 301))
             indexes = await without_a_thread(
                 db, lambda: (table.delete([id_] if id_ % 2 else id_) for id_ in range(300))
@@ -173,10 +186,11 @@ def test_deletes_from_afar_need_no_thread_and_share_entries(cluster: Cluster) ->
     run(main)
 
 
-def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect) -> None:
+@pytest.mark.parametrize("division", DIVISIONS)
+def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect, division: str) -> None:
     async def main() -> None:
         async with connect() as db:
-            table = await db.create_table("ordered", SCHEMA, ["id"])
+            table = await db.create_table("ordered", SCHEMA, ["id"], **DIVISIONS[division])
             for first in range(0, 200, 20):
                 ids = range(first, first + 20)
                 await asyncio.gather(

@@ -62,10 +62,10 @@ class Counters:
 
 
 @contextlib.asynccontextmanager
-async def counting(opening: Any, name: str) -> AsyncIterator[Counters]:
+async def counting(opening: Any, name: str, partitions: int | None) -> AsyncIterator[Counters]:
     """Each row counts 1, and the database knows its way."""
     async with opening as db:
-        made = Counters(db, await db.create_table(name, SCHEMA, ["id"]))
+        made = Counters(db, await db.create_table(name, SCHEMA, ["id"], partitions=partitions))
         await made.table.write([{"id": task, "count": 0} for task in range(TASKS)])
         await made.add_to_all()
         yield made
@@ -76,9 +76,16 @@ def name(request: pytest.FixtureRequest) -> str:
     return "".join(each if each.isalnum() else "_" for each in request.node.name)
 
 
+@pytest.fixture(params=[None, 2])
+def partitions(request: pytest.FixtureRequest) -> int | None:
+    count: int | None = request.param
+    return count
+
+
 @pytest.fixture
-def relay(cluster: Cluster) -> Iterator[Relay]:
+def relay(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Relay]:
     with Relay(cluster.config.endpoints[1]) as made:
+        monkeypatch.setattr(client.RemoteBackend, "_nodes", lambda _: {"1": made.endpoint})  # of partitions, too
         yield made
 
 
@@ -86,9 +93,9 @@ def applied(cluster: Cluster, name: str) -> int:
     return int(sum(cluster.servers[1].database.table(name).scan().to_table()["count"].to_pylist()))
 
 
-def test_they_are_sent_and_answered_without_a_thread(connect: Connect, name: str) -> None:
+def test_they_are_sent_and_answered_without_a_thread(connect: Connect, name: str, partitions: int | None) -> None:
     async def main() -> None:
-        async with counting(connect(), name) as counters:
+        async with counting(connect(), name, partitions) as counters:
             rounds = 1
             while True:  # What a busy machine makes late needs one.
                 with mock.patch.object(counters.db._calls, "submit", wraps=counters.db._calls.submit) as submit:
@@ -101,9 +108,11 @@ def test_they_are_sent_and_answered_without_a_thread(connect: Connect, name: str
     run(main)
 
 
-def test_of_tasks_that_write_a_row_if_it_is_absent_one_does(connect: Connect, name: str) -> None:
+def test_of_tasks_that_write_a_row_if_it_is_absent_one_does(
+    connect: Connect, name: str, partitions: int | None
+) -> None:
     async def main() -> None:
-        async with counting(connect(), name) as counters:
+        async with counting(connect(), name, partitions) as counters:
             for new in itertools.count(TASKS):
                 with mock.patch.object(counters.db._calls, "submit", wraps=counters.db._calls.submit) as submit:
                     writes = (counters.table.write({"count": task, "id": new}, if_absent=True) for task in range(TASKS))
@@ -116,9 +125,9 @@ def test_of_tasks_that_write_a_row_if_it_is_absent_one_does(connect: Connect, na
     run(main)
 
 
-def test_a_condition_that_fails_is_told_to_its_task_alone(connect: Connect, name: str) -> None:
+def test_a_condition_that_fails_is_told_to_its_task_alone(connect: Connect, name: str, partitions: int | None) -> None:
     async def main() -> None:
-        async with counting(connect(), name) as counters:
+        async with counting(connect(), name, partitions) as counters:
 
             async def add(task: int) -> object:
                 try:
@@ -137,9 +146,13 @@ def test_a_condition_that_fails_is_told_to_its_task_alone(connect: Connect, name
 
 
 @pytest.mark.parametrize("lost", ["answers", "calls"])
-def test_what_is_lost_with_a_connection_takes_effect_once(cluster: Cluster, relay: Relay, name: str, lost: str) -> None:
+def test_what_is_lost_with_a_connection_takes_effect_once(
+    cluster: Cluster, relay: Relay, name: str, partitions: int | None, lost: str
+) -> None:
     async def main() -> None:
-        async with counting(marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name) as counters:
+        async with counting(
+            marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name, partitions
+        ) as counters:
             silent = {"back" if lost == "answers" else "there": Line(silent=True)}
             tasks = await counters.begun(TASKS, lambda: relay.set(**silent))
             await wait_until(lambda: applied(cluster, name) > TASKS or lost == "calls", "a transaction at the node")
@@ -152,7 +165,7 @@ def test_what_is_lost_with_a_connection_takes_effect_once(cluster: Cluster, rela
 
 
 def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
-    relay: Relay, name: str, monkeypatch: pytest.MonkeyPatch
+    relay: Relay, name: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "FIRST_ATTEMPT_S", 0.01)
     repeated = []
@@ -163,7 +176,9 @@ def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
         return order(*args, **kwargs)
 
     async def main() -> None:
-        async with counting(marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name) as counters:
+        async with counting(
+            marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name, partitions
+        ) as counters:
             monkeypatch.setattr(client.RemoteBackend, "_insist", noted)
             await asyncio.gather(*await counters.begun(TASKS, lambda: relay.set(back=Line(delay_s=0.05))))
             assert any(tried is not None and tried.unresolved for tried in repeated)
@@ -172,9 +187,13 @@ def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
     run(main)
 
 
-def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(relay: Relay, name: str) -> None:
+def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(
+    relay: Relay, name: str, partitions: int | None
+) -> None:
     async def main() -> None:
-        async with counting(marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name) as counters:
+        async with counting(
+            marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name, partitions
+        ) as counters:
             [task] = await counters.begun(1, lambda: relay.set(there=Line(silent=True)))
             await next_turn()  # It is sent.
             task.cancel()
@@ -188,9 +207,11 @@ def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(re
     run(main)
 
 
-def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(cluster: Cluster, relay: Relay, name: str) -> None:
+def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(
+    cluster: Cluster, relay: Relay, name: str, partitions: int | None
+) -> None:
     async def main() -> None:
-        async with counting(marble.aio.connect(f"grpc://{relay.endpoint}"), name) as counters:
+        async with counting(marble.aio.connect(f"grpc://{relay.endpoint}"), name, partitions) as counters:
             [task] = await counters.begun(1, lambda: relay.set(back=Line(silent=True)))
             await wait_until(lambda: applied(cluster, name) > TASKS, "the transaction at the node")
         with pytest.raises(OutcomeUnknownError):
@@ -199,9 +220,9 @@ def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(cluster: Cl
     run(main)
 
 
-def test_a_session_that_has_ended_costs_no_error(cluster: Cluster, name: str) -> None:
+def test_a_session_that_has_ended_costs_no_error(cluster: Cluster, name: str, partitions: int | None) -> None:
     async def main() -> None:
-        async with counting(marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}"), name) as counters:
+        async with counting(marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}"), name, partitions) as counters:
             cluster.act(1, "close_session", {"session": counters.db._backend._leader_client.session})
             await counters.add_to_all()
             assert await counters.counts() == [2] * TASKS
@@ -222,7 +243,7 @@ def test_each_takes_effect_once_while_the_lead_goes_round(tmp_path: Path, way: s
     async def main() -> None:
         node = cluster.servers[1]
         opening = marble.aio.connect(url, timeout_s=WAIT_S) if way == "client" else marble.aio.Database(node.database)
-        async with counting(opening, "counters") as counters:
+        async with counting(opening, "counters", None) as counters:
             going, rounds = asyncio.ensure_future(asyncio.to_thread(go_round)), 1
             while not going.done():
                 await counters.add_to_all()

@@ -87,7 +87,7 @@ void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
   for (int writer = 0; writer < kWriters; ++writer) {
     writers.emplace_back([&] {
       LocalWrite write;
-      Check(replicator.WriteHere(table, 1 << 20, kIndexMax, Row(1), &write) && write.state == LocalWrite::State::kLeft, "committed by nobody");
+      Check(replicator.WriteHere({{&table, Row(1)}}, 1 << 20, kIndexMax, &write) && write.state == LocalWrite::State::kLeft, "committed by nobody");
     });
   }
   writers.clear();
@@ -154,7 +154,7 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
     writers.emplace_back([&, writer] {
       for (int i = 0; i < kWritesEach;) {
         LocalWrite write;
-        if (!replicator.WriteHere(table, 1 << 20, kIndexMax, Row(i), &write)) {
+        if (!replicator.WriteHere({{&table, Row(i)}}, 1 << 20, kIndexMax, &write)) {
           std::this_thread::yield();
           continue;
         }
@@ -535,7 +535,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   std::thread writing([&] {
     for (int64_t key = 0; !ended; ++key) {
       LocalWrite write;
-      server.groups[static_cast<size_t>(key) % kGroups]->WriteHere(plain, 1 << 20, kIndexMax, Row(key), &write);
+      server.groups[static_cast<size_t>(key) % kGroups]->WriteHere({{&plain, Row(key)}}, 1 << 20, kIndexMax, &write);
     }
   });
   std::thread following([&] {

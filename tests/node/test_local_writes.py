@@ -14,7 +14,7 @@ import pytest
 import marble
 from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
-from marble.database import Database, Table
+from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.node.inbox import Inbox
 from marble.node.local import LocalBackend
@@ -60,6 +60,91 @@ def test_a_write_is_there_for_every_read_after_it(db: Database) -> None:
     assert native > 150  # It was the quick way that was tried.
 
 
+def answered(db: Database) -> int:
+    replicator = backend(db).node.replicator()
+    assert replicator is not None
+    return replicator.answered
+
+
+def move(db: Database, source: Table, target: Table, rows: pa.RecordBatch) -> int:
+    """The index of a transaction that takes `rows` from one table to the other."""
+    with db.transaction() as transaction:
+        transaction.delete(source, rows.select(["id"]))
+        transaction.write(target, rows)
+    assert transaction.index is not None
+    return transaction.index
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "local"])
+def test_each_part_of_a_transaction_is_there_for_every_read_after_it(db: Database, consistency: Consistency) -> None:
+    source, target = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
+    native = 0
+    for i in range(200):
+        source, target = target, source
+        native += move(db, source, target, row(1, i)) == answered(db)
+        # Only the first read finds the entry not applied.
+        match i % 3:
+            case 0:
+                assert source.get(1, consistency=consistency) is None
+            case 1:
+                assert target.get(1, consistency=consistency) == {"id": 1, "v": i}
+            case 2:
+                assert source.scan(consistency=consistency).to_table().num_rows == 0
+    assert native > 150
+
+
+def test_no_read_passes_a_part_of_a_transaction_that_has_many_rows(db: Database) -> None:
+    one, many = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "many"))
+    native = 0
+    for i in range(60):
+        with db.transaction() as transaction:
+            transaction.write(one, row(1, i))
+            transaction.write(many, pa.record_batch([range(300), [i] * 300], schema=SCHEMA))
+        native += transaction.index == answered(db)
+        assert many.get(299) == {"id": 299, "v": i}
+    assert native > 30
+
+
+def test_a_transaction_in_former_columns_leaves_the_present_ones(db: Database) -> None:
+    one, two = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
+    db.table("two").alter(rename={"v": "w"}, add={"note": pa.string()})
+    native = sum(move(db, one, two, row(i, -i)) == answered(db) for i in range(40))
+    assert db.table("two").scan().to_table().to_pylist() == [{"id": i, "w": -i, "note": None} for i in range(40)]
+    assert native > 20
+
+
+def test_a_transaction_that_cannot_be_made_leaves_nothing(db: Database) -> None:
+    one, gone = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "gone"))
+    sums = db.create_table("sums", SCHEMA, ["id"], merge={"v": "sum"})
+    for i in range(5):  # All are known to the quick way then.
+        for other in (gone, sums):
+            move(db, other, one, row(1, i))
+    sums.write(row(1, 2**63 - 1))
+    db.drop_table("gone")
+    with pytest.raises(UsageError, match="no table"):
+        move(db, one, gone, row(1, 1))
+    with pytest.raises(UsageError, match="sum"):
+        move(db, one, sums, row(1, 1))
+    assert one.get(1) == {"id": 1, "v": 4}
+
+
+@pytest.mark.parametrize("count", [2, 64, 65, 200])
+def test_the_parts_of_a_transaction_take_effect_in_their_order_and_survive(tmp_path: Path, count: int) -> None:
+    with marble.open(tmp_path) as db:
+        tables = [db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two")]
+        for key in range(10):
+            with db.transaction() as transaction:
+                for part in range(count):
+                    if part % 3 == 2:
+                        transaction.delete(tables[part % 2], [key])
+                    else:
+                        transaction.write(tables[part % 2], row(key, part))
+    with marble.open(tmp_path) as db:
+        for last in (count - 2, count - 1):
+            found = db.table(tables[last % 2].name).scan().to_table()["v"].to_pylist()
+            assert found == ([] if last % 3 == 2 else [last] * 10)
+
+
 def test_writes_that_nobody_waits_for_share_entries_and_keep_their_order(db: Database) -> None:
     one, two = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
     futures = []
@@ -102,6 +187,7 @@ def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(db: Data
                     case 2:
                         with db.transaction() as transaction:
                             transaction.write(table, row(key, -1))
+                            transaction.delete(table, [key])
                             transaction.write(table, row(key, i))
                     case _:
                         last = table.write_async(row(key, i))
