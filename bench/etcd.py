@@ -82,6 +82,7 @@ WORK: Final = {
     "delete_range": Work("of ten rows, which are written again in the same transaction", {1: 0, 16: 0}, beside="txn"),
     "get_of_64": Work("as get, in 64 partitions", {1: 0, 16: 0}, beside="get"),
     "get_many_of_64": Work("as get_many, in 64 partitions", {1: 0}, beside="get_many"),
+    "between_of_64": Work("as between, in 64 partitions", {1: 0}, beside="between"),
     "write_of_64": Work("as write, into 64 partitions", {1: 0, 16: 0}, beside="write"),
     "scan_of_64": Work("all rows in the order of their keys, out of 64 partitions", {1: 0}, beside="scan"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),

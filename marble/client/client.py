@@ -56,7 +56,7 @@ from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
-from marble.database.backend import RETRIED, AskedKeys, Begun, check_scan
+from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.write_gathering import size_of
 from marble.errors import (
@@ -836,12 +836,33 @@ class RemoteBackend:
 
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
+        asked = self._without_filter(table, request)
+        return self._filtered(table, request, asked, self._small_reads.scan(table, asked))
+
+    def ask_scan(self, table: TableInfo, request: ScanRequest) -> AskedScan | None:
+        """See `marble.database.backend.ScanAskingBackend`."""
+        asked = self._without_filter(table, request)
+        call = self._small_reads.scan_call(table, asked, waits=False)
+        answer = None if call is None else call.ask()
+        if call is None or answer is None:
+            return None
+
+        def finish() -> Batches:
+            found: Any = answer.result() if answer.done() else False
+            return (
+                self.scan(table, request) if found is False else self._filtered(table, request, asked, call.rows(found))
+            )
+
+        return AskedScan(answer, finish)
+
+    def _without_filter(self, table: TableInfo, request: ScanRequest) -> ScanRequest:
+        """What a node is asked for."""
         if request.filter is None:
-            return self._unfiltered(table, request)[0]
+            return request
         # The filter runs here; the columns that it looks at must travel too, but only the rows that it leaves possible.
         chosen = request.columns and tuple(columns_read(table.schema, request.columns, request.filter))
         keys = KeyRange(request.lower or b"", request.upper) & push_down(table, request.filter).keys
-        asked = dataclasses.replace(
+        return dataclasses.replace(
             request,
             columns=chosen,
             filter=None,
@@ -850,7 +871,13 @@ class RemoteBackend:
             upper=keys.upper,
             entries=next(iter(entries_for(request.filter, table, self._shapes_of(table))), None),
         )
-        source, cancel = self._unfiltered(table, asked)
+
+    def _filtered(self, table: TableInfo, request: ScanRequest, asked: ScanRequest, few: Batches | None) -> Batches:
+        """What `request` wants of the rows that a node gives for `asked`, which are `few` if a small call has brought them."""
+        source, cancel = self._streamed(table, asked) if few is None else (few, few.close)
+        if request.filter is None:
+            return source
+        chosen = asked.columns
         if source.schema.types != _types_of(table, chosen) or source.schema.names != [*(chosen or table.schema.names)]:
             unread = [field for field in table.key_schema if field.name not in source.schema.names]
             try:  # It was altered.
@@ -876,10 +903,8 @@ class RemoteBackend:
             known = self._shapes[table.id] = table, shapes_of(table)
         return known[1]
 
-    def _unfiltered(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
-        """The rows as a node gives them, and what ends them early."""
-        if (few := self._small_reads.scan(table, request)) is not None:
-            return few, few.close
+    def _streamed(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
+        """The rows as a node gives them by Flight, and what ends them early."""
         scan, schema, batches = self._begin_scan(table, request)
         said = schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
@@ -892,7 +917,7 @@ class RemoteBackend:
             read = present.definition(definition)
             if request.entries and (read is None or not names_agree(table, read)):
                 scan.cancel()
-                return self._unfiltered(table, dataclasses.replace(request, entries=None))
+                return self._streamed(table, dataclasses.replace(request, entries=None))
         return Batches(schema.remove_metadata(), batches, index, definition), scan.cancel
 
     def _begin_scan(

@@ -12,7 +12,7 @@ import struct
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -69,6 +69,30 @@ class _Place:
         self.elsewhere_until = 0.0
         """0: nothing was refused since its definition was known to be the present one."""
         self.large_until = 0.0
+
+
+class ScanCall(NamedTuple):
+    """A scan as a small call: see `CallStream.scan`. ``whole``: it is of all rows."""
+
+    stream: CallStream
+    place: _Place
+    payload: bytes
+    by_index: bool
+    schema: pa.Schema
+    whole: bool
+
+    def ask(self) -> Future[Any] | None:
+        """Send it without waiting for anything."""
+        return self.stream.scan_async(self.place.table, self.payload, self.by_index, self.schema)
+
+    def rows(self, found: tuple[pa.RecordBatch, int] | None) -> Batches | None:
+        """Those of an answer; None if they are too many."""
+        if found is None:
+            if self.whole:
+                self.place.large_until = time.monotonic() + LARGE_S
+            return None
+        rows, index = found
+        return Batches(self.schema, [rows] if rows.num_rows else [], index, self.place.info.id)
 
 
 class SmallReads:
@@ -147,6 +171,17 @@ class SmallReads:
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches | None:
         """The rows that a `request` without a filter asks for, if they are few."""
+        call = self.scan_call(table, request, waits=True)
+        if call is None:
+            return None
+        found = call.stream.scan(call.place.table, call.payload, call.by_index, call.schema, self._patience_s())
+        if found is False:
+            self._refused(call.place)
+            return None
+        return call.rows(found)
+
+    def scan_call(self, table: TableInfo, request: ScanRequest, *, waits: bool) -> ScanCall | None:
+        """How to ask for these; None: not by a small call. `waits`: for a leader, a stream or a definition, if need be."""
         lower, upper = request.lower or b"", request.upper or b""
         # Between two keys no node looks into an index.
         entries = None if lower and upper else request.entries
@@ -157,7 +192,7 @@ class SmallReads:
         whole, now = not (lower or entries) and request.upper is None and limit == _NO_LIMIT, time.monotonic()
         # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
         seeks = not whole and now >= self._sought_in_vain + WITHOUT_S
-        place, calls = self._way(table, request.consistency, self._brief_s if seeks else 0.0)
+        place, calls = self._way(table, request.consistency, (self._brief_s if seeks else 0.0) if waits else None)
         if calls is None or (whole and now < place.large_until):
             return None
         if entries is not None and place.info.id != table.id and not names_agree(table, place.info):
@@ -174,14 +209,7 @@ class SmallReads:
             payload = head + struct.pack(f"<{len(columns)}I", *columns) + lower + upper
         else:
             payload = encode_ticket(table.name, request)
-        found = calls.scan(place.table, payload, entries is not None, schema, self._patience_s())
-        if found is None:
-            self._refused(place)
-            return None
-        rows, index = found
-        if rows is None and whole:
-            place.large_until = now + LARGE_S
-        return None if rows is None else Batches(schema, [rows] if rows.num_rows else [], index, place.info.id)
+        return ScanCall(calls, place, payload, entries is not None, schema, whole)
 
     def find(self, name: str) -> TableInfo | None:
         """The table of this name as it is now."""

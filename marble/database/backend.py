@@ -184,6 +184,22 @@ class AskingBackend(Protocol):
         ...
 
 
+class AskedScan(NamedTuple):
+    """A scan that was sent. ``finish`` gives its rows; it waits for nobody if ``answer`` has a result that is true."""
+
+    answer: Future[Any]
+    finish: Callable[[], Batches]
+
+
+@runtime_checkable
+class ScanAskingBackend(Protocol):
+    """A `Backend` that can be asked for a scan without anybody waiting for it."""
+
+    def ask_scan(self, table: TableInfo, request: ScanRequest) -> AskedScan | None:
+        """None: `Backend.scan` must be called."""
+        ...
+
+
 RETRIED: Final = NotLeaderError, UnavailableError, OutcomeUnknownError
 """Errors of an attempt that say nothing against the change itself."""
 
@@ -222,12 +238,15 @@ class Replica(Protocol):
     ) -> list[pa.RecordBatch | None]:
         """As `Backend.get_many` of each of these, all at once. None: that must be called."""
 
+    def scan_each(self, asked: Sequence[tuple[Self, TableInfo, ScanRequest]], consistency: str) -> list[Batches | None]:
+        """The same of `Backend.scan`, of present states."""
+
 
 @runtime_checkable
 class HostedBackend(Protocol):
     """A partition of which this process may have a replica."""
 
-    def replica_for(self, table: TableInfo, consistency: Consistency) -> Replica | None:
+    def replica_for(self, table: TableInfo, consistency: str) -> Replica | None:
         """That one, if such a read of `table` is to be tried there."""
 
 

@@ -129,6 +129,9 @@ class _Answer(Protocol):
 
 A = TypeVar("A", bound=_Answer)
 
+_Held = Callable[[Part, ScanRequest], Batches]
+"""Scans a partition in the state that a query holds."""
+
 
 class PartitionPlace(NamedTuple):
     """Where one partition of a table is.
@@ -796,7 +799,7 @@ class Partitions:
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if table.partitioning is None:
             return self._catalog.scan(table, request)
-        return self._scan(table, request, lambda part, asked: part.backend.scan(part.info, asked))
+        return self._scan(table, request, None)
 
     @in_time
     def count_rows(self, table: TableInfo, consistency: Consistency) -> int | None:
@@ -843,22 +846,22 @@ class Partitions:
 
         return scan
 
-    def _scan(self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]) -> Batches:
+    def _scan(self, table: TableInfo, request: ScanRequest, held: _Held | None) -> Batches:
         _refuse_index(table, request.at_index)
         # What comes of several partitions must be of one type.
         request = replace(request, dictionaries=())
         if _division(table).ranges is not None:
-            return self._routing.retried(table, lambda: self._scan_ranges(table, request, ask))
+            return self._routing.retried(table, lambda: self._scan_ranges(table, request, held))
         numbers = pruned_by_hash(table, self._codec(table), request.lower, request.upper, request.filter)
         if len(numbers) == 1:
-            [only] = self._begin_scans(table, [(numbers[0], request)], ask)
+            [only] = self._begin_scans(table, [(numbers[0], request)], held)
             only.index = _index_of_scans(table, numbers, [only])
             return only
         # To be put in order, rows need their keys.
         columns = request.columns if request.ordered else None
         keys = () if columns is None else tuple(name for name in table.key if name not in columns)
         asked = replace(request, columns=(*columns, *keys)) if columns is not None and keys else request
-        sources = self._begin_scans(table, [(number, asked) for number in numbers], ask)
+        sources = self._begin_scans(table, [(number, asked) for number in numbers], held)
         schema = sources[0].schema
         rows: Iterator[pa.RecordBatch]
         if request.ordered:
@@ -872,9 +875,7 @@ class Partitions:
             rows, schema = (batch.select(wanted) for batch in rows), pa.schema([schema.field(name) for name in wanted])
         return Batches(schema, rows, _index_of_scans(table, numbers, sources))
 
-    def _scan_ranges(
-        self, table: TableInfo, request: ScanRequest, ask: Callable[[Part, ScanRequest], Batches]
-    ) -> Batches:
+    def _scan_ranges(self, table: TableInfo, request: ScanRequest, held: _Held | None) -> Batches:
         """The rows of one partition after the other: their keys follow each other."""
         ranges = self._routing.ranges(table)
         assert ranges is not None
@@ -884,25 +885,27 @@ class Partitions:
         ] or [(ranges.owners[0], replace(request, lower=FIRST, upper=FIRST))]
         if request.reverse:
             asked.reverse()
-        sources = self._begin_scans(table, asked, ask)
+        sources = self._begin_scans(table, asked, held)
         rows: Iterator[pa.RecordBatch] = (batch for source in sources for batch in source)
         if request.limit is not None:
             rows = first_rows(rows, request.limit)
         return Batches(sources[0].schema, rows, _index_of_scans(table, (number for number, _ in asked), sources))
 
     def _begin_scans(
-        self, table: TableInfo, scans: Sequence[tuple[int, ScanRequest]], ask: Callable[[Part, ScanRequest], Batches]
+        self, table: TableInfo, scans: Sequence[tuple[int, ScanRequest]], held: _Held | None
     ) -> list[Batches]:
         """Those of these partitions. A moment that is to be chosen is a little ahead, so that each has heard of it when it comes."""
         moment = scans[0][1].moment
         if moment != CHOOSE:
-            return self._alike(table, lambda: self._begin_at(table, scans, ask, moment))
+            return self._alike(table, lambda: self._begin_at(table, scans, held, moment))
         ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * len(scans))
         while True:
             status = self.part(table, scans[0][0]).backend.status()  # An older node tells only its own clock.
             moment = int(status.get("time_us") or status["wall_us"]) + ahead_us
             try:
-                return self._begin_scans(table, [(number, replace(each, moment=moment)) for number, each in scans], ask)
+                return self._begin_scans(
+                    table, [(number, replace(each, moment=moment)) for number, each in scans], held
+                )
             except UsageError as error:
                 if MOMENT_OVER not in str(error) or ahead_us > MOMENT_AHEAD_MAX_US:
                     raise
@@ -912,7 +915,7 @@ class Partitions:
         self,
         table: TableInfo,
         scans: Sequence[tuple[int, ScanRequest]],
-        ask: Callable[[Part, ScanRequest], Batches],
+        held: _Held | None,
         moment: int | None,
     ) -> list[Batches]:
         """Few partitions hear of a moment by their scans, many by a call that does not wait for it."""
@@ -924,7 +927,19 @@ class Partitions:
         at_once = moment is not None and (
             len(scans) <= CALLS_MAX or not all(self._each(partial(announce, moment), scans))
         )
-        return self._each(lambda scan: ask(self.part(table, scan[0]), scan[1]), scans, at_once)
+        requests = dict(scans)
+        short = self.writer(table) if held is None and moment is None and len(scans) > 1 else None
+        found, asked = ({}, {}) if short is None else short.scan_each(requests, scans[0][1].consistency)
+
+        def begin(number: int) -> Batches:
+            if number in asked:
+                return asked[number]()
+            part = self.part(table, number)
+            return part.backend.scan(part.info, requests[number]) if held is None else held(part, requests[number])
+
+        left = [number for number in requests if number not in found]
+        found.update(zip(left, self._each(begin, left, at_once), strict=True))
+        return [found[number] for number in requests]
 
     def _alike(self, table: TableInfo, ask: Callable[[], list[A]]) -> list[A]:
         """What `ask` hears of several partitions, all in the same columns: soon after `table` was altered some have the former ones."""

@@ -1,4 +1,4 @@
-"""What is about one partition of a table takes the short ways of a table without any, and so do look-ups in several.
+"""What is about one partition of a table takes the short ways of a table without any, and so do small reads of several.
 
 Rule 1: nothing here waits for a partition that is not known yet, and no write overtakes one that has no answer: these go the other way.
 Rule 2: so does what is refused because its key has moved; that way finds out where to.
@@ -25,12 +25,15 @@ from marble.database.backend import (
     Consistency,
     HostedBackend,
     InProcessBackend,
+    ScanAskingBackend,
     TableWriter,
     WritingBackend,
 )
 from marble.database.indexes import GroupIndexes
 from marble.errors import MovedError, UnavailableError
+from marble.model.batches import Batches
 from marble.model.key_ranges import KeyRanges
+from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import until, within
 from marble.runtime.lazy_future import ClientFuture
@@ -55,6 +58,7 @@ class _Ways(NamedTuple):
     asking: AskingBackend | None
     writer: TableWriter | None
     hosted: HostedBackend | None
+    scanning: ScanAskingBackend | None
 
 
 class SingleRows:
@@ -158,6 +162,32 @@ class SingleRows:
                     found[number] = indexed[0]
         return {number: rows for number, rows in found.items() if rows is not None}
 
+    def scan_each(
+        self, requests: Mapping[int, ScanRequest], consistency: str
+    ) -> tuple[dict[int, Batches], dict[int, Callable[[], Batches]]]:
+        """By partition: the rows of those that answer without a thread; and what goes on with others that were asked.
+
+        A node is sent one message for all.
+        """
+        here, afar = {}, {}
+        with self._together():
+            for number, request in requests.items():
+                if (ways := self._ways_of(number)) is None:
+                    continue
+                info = ways.part.info
+                if replica := ways.hosted and ways.hosted.replica_for(info, consistency):
+                    here[number] = replica, info, request
+                elif scan := ways.scanning and ways.scanning.ask_scan(info, request):
+                    afar[number] = scan
+        deadline, asked = until(PATIENCE_S), [*here.values()]
+        begun = zip(here, asked[0][0].scan_each(asked, consistency), strict=True) if asked else ()
+        found = {number: rows for number, rows in begun if rows is not None}
+        for number, scan in afar.items():
+            with suppress(TimeoutError):
+                if scan.answer.result(max(0.0, deadline - time.monotonic())):
+                    found[number] = scan.finish()
+        return found, {number: scan.finish for number, scan in afar.items() if number not in found}
+
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         if self._plain.rows_of(batch) is None:
             return 0
@@ -235,6 +265,7 @@ class SingleRows:
             backend if isinstance(backend, AskingBackend) else None,
             backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
             backend if isinstance(backend, HostedBackend) else None,
+            backend if isinstance(backend, ScanAskingBackend) else None,
         )
         return ways
 

@@ -29,7 +29,7 @@ from marble.database.backend import Begun
 from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
 from marble.database.window import LATE_CAUSES, outcome
-from marble.errors import NotLeaderError, UnavailableError, UsageError
+from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.keyrange import KeyRange
@@ -55,7 +55,7 @@ from marble.node.local_writes import LocalTransactions, LocalWriter
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
-from marble.node.partition_reads import look_up
+from marble.node.partition_reads import look_up, views_of
 from marble.replica.futures import Committed, IndexFuture, OfferStream
 from marble.replica.identity import EMBEDDED
 from marble.replica.looking import is_backup, looked_into
@@ -406,6 +406,20 @@ class LocalBackend:
         own = {each.group: (each.machine, table.id, keys) for each, table, keys in asked if each.node is self.node}
         found = look_up(self.node, own, consistency == "linearizable", self.lease_reads)
         return [found.get(each.group) for each, _, _ in asked]
+
+    def scan_each(
+        self, asked: Sequence[tuple[LocalBackend, TableInfo, ScanRequest]], consistency: str
+    ) -> list[Batches | None]:
+        """See `marble.database.backend.Replica`."""
+        own = {each.group: (each.machine, table.id, None) for each, table, _ in asked if each.node is self.node}
+        views = views_of(self.node, own, consistency == "linearizable", self.lease_reads)
+        try:
+            return [
+                _scan(views[each.group], table, request) if each.group in views else None
+                for each, table, request in asked
+            ]
+        except MarbleError:
+            return [None] * len(asked)
 
     def get_many_indexed(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None

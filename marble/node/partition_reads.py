@@ -1,4 +1,4 @@
-"""Look-ups in many replicas of this node at once: one message asks for all of their groups, and one call of a kernel reads them.
+"""Reads of many replicas of this node at once: one message asks for all of their groups, and one call of a kernel looks keys up.
 
 Rule 1: each is as linearizable as it would be alone.
 Rule 2: none waits for long, or says what is wrong. That is left to the read of its partition alone, which may go to another node.
@@ -7,6 +7,7 @@ Rule 2: none waits for long, or says what is wrong. That is left to the read of 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 
 import pyarrow as pa
 
@@ -19,17 +20,26 @@ from marble.runtime.settling import is_completing
 from marble.runtime.threads import wait_for_all
 
 
-def look_up(
-    node: Node, asked: Mapping[int, tuple[TableMachine, int, pa.RecordBatch]], linearizable: bool, lease: bool
-) -> dict[int, pa.RecordBatch]:
-    """The rows of those groups that can answer now. `asked` has of each the machine, a table's id and keys."""
-    views: dict[int, TableView] = {}
-    try:
+def views_of(
+    node: Node, asked: Mapping[int, tuple[TableMachine, int, pa.RecordBatch | None]], linearizable: bool, lease: bool
+) -> dict[int, TableView]:
+    """Those of the groups that can answer now. `asked` has of each the machine, a table's id, and the keys that are read; None: any."""
+    views = {}
+    with suppress(MarbleError):
         for group in _ready(node, asked.keys(), linearizable, lease):
             machine, table, keys = asked[group]
             view = machine.read(table)
             if not (linearizable and holding(view.info, keys)):
                 views[group] = view
+    return views
+
+
+def look_up(
+    node: Node, asked: Mapping[int, tuple[TableMachine, int, pa.RecordBatch]], linearizable: bool, lease: bool
+) -> dict[int, pa.RecordBatch]:
+    """The rows with these keys, of those groups that `views_of` gives."""
+    views = views_of(node, asked, linearizable, lease)
+    try:
         found = TableView.get_each([(view, asked[group][2]) for group, view in views.items()])
     except MarbleError:
         return {}

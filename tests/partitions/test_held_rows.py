@@ -154,6 +154,21 @@ def test_a_look_up_in_several_partitions_waits_for_held_rows(bank: Bank, own: bo
     assert calls[0].result()["money"][0].as_py() == 10
 
 
+@pytest.mark.parametrize("own", [False, True], ids=["client", "own"])
+def test_so_does_a_small_scan(bank: Bank, own: bool) -> None:
+    table = (bank.own if own else bank.db).table("accounts")
+    calls: list[Future[pa.Table]] = []
+
+    def call() -> None:
+        calls.append(pool.submit(table.scan(limit=9).to_table))
+        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+
+    table.scan(limit=9).to_table()
+    with ThreadPoolExecutor(1) as pool:
+        bank.pay(call)
+    assert {"owner": bank.held, "money": 10} in calls[0].result().to_pylist()
+
+
 def test_a_held_row_takes_no_other_look_up_away_from_the_leader(bank: Bank) -> None:
     """Nor itself: another node may have seconds of the log to catch up on."""
     table = bank.db.table("accounts")

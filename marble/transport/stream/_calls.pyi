@@ -63,11 +63,14 @@ class CallStream:
 
     def scan(
         self, table: CallTable, payload: bytes, by_index: bool, schema: pa.Schema, patience_s: float
-    ) -> tuple[pa.RecordBatch | None, int] | None:
-        """The rows of `schema` that `payload` asks for, or None if they need a stream, and the index of their state. None as `get_many`.
+    ) -> tuple[pa.RecordBatch, int] | Literal[False] | None:
+        """The rows of `schema` that `payload` asks for, and the index of their state. None: they need a stream. False: there is no answer.
 
         `by_index`: `payload` is a ticket that names entries of an index.
         """
+
+    def scan_async(self, table: CallTable, payload: bytes, by_index: bool, schema: pa.Schema) -> Future[Any] | None:
+        """What `scan` gives, later; None if this has ended. After `hold` it goes out with `release`."""
 
     def definition(self, group: int, name: bytes, local: bool, patience_s: float) -> bytes | None:
         """The table of this name, as the action ``tables`` tells it, or without a name the catalog's mark. None as `get_many`."""

@@ -63,6 +63,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
 
     cdef cppclass CAsked "marble::Asked":
+        CCall head
         vector[pair[uint64_t, uint32_t]] tickets
         int state
         CCallAnswer answer
@@ -102,7 +103,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
         cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
-        void Change(const CCall& head, const string& payload, uint64_t ticket)
+        void Post(const CCall& head, const string& payload, uint64_t ticket)
         void Park(const CCall& head, const string& payload, uint64_t ticket)
         shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
@@ -145,6 +146,12 @@ cdef class CallTable:
         raise_status(make_codec(keys, &self.core.get().codec))
         self.names = tuple(lookup_schema.names)
         self.key = lookup_schema.get_field_index(key_schema.names[0])
+
+    cdef CCall scan_head(self, cbool by_index) noexcept:
+        cdef CCall head = NoCall()
+        head.kind = kIndexScan if by_index else kScan
+        head.group, head.table, head.local = self.core.get().group, self.core.get().id, self.core.get().local
+        return head
 
     cdef shared_ptr[CKeyColumn] encode(self, keys) except *:
         cdef shared_ptr[CRecordBatch] batch
@@ -222,6 +229,18 @@ cdef class Followed:
         if self.stream.get() != NULL:
             with nogil:
                 self.stream.get().Leave(self.core)
+
+
+cdef object _scanned(const CAsked* asked, schema):
+    """See `CallStream.scan`. Null: it has no answer."""
+    cdef shared_ptr[CSchema] columns
+    if asked == NULL or asked.state <= 0:
+        return False
+    if asked.answer.outcome != kDone:
+        return None
+    schema_of(schema, &columns)
+    cdef CResult[shared_ptr[CRecordBatch]] rows = DecodePayload(asked.said, columns)
+    return (wrap_batch(rows.ValueOrDie()), asked.answer.index) if rows.status().ok() else False
 
 
 cdef object _changed(const CAsked* asked):
@@ -312,18 +331,20 @@ cdef class CallStream:
         return asked if self._wait(caller.get(), patience_s) else shared_ptr[CAsked]()
 
     def scan(self, CallTable table not None, bytes payload not None, cbool by_index, schema, double patience_s):
-        cdef CCall head = NoCall()
-        cdef shared_ptr[CSchema] columns
-        head.kind = kIndexScan if by_index else kScan
-        head.group, head.table, head.local = table.core.get().group, table.core.get().id, table.core.get().local
-        cdef shared_ptr[CAsked] asked = self._ask(head, payload, patience_s)
-        if asked.get() == NULL or asked.get().state < 0:
+        cdef shared_ptr[CAsked] asked = self._ask(table.scan_head(by_index), payload, patience_s)
+        return _scanned(asked.get(), schema)
+
+    def scan_async(self, CallTable table not None, string payload, cbool by_index, schema):
+        cdef CCall head = table.scan_head(by_index)
+        future = ClientFuture()
+        cdef uint64_t ticket = self._ticket(future, table, schema)
+        if ticket == 0:
             return None
-        if asked.get().answer.outcome != kDone:
-            return None, 0
-        schema_of(schema, &columns)
-        cdef CResult[shared_ptr[CRecordBatch]] rows = DecodePayload(asked.get().said, columns)
-        return (wrap_batch(rows.ValueOrDie()), asked.get().answer.index) if rows.status().ok() else None
+        self.core.get().Hurry(unread_bytes_max())
+        with nogil:
+            self.core.get().Post(head, payload, ticket)
+        self._hand_over()
+        return future
 
     def definition(self, uint32_t group, bytes name not None, cbool local, double patience_s):
         cdef CCall head = NoCall()
@@ -350,7 +371,7 @@ cdef class CallStream:
         if not self.core.get().GatherChange(head, body, ticket):
             self.core.get().Hurry(unread_bytes_max())
             with nogil:
-                self.core.get().Change(head, body, ticket)
+                self.core.get().Post(head, body, ticket)
             self._hand_over()
         return future
 
@@ -407,8 +428,11 @@ cdef class CallStream:
         self._hand_over()
         return future
 
-    cdef uint64_t _ticket(self, future, CallTable table, list rows=None) except? 0:
-        """Under which `future` is told of a look-up in `table`, or without one of a change; 0 if this has ended. `rows`: see `CallTable.fill`."""
+    cdef uint64_t _ticket(self, future, CallTable table, rows=None) except? 0:
+        """Under which `future` is told of a read of `table`, or without one of a change; 0 if this has ended.
+
+        `rows`: see `CallTable.fill`; of a scan their schema.
+        """
         self._latest += 1
         # Another thread may ask while the lock is given up.
         cdef uint64_t ticket = self._latest
@@ -497,6 +521,8 @@ cdef class CallStream:
                     _tell_changed(future, asked)
                 elif asked.state <= 0:
                     future.set_result(False)
+                elif asked.head.kind == kScan or asked.head.kind == kIndexScan:
+                    future.set_result(_scanned(asked, rows))
                 else:
                     future.set_result(table.row(asked[0], kAllRows) if rows is None else table.fill(rows, asked[0], asked.tickets[k].second))
         return 0

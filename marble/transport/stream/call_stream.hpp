@@ -144,14 +144,14 @@ class CallStream final : public LineStream {
   bool GatherChange(const Call& head, const std::string& payload, uint64_t ticket) {
     const std::unique_lock lock(mutex_, std::try_to_lock);
     if (!lock || ended_ || !owed_.contains(LineOf(head))) return false;
-    AddChange(head, payload, ticket);
+    AddCall(head, payload, ticket);
     return true;
   }
-  // The same, whatever is owed.
-  void Change(const Call& head, const std::string& payload, uint64_t ticket) {
+  // The same of a change or a scan, whatever is owed. It waits for the next `Release`, if one is to come.
+  void Post(const Call& head, const std::string& payload, uint64_t ticket) {
     std::unique_lock lock(mutex_);
-    AddChange(head, payload, ticket);
-    SendAll(&lock);
+    AddCall(head, payload, ticket);
+    if (holders_ == 0) SendAll(&lock);
   }
   // A call of somebody who has a `ticket`, and whose answer is not owed: it holds up no other, and a node that keeps it is not silent.
   void Park(Call head, const std::string& payload, uint64_t ticket) {
@@ -343,7 +343,7 @@ class CallStream final : public LineStream {
     }
     return asked;
   }
-  void AddChange(const Call& head, const std::string& payload, uint64_t ticket) {
+  void AddCall(const Call& head, const std::string& payload, uint64_t ticket) {
     waiting_.emplace_back(std::make_shared<Asked>(Asked{head, payload}))->tickets.emplace_back(ticket, kAllRows);
   }
   static void AddKey(const char* key, size_t size, Asked* asked) {
