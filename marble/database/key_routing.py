@@ -68,11 +68,12 @@ class KeyRouting:
     def look_again(self, table: TableInfo) -> None:
         """Ask the catalog. Raises UsageError if the table is gone."""
         believed = self.ranges(table)
-        self._known[table.origin] = found = self._present(table)
+        self._known[table.origin] = found = self.present(table)
         if believed is not None and len(believed.starts) > len(found.starts):
             self._undone.add((table.origin, believed))
 
-    def _present(self, table: TableInfo) -> KeyRanges:
+    def present(self, table: TableInfo) -> KeyRanges:
+        """What the catalog says now. Raises UsageError if the table is gone, MovedError while it is restored."""
         present = self._find(table.name)
         if present is None or present.origin != table.origin:
             raise table_dropped(table.name)
@@ -84,7 +85,7 @@ class KeyRouting:
         """What the catalog says when it knows of so many splits. Raises UnavailableError if that takes too long."""
         deadline = until(self._timeout_s)
         while True:
-            present = self._present(table)
+            present = self.present(table)
             if present.splits >= splits:
                 return present
             self.wait(moved(table.name), deadline, WAIT_MIN_S)

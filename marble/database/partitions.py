@@ -803,17 +803,26 @@ class Partitions:
 
     @in_time
     def count_rows(self, table: TableInfo, consistency: Consistency) -> int | None:
-        """See `marble.database.backend.CountingBackend`. Of ranges of keys some may be on their way."""
-        if table.partitioning is None or table.partitioning.ranges is not None:
+        """See `marble.database.backend.CountingBackend`."""
+        if table.partitioning is None:
             return None
+        if not _is_ranged(table):
+            return self._count(table, range(table.partitioning.count), consistency)
+        # While a range splits, some rows are in two partitions; and a replica that lags may be in the middle of a split that has ended.
+        with contextlib.suppress(MovedError):
+            if consistency == "linearizable" and (ranges := self._routing.present(table)).split is None:
+                count = self._count(table, ranges.owners, consistency)
+                return count if self._routing.present(table) == ranges else None
+        return None
 
+    def _count(self, table: TableInfo, numbers: Sequence[int], consistency: Consistency) -> int | None:
         def count(number: int) -> int | None:
             part = self.part(table, number)
             return (
                 part.backend.count_rows(part.info, consistency) if isinstance(part.backend, CountingBackend) else None
             )
 
-        counts = self._each(count, range(table.partitioning.count))
+        counts = self._each(count, numbers)
         return None if None in counts else sum(each for each in counts if each is not None)
 
     def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:

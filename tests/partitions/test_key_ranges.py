@@ -308,6 +308,45 @@ def test_a_transaction_finds_keys_that_have_moved(cluster: Cluster, db: marble.D
     assert table.get_many([999])["n"].to_pylist() == [2]
 
 
+@pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
+def test_rows_are_counted_once_while_ranges_split_and_not_fetched_after_that(
+    cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, remote: bool
+) -> None:
+    def has_split() -> bool:
+        assert table.count_rows() == 2000
+        return len(ranges(db).starts) == 3
+
+    db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=3)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as other:
+        table = (other if remote else db).table("events")
+        table.write(some_rows([*range(2000)], 1))
+        eventually(has_split, "two splits", WAIT_S)
+        monkeypatch.delattr(Partitions, "scan")
+        table.delete([0, 1999])
+        assert table.count_rows() == 1998
+
+
+def test_rows_that_move_while_they_are_counted_are_not_missed(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table, count = (
+        db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2),
+        Partitions._count,
+    )
+    counted = []
+
+    def after_a_split(*args: Any) -> int | None:
+        table.write([{"id": id_, "n": 2, "more": "x" * 8000} for id_ in range(10)])
+        eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
+        counted.append(count(*args))
+        return counted[-1]
+
+    table.write(some_rows([*range(10)], 1))
+    monkeypatch.setattr(Partitions, "_count", after_a_split)
+    assert table.count_rows() == 10
+    assert 0 < counted[0] < 10
+
+
 def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster: Cluster) -> None:
     with cluster.servers[1].database as db:
         table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
