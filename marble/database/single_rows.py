@@ -6,6 +6,7 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -35,7 +36,7 @@ from marble.model.batches import Batches
 from marble.model.key_ranges import KeyRanges
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
-from marble.runtime.deadlines import until, within
+from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.lazy_future import ClientFuture
 
 PATIENCE_S: Final = 1.0
@@ -154,7 +155,7 @@ class SingleRows:
                     here[number] = replica, info, wanted
                 elif ways.asking and consistency == "linearizable":
                     afar[number] = ways.asking.ask_rows(info, wanted, consistency)
-        deadline, asked = until(PATIENCE_S), [*here.values()]
+        deadline, asked = _patience_ends(), [*here.values()]
         found = dict(zip(here, asked[0][0].get_each(asked, consistency), strict=True)) if asked else {}
         for number, answer in afar.items():
             with suppress(TimeoutError):
@@ -179,7 +180,7 @@ class SingleRows:
                     here[number] = replica, info, request
                 elif scan := ways.scanning and ways.scanning.ask_scan(info, request):
                     afar[number] = scan
-        deadline, asked = until(PATIENCE_S), [*here.values()]
+        deadline, asked = _patience_ends(), [*here.values()]
         begun = zip(here, asked[0][0].scan_each(asked, consistency), strict=True) if asked else ()
         found = {number: rows for number, rows in begun if rows is not None}
         for number, scan in afar.items():
@@ -268,6 +269,11 @@ class SingleRows:
             backend if isinstance(backend, ScanAskingBackend) else None,
         )
         return ways
+
+
+def _patience_ends() -> float:
+    """Leaves most of a call's time for the other way."""
+    return until(min(PATIENCE_S, left_s(math.inf) / 4))
 
 
 def _refused() -> Future[Any]:

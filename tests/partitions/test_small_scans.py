@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -14,9 +15,11 @@ import pytest
 from server.cluster import PATIENT, Cluster, eventually
 
 import marble
+from marble.client.client import RemoteBackend
 from marble.client.small_reads import ScanCall, SmallReads
 from marble.database import Consistency, single_rows
 from marble.errors import UsageError
+from marble.runtime.deadlines import left_s, within
 from marble.runtime.pool import Pool
 
 SCHEMA = pa.schema([("id", pa.int64()), ("count", pa.int64()), ("text", pa.string())])
@@ -154,7 +157,12 @@ def test_what_gets_no_answer_is_asked_for_in_the_other_way(
     with connect(cluster) as db:
         table, rows = filled(db, answer)
         await_short_way(table.scan(limit=7).to_table, by_threads)
-        monkeypatch.setattr(single_rows, "PATIENCE_S", 0.01)
+        left: list[float] = []
+        scan = RemoteBackend.scan
+        monkeypatch.setattr(RemoteBackend, "scan", lambda *given: left.append(left_s(math.inf)) or scan(*given))
+        monkeypatch.setattr(single_rows, "PATIENCE_S", math.inf)
         monkeypatch.setattr(ScanCall, "ask", lambda _: asked)
-        assert table.scan(limit=7).to_table().to_pylist() == rows[:7]
-        assert len(by_threads) == PARTITIONS
+        with within(12):
+            assert table.scan(limit=7).to_table().to_pylist() == rows[:7]
+        assert len(left) == PARTITIONS
+        assert min(left) > 0, "the wait has left time for that"
