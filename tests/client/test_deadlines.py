@@ -66,7 +66,7 @@ class Stall:
             return answer(*args)
 
         monkeypatch.setattr(GroupServices, "do_get", do_get)
-        monkeypatch.setattr(SmallReads, "scan", lambda *_: None)
+        monkeypatch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
 
 
 def test_streams_that_never_begin_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytes
         over.wait(2 * WAIT_S)
 
     monkeypatch.setattr(TablesService, "_rows", one_batch)
-    monkeypatch.setattr(SmallReads, "scan", lambda *_: None)
+    monkeypatch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
     with marble.connect(url, timeout_s=math.inf) as db, ThreadPoolExecutor() as threads:
         try:
             batches = iter(db.table("t").scan())

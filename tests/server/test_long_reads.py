@@ -54,7 +54,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """As configured by default, it keeps no past. Small scans take the way of long ones."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(server.cluster, "PAST_ENTRIES", 0)
-        patch.setattr(SmallReads, "scan", lambda *_: None)
+        patch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
         made = Cluster(tmp_path_factory.mktemp("long"), **PATIENT)
         yield made
         made.stop()

@@ -64,7 +64,7 @@ def by_call(read: Callable[[], T]) -> T:
 
 def by_stream(scan: marble.database.Scan) -> pa.Table:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SmallReads, "scan", lambda *_: None)
+        patch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
         return scan.to_table()
 
 
