@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import pyarrow as pa
 
@@ -21,11 +21,13 @@ from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
 from marble.database.backend import (
     AskedKeys,
+    AskedScan,
     AskingBackend,
     Backend,
     Consistency,
     HostedBackend,
     InProcessBackend,
+    Replica,
     ScanAskingBackend,
     TableWriter,
     WritingBackend,
@@ -41,6 +43,10 @@ from marble.runtime.lazy_future import ClientFuture
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
+
+W = TypeVar("W")
+A = TypeVar("A")
+R = TypeVar("R")
 
 
 class Part(NamedTuple):
@@ -144,50 +150,55 @@ class SingleRows:
         return asked
 
     def get_each(self, keys: Mapping[int, pa.RecordBatch], consistency: Consistency) -> dict[int, pa.RecordBatch]:
-        """The rows with these `keys`, by partition, of those that answer in a short way. A node is sent one message for all."""
-        here, afar = {}, {}
-        with self._together():
-            for number, wanted in keys.items():
-                if (ways := self._ways_of(number)) is None:
-                    continue
-                info = ways.part.info
-                if replica := ways.hosted and ways.hosted.replica_for(info, consistency):
-                    here[number] = replica, info, wanted
-                elif ways.asking and consistency == "linearizable":
-                    afar[number] = ways.asking.ask_rows(info, wanted, consistency)
-        deadline, asked = _patience_ends(), [*here.values()]
-        found = dict(zip(here, asked[0][0].get_each(asked, consistency), strict=True)) if asked else {}
+        """The rows with these `keys`, by partition, of those that answer in a short way."""
+
+        def ask(ways: _Ways, wanted: pa.RecordBatch) -> Future[Any] | None:
+            asking = ways.asking if consistency == "linearizable" else None
+            return None if asking is None else asking.ask_rows(ways.part.info, wanted, consistency)
+
+        found, afar, deadline = self._read_each(
+            keys, consistency, ask, lambda replica, asked: replica.get_each(asked, consistency)
+        )
         for number, answer in afar.items():
-            with suppress(TimeoutError):
-                if answer is not None and (indexed := answer.result(max(0.0, deadline - time.monotonic()))):
-                    found[number] = indexed[0]
-        return {number: rows for number, rows in found.items() if rows is not None}
+            if indexed := _result_by(deadline, answer):
+                found[number] = indexed[0]
+        return found
 
     def scan_each(
         self, requests: Mapping[int, ScanRequest], consistency: str
     ) -> tuple[dict[int, Batches], dict[int, Callable[[], Batches]]]:
-        """By partition: the rows of those that answer without a thread; and what goes on with others that were asked.
+        """By partition: the rows of those that answer without a thread; and what goes on with others that were asked."""
 
-        A node is sent one message for all.
-        """
+        def ask(ways: _Ways, request: ScanRequest) -> AskedScan | None:
+            return None if ways.scanning is None else ways.scanning.ask_scan(ways.part.info, request)
+
+        found, afar, deadline = self._read_each(
+            requests, consistency, ask, lambda replica, asked: replica.scan_each(asked, consistency)
+        )
+        found |= {number: scan.finish() for number, scan in afar.items() if _result_by(deadline, scan.answer)}
+        return found, {number: scan.finish for number, scan in afar.items() if number not in found}
+
+    def _read_each(
+        self,
+        wanted: Mapping[int, W],
+        consistency: str,
+        ask: Callable[[_Ways, W], A | None],
+        read: Callable[[Replica, list[tuple[Replica, TableInfo, W]]], list[R | None]],
+    ) -> tuple[dict[int, R], dict[int, A], float]:
+        """By partition: what `read` finds in those that are here; what `ask` sent to others, in one message to each node; and until
+        when to wait for those, which leaves most of a call's time for the other way."""
         here, afar = {}, {}
         with self._together():
-            for number, request in requests.items():
+            for number, each in wanted.items():
                 if (ways := self._ways_of(number)) is None:
                     continue
-                info = ways.part.info
-                if replica := ways.hosted and ways.hosted.replica_for(info, consistency):
-                    here[number] = replica, info, request
-                elif scan := ways.scanning and ways.scanning.ask_scan(info, request):
-                    afar[number] = scan
-        deadline, asked = _patience_ends(), [*here.values()]
-        begun = zip(here, asked[0][0].scan_each(asked, consistency), strict=True) if asked else ()
-        found = {number: rows for number, rows in begun if rows is not None}
-        for number, scan in afar.items():
-            with suppress(TimeoutError):
-                if scan.answer.result(max(0.0, deadline - time.monotonic())):
-                    found[number] = scan.finish()
-        return found, {number: scan.finish for number, scan in afar.items() if number not in found}
+                if replica := ways.hosted and ways.hosted.replica_for(ways.part.info, consistency):
+                    here[number] = replica, ways.part.info, each
+                elif (sent := ask(ways, each)) is not None:
+                    afar[number] = sent
+        deadline, asked = until(min(PATIENCE_S, left_s(math.inf) / 4)), [*here.values()]
+        found = zip(here, read(asked[0][0], asked), strict=True) if asked else ()
+        return {number: rows for number, rows in found if rows is not None}, afar, deadline
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         if self._plain.rows_of(batch) is None:
@@ -271,9 +282,12 @@ class SingleRows:
         return ways
 
 
-def _patience_ends() -> float:
-    """Leaves most of a call's time for the other way."""
-    return until(min(PATIENCE_S, left_s(math.inf) / 4))
+def _result_by(deadline: float, answer: Future[Any]) -> Any:
+    """False if it has none by then."""
+    try:
+        return answer.result(max(0.0, deadline - time.monotonic()))
+    except TimeoutError:
+        return False
 
 
 def _refused() -> Future[Any]:

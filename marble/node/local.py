@@ -228,7 +228,7 @@ class LocalBackend:
         return self._changed(EntryKind.DELETE, table, payload.encode_rows(keys))
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
-        # Those of one change have a writer; and who sends such to many partitions waits for none in between.
+        # Not a single change: it may be one of many, each for a partition, and the wait would hold the others up.
         if len(changes) > 1 and not (conditions or changes[0].table.local or self.only_read):
             self._check_open()
             if (made := self._transactions.make(changes)) is not None:

@@ -203,10 +203,11 @@ def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect
     run(main)
 
 
-def test_keys_that_do_not_fit_are_refused_in_either_way(connect: Connect) -> None:
+@pytest.mark.parametrize("division", DIVISIONS)
+def test_keys_that_do_not_fit_are_refused_in_either_way(connect: Connect, division: str) -> None:
     async def main() -> None:
         async with connect() as db:
-            table = await db.create_table("refusing", SCHEMA, ["id"])
+            table = await db.create_table("refusing", SCHEMA, ["id"], **DIVISIONS[division])
             await table.write(rows(0, 1))
             for keys in (["a"], [None], [0] * AT_ONCE_KEYS_MAX + ["a"]):
                 for call in (table.delete, table.get_many):
