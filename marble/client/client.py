@@ -286,6 +286,7 @@ class RemoteBackend:
             lambda: self._stream(table, DELETE, table.key_schema),
             lambda: not (any_pending() and self._unsettled((table,), (UPSERT,))),
             self._check_open,
+            partial(self.together, table),
         )
 
     @in_time

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from functools import partial
 
 import pyarrow as pa
 
 from marble._core.plain import checked_table
+from marble.database.window import attempted
 from marble.model.schema import TableInfo
 from marble.runtime.settling import is_telling
 from marble.transport.stream.writes import WriteStream
+from marble.types import EntryKind
 
 
 class RemoteWriter:
@@ -26,6 +30,8 @@ class RemoteWriter:
         Whether all writes have their answers: none may come after a delete.
     check_open
         Raises if the connection is closed, or another process's.
+    together
+        See `marble.client.call_streams.CallStreams.together`.
     """
 
     def __init__(
@@ -35,12 +41,14 @@ class RemoteWriter:
         deletes: Callable[[], WriteStream],
         is_settled: Callable[[], bool],
         check_open: Callable[[], None],
+        together: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._plain = checked_table(table)
         self._open = writes
         self._open_deletes = deletes
         self._is_settled = is_settled
         self._check_open = check_open
+        self._together = together
         self._stream: WriteStream | None = None
         self._deletes: WriteStream | None = None
 
@@ -60,6 +68,15 @@ class RemoteWriter:
         """As `delete`, without waiting for anything. None: writes before it have no answer yet."""
         self._check_open()
         return self._deleting().write_async(keys) if self._is_settled() else None
+
+    def change_each(
+        self, kind: EntryKind, parts: Sequence[tuple[RemoteWriter, pa.RecordBatch]], timeout_s: float
+    ) -> list[Future[int] | None]:
+        with self._together():
+            return [attempted(partial(writer._send, kind, batch)) for writer, batch in parts]
+
+    def _send(self, kind: EntryKind, batch: pa.RecordBatch) -> Future[int] | None:
+        return self._ready().write_async(batch) if kind is EntryKind.WRITE else self.delete_async(batch)
 
     def _deleting(self) -> WriteStream:
         if self._deletes is None:

@@ -25,7 +25,7 @@ from marble.model.partitioning import Division
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 from marble.model.table_options import TableOptions
-from marble.types import INDEX_MAX
+from marble.types import INDEX_MAX, EntryKind
 
 Consistency = Literal["linearizable", "local"]
 """``linearizable``: a read sees every write that was acknowledged anywhere before the read began (Raft §8).
@@ -332,6 +332,15 @@ class TableWriter(Protocol):
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         """As `Backend.delete`, which is handed such keys, but waits as `write` does. 0: it must go another way."""
+        ...
+
+    def change_each(
+        self, kind: EntryKind, parts: Sequence[tuple[Any, pa.RecordBatch]], timeout_s: float
+    ) -> list[Future[int] | None]:
+        """Write rows that are right, or delete keys, by such writers of several partitions at once, for a caller who waits for all.
+
+        None: nothing was done in that partition, and its part must go another way.
+        """
         ...
 
 

@@ -56,6 +56,7 @@ from marble.database.merging import merged
 from marble.database.outcomes import PartialOutcomes, all_found
 from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
+from marble.database.window import attempted
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, names_agree, to_promise
@@ -405,11 +406,16 @@ class Partitions:
         catalog = self._catalog
         home, id_ = table.home, table.id
 
+        def spread(batch: pa.RecordBatch) -> Mapping[int, pa.RecordBatch]:
+            parts = self._split(table, batch)
+            return parts if all(self._first_writes.has_been((table.origin, number)) for number in parts) else {}
+
         made = SingleRows(
             table,
             self._codec(table),
             partial(self._routing.ranges, table),
             lambda number: self._parts.get((home, number), {}).get(id_),
+            spread,
             partial(self._is_settled, table),
             partial(self._check_there, table),
             partial(catalog.together, table) if isinstance(catalog, JoiningBackend) else contextlib.nullcontext,
@@ -559,7 +565,7 @@ class Partitions:
                 raise
         answer = PartialOutcomes(table.name, len(rows), table.group(0))
         for number, batch in rows.items():
-            answer.wait_for(number, _begun(partial(send, parts[number], batch)))
+            answer.wait_for(number, attempted(partial(send, parts[number], batch)))
         return answer
 
     def _send_ranged(
@@ -571,7 +577,7 @@ class Partitions:
     ) -> Future[int]:
         """As `_send`, where keys may move meanwhile; the future has ended."""
         ended = self._routing.sent(
-            table, what, divide, lambda number, each: _begun(lambda: send(self.part(table, number), each))
+            table, what, divide, lambda number, each: attempted(lambda: send(self.part(table, number), each))
         )
         answer = PartialOutcomes(table.name, len(ended), table.group(0))
         for number, done in ended:
@@ -731,7 +737,9 @@ class Partitions:
         # If one is not there, none has lost a row.
         parts = self._each(lambda number: self.part(change.table, number), numbers)
         answer = PartialOutcomes(change.table.name, len(numbers), change.table.group(0))
-        begun = self._each(lambda part: _begun(partial(part.backend.change, [replace(change, table=part.info)])), parts)
+        begun = self._each(
+            lambda part: attempted(partial(part.backend.change, [replace(change, table=part.info)])), parts
+        )
         for number, each in zip(numbers, begun, strict=True):
             answer.wait_for(number, each)
         return answer
@@ -1173,16 +1181,6 @@ class Partitions:
         if pool is not None:
             pool.end()
             pool.join(None if self.timeout_s is None else THREADS_END_S)
-
-
-def _begun(send: Callable[[], Future[int]]) -> Future[int]:
-    """The future of a write; also if it was refused at once, since other partitions may have taken theirs by then."""
-    try:
-        return send()
-    except MarbleError as error:
-        refused: Future[int] = Future()
-        refused.set_exception(error)
-        return refused
 
 
 def _begin_in(group: int, part: GroupPart) -> Begun | None:

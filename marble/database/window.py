@@ -73,6 +73,21 @@ def nothing_done(index: int = 0) -> Future[int]:
     return future
 
 
+def failed(error: BaseException) -> Future[int]:
+    """What has ended with `error`."""
+    future: Future[int] = Future()
+    future.set_exception(error)
+    return future
+
+
+def attempted(send: Callable[[], T]) -> T | Future[int]:
+    """What `send` gives for one partition; a future also if it was refused at once, since others may have taken theirs by then."""
+    try:
+        return send()
+    except MarbleError as error:
+        return failed(error)
+
+
 def at_batch(number: int, table: str) -> str:
     """The note on an error that says which batch of a stream it is about."""
     return f"at batch {number} of the stream into table {table!r}"

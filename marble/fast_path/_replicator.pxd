@@ -133,7 +133,6 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         void Follow(uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit)
         uint64_t Stop()
         vector[uint64_t] TakeLeft()
-        cbool WriteHere(vector[CPlainChange] changes, int64_t entry_bytes_max, uint64_t known_at, CLocalWrite* write)
         uint64_t Append(const vector[const ProposalData*]& entries, uint64_t time_us)
         cbool AddPeer(uint64_t node, cbool votes, uint64_t match)
         void DropPeer(uint64_t node)
@@ -156,6 +155,13 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
 
     vector[uint32_t] SlotsOfLookUp "marble::LastWrites::OfLookUp"(uint32_t table, const vector[string]& keys)
     vector[uint64_t] Confirm "marble::GroupTurns::Confirm"(const vector[CReplicator*]& groups, uint32_t patience_ms)
+
+    cdef cppclass COwnChanges "marble::OwnChanges":
+        CReplicator* group
+        vector[CPlainChange] parts
+        uint64_t known_at
+
+    vector[CLocalWrite] WriteOwn "marble::GroupTurns::Write"(vector[COwnChanges] changes, int64_t entry_bytes_max)
 
 
 cdef class PeerStreams:

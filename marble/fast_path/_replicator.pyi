@@ -23,6 +23,23 @@ def split_packets(message: pa.Buffer) -> list[pa.Buffer]:
 def confirm(replicators: Iterable[Replicator], patience_s: float) -> list[int]:
     """Of each the entry that a read must see applied, once a majority has said that the leader still is one. 0: the core is to ask."""
 
+def write_own(
+    entries: Iterable[tuple[Replicator, tuple[tuple[PlainTable, pa.RecordBatch], ...], int]], entry_bytes_max: int
+) -> list[tuple[int, int, bool] | None]:
+    """Make these entries for a caller of this process, all with one sync.
+
+    Parameters
+    ----------
+    entries
+        At most one for each group: its changes, and the entry that had been applied when their tables were looked at.
+
+    Returns
+    -------
+    list
+        Of each its index and term, and whether it is committed. If it is not, the core will have heard of it (`Replicator.take_left`) by
+        its next turn. None: it must take another way.
+    """
+
 @final
 class PeerStreams:
     """Streams between this node and its peers, on which its groups replicate.
@@ -85,18 +102,6 @@ class Replicator:
     def follow(self, leader: int, term: int, last: int, last_term: int, commit: int) -> None: ...
     def stop(self) -> int: ...
     def take_left(self) -> list[int]: ...
-    def write(
-        self, changes: tuple[tuple[PlainTable | None, pa.RecordBatch], ...], entry_bytes_max: int, known_at: int
-    ) -> tuple[int, int, bool] | None:
-        """Make one entry of `changes` for a caller of this process; their tables are as when entry `known_at` was applied.
-
-        Returns
-        -------
-        tuple of int, int and bool, or None
-            Index and term of its entry, and whether that is committed. If it is not, the core will have heard of it (`take_left`) by its
-            next turn. None: it must take another way.
-        """
-
     def append(self, proposals: Sequence[Proposal], time_us: int) -> int: ...
     def add_peer(self, node: int, votes: bool, match: int) -> bool: ...
     def drop_peer(self, node: int) -> None: ...

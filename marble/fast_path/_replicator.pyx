@@ -67,6 +67,22 @@ def confirm(replicators, double patience_s):
     return indexes
 
 
+def write_own(entries, int64_t entry_bytes_max):
+    cdef vector[COwnChanges] changes
+    cdef vector[CLocalWrite] writes
+    cdef CPlainChange part
+    kept = tuple(entries)
+    for replicator, parts, known_at in kept:
+        changes.resize(changes.size() + 1)
+        changes.back().group, changes.back().known_at = (<Replicator?>replicator).core.get(), known_at
+        for table, batch in parts:
+            part.table, part.rows = &(<PlainTable?>table).core, unwrap_batch(batch).ValueOrDie()
+            changes.back().parts.push_back(part)
+    with nogil:
+        writes = WriteOwn(changes, entry_bytes_max)
+    return [(each.index, each.term, each.state == CWriteState.kCommitted) if each.index else None for each in writes]
+
+
 cdef void on_news(void* self) noexcept with gil:
     owner = (<Replicator>self).owner
     try:
@@ -181,20 +197,6 @@ cdef class Replicator:
 
     def take_left(self):
         return self.core.get().TakeLeft()
-
-    def write(self, tuple changes not None, int64_t entry_bytes_max, uint64_t known_at):
-        cdef CLocalWrite write
-        cdef cbool taken
-        cdef PlainTable table
-        cdef vector[CPlainChange] given
-        for table, batch in changes:
-            if table is None:
-                return None
-            given.resize(given.size() + 1)
-            given.back().table, given.back().rows = &table.core, unwrap_batch(batch).ValueOrDie()
-        with nogil:
-            taken = self.core.get().WriteHere(given, entry_bytes_max, known_at, &write)
-        return (write.index, write.term, write.state == CWriteState.kCommitted) if taken else None
 
     def append(self, proposals, uint64_t time_us):
         cdef vector[const ProposalData*] entries

@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <condition_variable>
 #include <mutex>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -20,11 +21,15 @@ void SyncAll(const std::vector<GroupEnd*>& groups);
 class CallersSyncs {
  public:
   // False: no thread runs, and the caller is to sync by himself.
-  bool Ask(GroupEnd* group) {
+  bool Ask(GroupEnd* group) { return Ask({&group, 1}); }
+  // These share a sync.
+  bool Ask(std::span<GroupEnd* const> groups) {
     {
       const std::lock_guard lock(mutex_);
       if (!runs_ || ends_) return false;
-      if (std::ranges::find(groups_, group) == groups_.end()) groups_.push_back(group);
+      for (GroupEnd* group : groups) {
+        if (std::ranges::find(groups_, group) == groups_.end()) groups_.push_back(group);
+      }
     }
     asked_.notify_one();
     return true;

@@ -82,8 +82,9 @@ struct Answered {
 // One write of this process under way, which its caller waits for.
 struct LocalWrite {
   enum class State { kUnderWay, kCommitted, kLeft };  // kLeft: the core is to say what becomes of it
-  uint64_t index = 0, term = 0;
+  uint64_t index = 0, term = 0;                       // 0: others are to take it
   State state = State::kUnderWay;
+  int64_t bytes = 0;
 };
 
 // The stamp of a write, in just the form in which marble's clients write it; false for any other text, which Python reads.

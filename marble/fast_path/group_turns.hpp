@@ -3,6 +3,7 @@
 // Each group is looked at by itself, as if it were alone; nobody holds two of them at a time.
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <memory>
 #include <optional>
@@ -13,42 +14,46 @@
 
 namespace marble {
 
+// What a caller of this process changes in `group`, whose tables are as they were when entry `known_at` had been applied.
+struct OwnChanges {
+  Replicator* group = nullptr;
+  std::vector<PlainChange> parts;
+  uint64_t known_at = 0;
+};
+
 class GroupTurns {
  public:
   // Writes what these have for the disk, unless somebody is at it, who goes on then.
   static void Sync(const std::vector<Replicator*>& groups) {
-    struct Turn {
-      Replicator* group;
-      uint64_t lend;
-    };
     for (auto left = groups; !left.empty();) {
-      std::vector<Turn> turns;
-      std::vector<std::vector<EntryRun>> runs;
-      for (Replicator* group : std::exchange(left, {})) {
+      left = SyncOnce(left, /*waits=*/true);
+      std::erase_if(left, [](Replicator* group) {
         const std::lock_guard lock(group->mutex_);
-        if (auto next = group->BeginWrite(); !next.empty()) {
-          turns.push_back({group, group->lend_});
-          runs.push_back(std::move(next));
-        }
-      }
-      if (turns.empty()) break;
-      const auto outcomes = turns.front().group->segment_->WriteEach(runs);
-      for (size_t i = 0; i < turns.size(); ++i) {
-        const auto [group, lend] = turns[i];
-        // What found no room in this segment begins the next one.
-        const bool full = outcomes[i].ok() && *outcomes[i] == FrameAppender::Outcome::kFull;
-        const auto written = full ? group->Write(runs[i], true) : outcomes[i].ok() ? Result<bool>(true) : outcomes[i].status();
-        const Bell::Later later;
-        std::unique_lock lock(group->mutex_);
-        bool news = false;
-        group->EndWrite(&lock, runs[i], lend, written, &news);
-        if (!group->LeavesRest()) left.push_back(group);
-        group->news_ |= news;
-        group->changed_.notify_all();
-        if (!group->local_.empty()) group->local_changed_.notify_all();
-      }
+        return group->LeavesRest();
+      });
     }
     GoOn(groups);
+  }
+
+  // Makes an entry of each of `changes`, of which no two are for one group, on the thread of a caller of this process, and waits for a moment until
+  // they are committed.
+  static std::vector<LocalWrite> Write(std::vector<OwnChanges> changes, int64_t entry_bytes_max) {
+    const auto came = std::chrono::steady_clock::now();
+    std::vector<LocalWrite> writes(changes.size());
+    std::vector<Replicator*> groups;
+    for (size_t i = 0; i < changes.size(); ++i) {
+      auto& [group, parts, known_at] = changes[i];
+      if (group->AppendHere(std::move(parts), entry_bytes_max, known_at, &writes[i])) groups.push_back(group);
+    }
+    const auto shared = std::ranges::find_if(groups, &Replicator::HasOtherVoters);
+    const bool beside = shared != groups.end() && (*shared)->streams_->syncs.Ask(std::vector<GroupEnd*>(groups.begin(), groups.end()));
+    GoOn(groups);
+    const auto until = std::chrono::steady_clock::now() + kOwnWait;
+    if (!beside && groups.size() > 1) GoOn(SyncOnce(groups, /*waits=*/false));
+    for (size_t i = 0; i < changes.size(); ++i) {
+      if (writes[i].index != 0) changes[i].group->AwaitHere(&writes[i], beside, came, until);
+    }
+    return writes;
   }
 
   // Sends the questions of these that may go now.
@@ -117,6 +122,41 @@ class GroupTurns {
       }
       if (news) group->News();
     }
+  }
+
+ private:
+  // How long a caller of this process waits here, where no signal reaches it.
+  static constexpr auto kOwnWait = std::chrono::milliseconds(50);
+
+  // Writes what these have for the disk now, where nobody is at it, and returns those. `waits`: for space on the disk.
+  static std::vector<Replicator*> SyncOnce(const std::vector<Replicator*>& groups, bool waits) {
+    std::vector<Replicator*> turns;
+    std::vector<uint64_t> lends;
+    std::vector<std::vector<EntryRun>> runs;
+    for (Replicator* group : groups) {
+      const std::lock_guard lock(group->mutex_);
+      if (auto next = group->BeginWrite(); !next.empty()) {
+        turns.push_back(group);
+        lends.push_back(group->lend_);
+        runs.push_back(std::move(next));
+      }
+    }
+    if (turns.empty()) return turns;
+    const auto outcomes = turns.front()->segment_->WriteEach(runs, waits);
+    for (size_t i = 0; i < turns.size(); ++i) {
+      Replicator* group = turns[i];
+      // What found no room in this segment begins the next one.
+      const bool full = outcomes[i].ok() && *outcomes[i] == FrameAppender::Outcome::kFull;
+      const auto written = full ? group->Write(runs[i], waits) : outcomes[i].Map([](auto each) { return each == FrameAppender::Outcome::kWritten; });
+      const Bell::Later later;
+      std::unique_lock lock(group->mutex_);
+      bool news = false;
+      group->EndWrite(&lock, runs[i], lends[i], written, &news);
+      group->news_ |= news;
+      group->changed_.notify_all();
+      if (!group->local_.empty()) group->local_changed_.notify_all();
+    }
+    return turns;
   }
 };
 

@@ -268,10 +268,7 @@ class Replicator final : public GroupEnd {
   }
   // The same of what this process has appended. True: another thread syncs it meanwhile; else `Sync` is to follow.
   bool SendOwn() {
-    std::unique_lock lock(mutex_);
-    const bool has_others = streams_ != nullptr && leader_ && leader_->voters() > 1;
-    lock.unlock();
-    const bool beside = has_others && streams_->syncs.Ask(this);
+    const bool beside = HasOtherVoters() && streams_->syncs.Ask(this);
     Send();
     return beside;
   }
@@ -476,58 +473,6 @@ class Replicator final : public GroupEnd {
   // Up to where writes were answered that may not have been applied here.
   uint64_t answered() const { return answered_; }
 
-  // Makes `changes` one entry for a caller of this process, on its own thread, and waits for a moment until that is committed. The tables are as they
-  // were when entry `known_at` had been applied. False: others are to take it.
-  bool WriteHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, LocalWrite* write) {
-    ProposalData entry;
-    if (!ProposalOf(&changes, entry_bytes_max, &entry)) return false;
-    LastWrites::Slots slots;
-    for (const auto& [table, rows] : changes) {
-      const auto more = SlotsOf(*table, rows);
-      slots.insert(slots.end(), more.begin(), more.end());
-      if (!more.empty()) continue;
-      slots.clear();  // Some of them would let a read pass the rest.
-      break;
-    }
-    const auto came = std::chrono::steady_clock::now();
-    const int64_t bytes = entry.size();
-    SetChecksum(&entry);
-    std::unique_lock lock(mutex_);
-    if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
-    write->term = leader_->term();
-    write->index = AppendCertain(std::move(entry), NowUs(), slots);
-    local_.push_back(write);
-    lock.unlock();
-    const bool beside = SendOwn();
-    const auto until = std::chrono::steady_clock::now() + kLocalWait;
-    bool news = !beside && SyncFor(write);
-    lock.lock();
-    while (write->state == LocalWrite::State::kUnderWay && !full_ && std::chrono::steady_clock::now() < until) {
-      if (beside || writing_ || !HasUnwritten()) {
-        local_changed_.wait_until(lock, until);
-        continue;
-      }
-      // Whoever was at the disk has what he wanted.
-      lock.unlock();
-      news |= SyncFor(write);
-      lock.lock();
-    }
-    if (write->state == LocalWrite::State::kUnderWay) {
-      Leave(write);
-      // Whoever was at the disk may have left the rest to this thread.
-      unwritten_ |= HasUnwritten();
-      news = true;
-    }
-    if (write->state == LocalWrite::State::kCommitted) {
-      answered_ = std::max<uint64_t>(answered_, write->index);
-      Count(came, 1, bytes);
-    }
-    local_.erase(std::find(local_.begin(), local_.end(), write));
-    lock.unlock();
-    if (news) News();
-    return true;
-  }
-
   // Whether the leader is to tell this node of what is committed even when it has no entries to send. Who watches does so again and again, so
   // this outlasts the moments between.
   bool Watches() const override { return watching_ > 0 || SteadyUs() < watched_us_ + kWatchedUs; }
@@ -575,6 +520,61 @@ class Replicator final : public GroupEnd {
   }
 
  private:
+  // Makes `changes` one entry for a caller of this process; `AwaitHere` follows. The tables are as they were when entry `known_at` had been applied.
+  // False: others are to take it.
+  bool AppendHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, LocalWrite* write) {
+    ProposalData entry;
+    if (!ProposalOf(&changes, entry_bytes_max, &entry)) return false;
+    LastWrites::Slots slots;
+    for (const auto& [table, rows] : changes) {
+      const auto more = SlotsOf(*table, rows);
+      slots.insert(slots.end(), more.begin(), more.end());
+      if (!more.empty()) continue;
+      slots.clear();  // Some of them would let a read pass the rest.
+      break;
+    }
+    write->bytes = entry.size();
+    SetChecksum(&entry);
+    const std::lock_guard lock(mutex_);
+    if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
+    write->term = leader_->term();
+    write->index = AppendCertain(std::move(entry), NowUs(), slots);
+    local_.push_back(write);
+    return true;
+  }
+  // Waits until `write` is committed, at most `until` then. `beside`: another thread syncs it.
+  void AwaitHere(LocalWrite* write, bool beside, std::chrono::steady_clock::time_point came, std::chrono::steady_clock::time_point until) {
+    bool news = !beside && SyncFor(write);
+    std::unique_lock lock(mutex_);
+    while (write->state == LocalWrite::State::kUnderWay && !full_ && std::chrono::steady_clock::now() < until) {
+      if (beside || writing_ || !HasUnwritten()) {
+        local_changed_.wait_until(lock, until);
+        continue;
+      }
+      // Whoever was at the disk has what he wanted.
+      lock.unlock();
+      news |= SyncFor(write);
+      lock.lock();
+    }
+    if (write->state == LocalWrite::State::kUnderWay) {
+      Leave(write);
+      // Whoever was at the disk may have left the rest to this thread.
+      unwritten_ |= HasUnwritten();
+      news = true;
+    }
+    if (write->state == LocalWrite::State::kCommitted) {
+      answered_ = std::max<uint64_t>(answered_, write->index);
+      Count(came, 1, write->bytes);
+    }
+    local_.erase(std::find(local_.begin(), local_.end(), write));
+    lock.unlock();
+    if (news) News();
+  }
+  bool HasOtherVoters() {
+    const std::lock_guard lock(mutex_);
+    return streams_ != nullptr && leader_ && leader_->voters() > 1;
+  }
+
   // Commits what a majority has, and lets clients know. Returns whether the engine is to look.
   bool Advance() {
     if (!leader_->Advance()) return false;
@@ -699,8 +699,6 @@ class Replicator final : public GroupEnd {
   static constexpr size_t kCountsMax = 16384;
   // How long an append waits for one before it that comes another way.
   static constexpr auto kGapWait = std::chrono::milliseconds(20);
-  // How long a caller of this process waits here, where no signal reaches it.
-  static constexpr auto kLocalWait = std::chrono::milliseconds(50);
   // Entries that a follower lets gather before its engine is to apply them; a tick looks in any case.
   static constexpr uint64_t kUntoldMax = 256;
   static constexpr int64_t kUntoldBytesMax = 4 << 20;
@@ -868,7 +866,13 @@ class Replicator final : public GroupEnd {
     return runs;
   }
   // `written`: whether there was space on the disk. False: no more is to be written now.
-  bool EndWrite(std::unique_lock<std::mutex>* lock, const std::vector<EntryRun>& runs, uint64_t lend, const Result<bool>& written, bool* news) {
+  bool EndWrite(std::unique_lock<std::mutex>* lock, const std::vector<EntryRun>& runs, uint64_t lend, Result<bool> written, bool* news) {
+    while (written.ok() && !*written && lend != lend_) {
+      // Whoever took the log back counts on these to come, before anything else.
+      lock->unlock();
+      written = Write(runs, true);
+      lock->lock();
+    }
     writing_ = false;
     if (!written.ok()) {
       Fail(lock, written.status());
@@ -899,14 +903,8 @@ class Replicator final : public GroupEnd {
       if (runs.empty()) break;
       const uint64_t lend = lend_;
       lock.unlock();
-      auto written = Write(runs, mine == nullptr);
+      const auto written = Write(runs, mine == nullptr);
       lock.lock();
-      while (written.ok() && !*written && lend != lend_) {
-        // Whoever took the log back counts on these to come, before anything else.
-        lock.unlock();
-        written = Write(runs, true);
-        lock.lock();
-      }
       if (!EndWrite(&lock, runs, lend, written, &news) || (mine == nullptr && LeavesRest())) break;
     }
     changed_.notify_all();

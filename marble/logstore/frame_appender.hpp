@@ -100,10 +100,10 @@ class FrameAppender {
     Write({&mine, 1});
     return mine.outcome;
   }
-  // As `Write`, for the runs of several groups, which share a sync. Waits for space on the disk.
-  std::vector<Result<Outcome>> WriteEach(const std::vector<std::vector<EntryRun>>& groups) {
+  // As `Write`, for the runs of several groups, which share a sync.
+  std::vector<Result<Outcome>> WriteEach(const std::vector<std::vector<EntryRun>>& groups, bool waits) {
     std::vector<Asked> mine;
-    for (const auto& runs : groups) mine.push_back({&runs, true});
+    for (const auto& runs : groups) mine.push_back({&runs, waits});
     Write(mine);
     std::vector<Result<Outcome>> outcomes;
     for (Asked& each : mine) outcomes.push_back(std::move(each.outcome));

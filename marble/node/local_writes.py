@@ -1,7 +1,7 @@
 """Small writes of the process that a node runs in, on their way to its log.
 
-One that is waited for, or a transaction of such, is appended on its caller's own thread, while the log is lent to `marble.fast_path`. Those
-that nobody waits for are gathered until the engine has time for them, and share an entry.
+One that is waited for, a transaction of such, or the parts of one for several partitions, are appended on their caller's own thread, while
+the log is lent to `marble.fast_path`. Those that nobody waits for are gathered until the engine has time for them, and share an entry.
 
 Rule 1: what a thread writes keeps its order. Whatever is offered to the engine comes after what was gathered before, and what is written
 here only while nothing waits for the engine.
@@ -10,6 +10,7 @@ Rule 2: only writes that applying cannot refuse for their own sake (`marble._cor
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from operator import attrgetter
@@ -19,8 +20,9 @@ import pyarrow as pa
 
 from marble._core.plain import free_table, given_as, is_as_given, is_free, plain_keys
 from marble._core.plain_table import PlainTable
-from marble.database.window import nothing_done
-from marble.errors import MarbleError, OutcomeUnknownError, UsageError
+from marble.database.window import failed, nothing_done
+from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.fast_path._replicator import Replicator, write_own
 from marble.lsm.machine import TableMachine
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
@@ -31,6 +33,9 @@ from marble.types import EntryKind
 
 KNOWN_MAX: Final = 1024
 """So many tables are kept in mind for transactions; then all are looked at anew, and those that were dropped are forgotten."""
+
+Written = tuple[int, int, bool]
+"""See `marble.fast_path._replicator.write_own`."""
 
 
 class _Known(NamedTuple):
@@ -86,8 +91,32 @@ class LocalWriter:
         known = self._known
         return self._change(known.keys, known.at, keys, timeout_s)
 
+    def change_each(
+        self, kind: EntryKind, parts: Sequence[tuple[LocalWriter, pa.RecordBatch]], timeout_s: float
+    ) -> list[Future[int] | None]:
+        """See `marble.database.backend.TableWriter`. The futures have ended."""
+        deadline, entries = time.monotonic() + timeout_s, {}
+        for writer, batch in parts:
+            known = writer._known = _look(writer._machine, writer._id, writer._known)
+            plain = known.rows if kind is EntryKind.WRITE else known.keys
+            if plain is not None and writer._node is self._node and (taker := _taker(self._node, writer._group)):
+                entries[writer] = taker, ((plain, batch),), known.at
+        written = dict(zip(entries, write_own(entries.values(), self._node.options.entry_bytes_max), strict=True))
+        return [writer._ended(written.get(writer), deadline) for writer, _ in parts]
+
+    def _ended(self, written: Written | None, deadline: float) -> Future[int] | None:
+        if written is None:
+            return None
+        index, term, committed = written
+        try:
+            return nothing_done(index if committed else self._await(index, term, max(0.0, deadline - time.monotonic())))
+        except (NotLeaderError, UnavailableError):
+            return None  # Nothing was written.
+        except MarbleError as error:
+            return failed(error)
+
     def _change(self, plain: PlainTable | None, known_at: int, batch: pa.RecordBatch, timeout_s: float) -> int:
-        written = _append(self._node, self._group, ((plain, batch),), known_at)
+        written = None if plain is None else _append(self._node, self._group, ((plain, batch),), known_at)
         if written is None:
             self._known = _look(self._machine, self._id, self._known)
             return 0
@@ -122,7 +151,9 @@ class LocalTransactions:
             id_ = change.table.id
             known = self._known[id_] = _look(self._machine, id_, self._known.get(id_, _UNKNOWN))
             known_at = min(known_at, known.at)
-            parts.append((known.rows if change.kind is EntryKind.WRITE else known.keys, change.batch))
+            if (plain := known.rows if change.kind is EntryKind.WRITE else known.keys) is None:
+                return None
+            parts.append((plain, change.batch))
         written = _append(self._node, self._group, tuple(parts), known_at)
         if written is None:
             return None
@@ -146,16 +177,21 @@ def _look(machine: TableMachine, id_: int, known: _Known) -> _Known:
 
 
 def _append(
-    node: Node, group: int, changes: tuple[tuple[PlainTable | None, pa.RecordBatch], ...], known_at: int
-) -> tuple[int, int, bool] | None:
-    """See `marble.fast_path._replicator.Replicator.write`."""
+    node: Node, group: int, changes: tuple[tuple[PlainTable, pa.RecordBatch], ...], known_at: int
+) -> Written | None:
+    taker = _taker(node, group)
+    return None if taker is None else write_own([(taker, changes, known_at)], node.options.entry_bytes_max)[0]
+
+
+def _taker(node: Node, group: int) -> Replicator | None:
+    """Who may be given an entry of `group` on this thread now."""
     replicator = node.replicator(group)
     if replicator is None or node.inbox.has_offers or node.lacks_space:
         return None
     # The engine may hold the fast path while it calls back who is refused.
     if is_completing() and (lending := node.requests(group).driver.lending) is not None and lending.held:
         return None
-    return replicator.write(changes, node.options.entry_bytes_max, known_at)
+    return replicator
 
 
 def _outcome_of(node: Node, group: int, index: int, term: int) -> Future[int]:

@@ -5,7 +5,7 @@ Rule 1: what has gone out before comes first. While anything is under way, a wri
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 
 import pyarrow as pa
@@ -65,17 +65,36 @@ class NodeWriter:
         return self._change(lambda writer, wait_s: writer.delete(keys, wait_s), timeout_s)
 
     def _change(self, change: Callable[[TableWriter, float], int], timeout_s: float) -> int:
-        if not self._pending.is_empty:
-            return 0
-        leader, here = self._leader(), self._here
-        if leader is None:
+        way = self._way()
+        if way is self._client:
             return change(self._client, timeout_s)
-        if here is None or here[0] is not leader:
-            self._here = here = leader, leader.writer(self._table)
         try:
-            return 0 if here[1] is None else change(here[1], min(timeout_s, self._timeout_s))
+            return 0 if way is None else change(way, min(timeout_s, self._timeout_s))
         except (NotLeaderError, UnavailableError):
             return 0  # Nothing was written, and it may lead no more.
+
+    def change_each(
+        self, kind: EntryKind, parts: Sequence[tuple[NodeWriter, pa.RecordBatch]], timeout_s: float
+    ) -> list[Future[int] | None]:
+        ways = [(writer._way(), batch) for writer, batch in parts]
+        made: dict[object, Future[int] | None] = {}
+        # Other nodes work while this thread waits here.
+        for sort in (RemoteWriter, LocalWriter):
+            some: list[tuple[TableWriter, pa.RecordBatch]] = [(way, batch) for way, batch in ways if type(way) is sort]
+            if some:
+                sent = some[0][0].change_each(kind, some, min(timeout_s, self._timeout_s))
+                made.update(zip((way for way, _ in some), sent, strict=True))
+        return [made.get(way) for way, _ in ways]
+
+    def _way(self) -> TableWriter | None:
+        if not self._pending.is_empty:
+            return None
+        leader, here = self._leader(), self._here
+        if leader is None:
+            return self._client
+        if here is None or here[0] is not leader:
+            self._here = here = leader, leader.writer(self._table)
+        return here[1]
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         # Others may follow before it has an answer.

@@ -86,8 +86,7 @@ void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
   std::vector<std::jthread> writers;
   for (int writer = 0; writer < kWriters; ++writer) {
     writers.emplace_back([&] {
-      LocalWrite write;
-      Check(replicator.WriteHere({{&table, Row(1)}}, 1 << 20, kIndexMax, &write) && write.state == LocalWrite::State::kLeft, "committed by nobody");
+      Check(GroupTurns::Write({{&replicator, {{&table, Row(1)}}, kIndexMax}}, 1 << 20)[0].state == LocalWrite::State::kLeft, "committed by nobody");
     });
   }
   writers.clear();
@@ -153,8 +152,8 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
   for (int writer = 0; writer < kWriters; ++writer) {
     writers.emplace_back([&, writer] {
       for (int i = 0; i < kWritesEach;) {
-        LocalWrite write;
-        if (!replicator.WriteHere({{&table, Row(i)}}, 1 << 20, kIndexMax, &write)) {
+        const LocalWrite write = GroupTurns::Write({{&replicator, {{&table, Row(i)}}, kIndexMax}}, 1 << 20)[0];
+        if (write.index == 0) {
           std::this_thread::yield();
           continue;
         }
@@ -534,8 +533,11 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .key = {0}, .codec = server.codec};
   std::thread writing([&] {
     for (int64_t key = 0; !ended; ++key) {
-      LocalWrite write;
-      server.groups[static_cast<size_t>(key) % kGroups]->WriteHere({{&plain, Row(key)}}, 1 << 20, kIndexMax, &write);
+      std::vector<OwnChanges> changes;
+      for (size_t group = static_cast<size_t>(key) % kGroups; group < kGroups; ++group) {
+        changes.push_back({&*server.groups[group], {{&plain, Row(key)}}, kIndexMax});
+      }
+      GroupTurns::Write(std::move(changes), 1 << 20);
     }
   });
   std::thread following([&] {

@@ -1,4 +1,4 @@
-"""Single rows of tables with partitions take the short ways, and these keep the order."""
+"""Single rows and small batches of tables with partitions take the short ways, and these keep the order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 import marble
 import marble.aio
 from marble.database.partitions import Partitions
-from marble.errors import UsageError
+from marble.database.window import failed
+from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
+from marble.node import local_writes
+from marble.node.node import Node
 
 SCHEMA = pa.schema([("shop", pa.string()), ("id", pa.int32()), ("count", pa.int64())])
 KEYS = [(shop, number) for shop in ("a", "bü", "") for number in range(-4, 8)]
@@ -99,6 +102,94 @@ def test_what_is_waited_for_overtakes_nothing(db: marble.Database) -> None:
     work(KEYS[0])
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(work, KEYS[:8]))
+
+
+def all_rows(count: int) -> list[dict[str, object]]:
+    return [row(key, count) for key in KEYS]
+
+
+def spread_table(db: marble.Database, long_ways: list[str]) -> marble.Table:
+    """One with `all_rows(0)` in 6 partitions, which takes batches for all of them without an engine."""
+    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=6, partition_by=["id"])
+    batch, propose = pa.RecordBatch.from_pylist(all_rows(0), SCHEMA), Node.propose
+
+    def is_short() -> bool:
+        long_ways.clear()
+        table.delete(KEYS)
+        assert table.count_rows() == 0
+        table.write(batch)
+        return not long_ways
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Node, "propose", lambda *args, **more: (long_ways.append("engine"), propose(*args, **more))[1])
+        eventually(is_short, "a round without the long ways")
+    return table
+
+
+def write_all(table: marble.Table, count: int) -> int:
+    return table.write(pa.RecordBatch.from_pylist(all_rows(count), SCHEMA))
+
+
+def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database, long_ways: list[str]) -> None:
+    table = spread_table(db, long_ways)
+    for count in range(1, 10):
+        index = write_all(table, count)
+        assert table.get_many(KEYS).to_pylist() == all_rows(count)
+        with db.transaction() as checked:
+            for key in KEYS:
+                checked.require(table, key, unchanged_since=index)
+
+
+def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[str]) -> None:
+    table = spread_table(db, long_ways)
+    for count in range(0, 60, 2):
+        sent = [table.write_async(row(key, count)) for key in KEYS[count % 5 :: 5]]
+        table.delete(KEYS) if count % 4 else write_all(table, count + 1)
+        for each in sent:
+            each.result(WAIT_S)
+        assert table.scan().to_table().column("count").to_pylist() == ([] if count % 4 else [count + 1] * len(KEYS))
+
+
+def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Database, long_ways: list[str]) -> None:
+    table = spread_table(db, long_ways)
+    with pytest.raises(UsageError, match="shop"):
+        table.write(pa.RecordBatch.from_pylist([*all_rows(1), {"shop": None, "id": 1, "count": 1}], SCHEMA))
+    assert table.get_many(KEYS).to_pylist() == all_rows(0)
+
+
+def test_small_batches_of_many_threads_are_merged_once_each(db: marble.Database) -> None:
+    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=6, partition_by=["id"], merge={"count": "sum"})
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda _: write_all(table, 1), range(40)))
+    assert table.get_many(KEYS).to_pylist() == all_rows(40)
+
+
+def test_the_parts_of_a_small_batch_survive(tmp_path: Path, long_ways: list[str]) -> None:
+    with marble.open(tmp_path / "db") as db:
+        write_all(spread_table(db, long_ways), 1)
+    with marble.open(tmp_path / "db") as db:
+        assert db.table("t").get_many(KEYS).to_pylist() == all_rows(1)
+
+
+@pytest.mark.parametrize("error", [NotLeaderError("another node leads"), OutcomeUnknownError("not decided")])
+def test_a_part_that_is_left_to_the_core_goes_again_only_if_it_was_refused(
+    tmp_path: Path, long_ways: list[str], monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    write_own = local_writes.write_own
+    with marble.open(tmp_path / "db") as db:
+        table = spread_table(db, long_ways)
+        # The first part is not in the log.
+        monkeypatch.setattr(
+            local_writes, "write_own", lambda entries, most: [(99, 1, False), *write_own([*entries][1:], most)]
+        )
+        monkeypatch.setattr(Node, "outcome_of", lambda *_: failed(error))
+        if isinstance(error, NotLeaderError):
+            write_all(table, 1)
+            assert table.get_many(KEYS).to_pylist() == all_rows(1)
+            return
+        with pytest.raises(OutcomeUnknownError, match="5 of 6 partitions have done their part"):
+            write_all(table, 1)
+        assert set(table.get_many(KEYS).column("count").to_pylist()) == {0, 1}
 
 
 def test_a_table_that_was_altered_or_dropped_is_not_taken_for_the_former(db: marble.Database) -> None:
