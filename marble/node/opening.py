@@ -160,16 +160,15 @@ def warn_of_configuration(options: NodeOptions, group: int, members: Members, en
             group,
             present,
         )
-    for node, agreed in endpoints.items():
-        configured_at = options.endpoints.get(node, agreed)
-        if configured_at != agreed:
-            logger.warning(
-                "the configuration says that node %d is at %s, but the members of group %d have agreed on %s: if it has moved, tell them "
-                "with `marble members URL --add %d=%s`",
-                node,
-                configured_at,
-                group,
-                agreed,
-                node,
-                configured_at,
-            )
+    moved = {node: at for node, at in sorted(options.endpoints.items()) if endpoints.get(node, at) != at}
+    if moved:
+        # In one command: a node cannot take an address before the one that had it has left it.
+        flags = (f"--{'learner' if node in members.learners else 'add'} {node}={at}" for node, at in moved.items())
+        logger.warning(
+            "the configuration says that %s, but the members of group %d have agreed on %s: after a move, tell them with "
+            "`marble members URL %s`",
+            " and ".join(f"node {node} is at {at}" for node, at in moved.items()),
+            group,
+            " and ".join(endpoints[node] for node in moved),
+            " ".join(flags),
+        )

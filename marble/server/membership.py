@@ -76,7 +76,8 @@ def check_endpoints(changes: Sequence[Change], endpoints: Mapping[int, str], kno
         for other, place in {**known, **endpoints}.items():
             shared = set(addresses_of(place)).intersection(addresses_of(endpoint))
             if other != node and shared and other not in removed:
-                raise UsageError(f"node {node} cannot be at {min(shared)}: node {other} is there")
+                advice = "" if other in endpoints else "; if that has moved, too, give both addresses in one call"
+                raise UsageError(f"node {node} cannot be at {min(shared)}: node {other} is there{advice}")
 
 
 def check_node(value: object, what: str) -> int:

@@ -177,4 +177,6 @@ def test_a_configuration_that_disagrees_with_the_members_says_so(caplog: pytest.
     names, places = caplog.messages
     assert "the configuration names the nodes [1, 2, 3], but the members of group 0 are [1, 2, 4]" in names
     assert "node 2 is at b:1, but the members of group 0 have agreed on moved:1" in places
+    warn_of_configuration(options, 0, Members((1, 2), learners=(3,)), {1: "a:1", 2: "c:1", 3: "b:1"})
+    assert caplog.messages[-1].endswith("`marble members URL --add 2=b:1 --learner 3=c:1`")
     assert "`marble members URL --add 2=b:1`" in places

@@ -275,11 +275,13 @@ def test_a_member_that_moved_is_found_at_its_new_address(make_cluster: MakeClust
     assert ack.error_code is None
 
 
+@pytest.mark.parametrize("where", ["elsewhere", "to each other's addresses"])
 def test_a_cluster_that_moved_as_a_whole_finds_a_leader_and_says_what_is_to_be_told(
-    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture, where: str
 ) -> None:
     cluster = make_cluster()
     cluster.create_table("t")
+    cluster.servers[1].database.create_table("divided", SCHEMA, ["id"], partitions=3).write(rows(0, 20))
     with admin(cluster) as operator:
         # From the first change on, the log says where the members are.
         operator.change_membership([Change(ChangeKind.ADD_LEARNER, 4)], {4: free_endpoints(1)[0]})
@@ -287,20 +289,25 @@ def test_a_cluster_that_moved_as_a_whole_finds_a_leader_and_says_what_is_to_be_t
     last = cluster.last_index()
     for server in cluster.servers.values():
         eventually(lambda server=server: server.get_cluster_status()["applied_index"] >= last, "all to know it")
+    first, *others = cluster.config.endpoints.values()
+    # While the nodes run, so that none of these is one of theirs.
+    places = free_endpoints(3) if where == "elsewhere" else [*others, first]
     for node in (1, 2, 3):
         cluster.stop_node(node)
-    cluster.config = dataclasses.replace(cluster.config, node_endpoints=free_endpoints(3))
+    cluster.config = dataclasses.replace(cluster.config, node_endpoints=places)
     for node in (1, 2, 3):
         cluster.start_node(node)
     eventually(lambda: any(each.get_role() is Role.LEADER for each in cluster.servers.values()), "a leader")
+    [advised] = {text.split("`")[1] for text in caplog.messages if "after a move" in text}
+    assert main(advised.replace("URL", "grpc://" + ",".join(places)).split()[1:]) == 0
     with admin(cluster) as operator:
-        for node, endpoint in cluster.config.endpoints.items():
-            assert any(text.endswith(f"--add {node}={endpoint}`") for text in caplog.messages)
-            operator.change_membership([Change(ChangeKind.ADD_VOTER, node)], {node: endpoint})
         assert operator.members().endpoints == cluster.config.endpoints
     for node in cluster.servers:
         (ack,) = cluster.put(node, ["t"], [rows(node, node + 1)])
         assert ack.error_code is None
+    with marble.connect(f"grpc://{places[0]}", timeout_s=WAIT_S) as db:
+        db.table("divided").write(rows(20, 40))
+        assert db.table("divided").count_rows() == 40
 
 
 def test_a_removed_leader_sends_writers_elsewhere_at_once(make_cluster: MakeCluster) -> None:
@@ -536,5 +543,7 @@ def test_snapshot_says_which_nodes_did_and_which_did_not(
 def test_nodes_swap_addresses_in_one_step_and_share_none() -> None:
     both, known = [Change(ChangeKind.ADD_VOTER, node) for node in (1, 2)], {1: "a:1", 2: "b:1"}
     check_endpoints(both, {1: "b:1", 2: "a:1"}, known)
+    with pytest.raises(UsageError, match="node 2 is there; if that has moved, too, give both"):
+        check_endpoints(both[:1], {1: "b:1"}, known)
     with pytest.raises(UsageError, match="node 1 cannot be at c:1"):
         check_endpoints(both, {1: "c:1", 2: "c:1"}, known)
