@@ -45,6 +45,8 @@ class PlainTable:
 
         None: others are to look at it, who say what is wrong, if something is.
         """
+    def takes(self, batch: pa.RecordBatch) -> bool:
+        """Whether `batch`, of any size, is right for the table as it is."""
     def keys_of(self, keys: object) -> pa.RecordBatch | None:
         """One key, or a list of keys, in the key's columns. None: as for `rows_of`."""
     def asked_of(self, kind: int, key: object, values: dict[str, object]) -> pa.RecordBatch | None:

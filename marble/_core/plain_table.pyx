@@ -53,8 +53,10 @@ cdef shared_ptr[CRecordBatch] small_rows(PlainTable table, batch) except *:
     if not is_batch(batch):
         return rows
     rows = unwrap_batch(batch).ValueOrDie()
-    if BytesOfBuffers(rows.get()[0]) > PLAIN_BYTES_MAX:
-        return shared_ptr[CRecordBatch]()
+    return shared_ptr[CRecordBatch]() if BytesOfBuffers(rows.get()[0]) > PLAIN_BYTES_MAX else right_rows(table, rows)
+
+
+cdef shared_ptr[CRecordBatch] right_rows(PlainTable table, shared_ptr[CRecordBatch] rows) except *:
     cdef CResult[shared_ptr[CRecordBatch]] aligned = aligned_batch(rows)
     raise_status(aligned.status())
     rows = aligned.ValueOrDie()
@@ -108,6 +110,9 @@ cdef class PlainTable:
         if type(rows) is dict:
             return made(RowOfDict(self.core, <PyObject*>self.names, <PyObject*>rows))
         return None if small_rows(self, rows).get() == NULL else rows
+
+    def takes(self, batch):
+        return right_rows(self, unwrap_batch(batch).ValueOrDie()).get() != NULL
 
     def keys_of(self, keys):
         if type(keys) is list and len(keys) > KEYS_MAX:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 import pyarrow as pa
@@ -27,6 +27,16 @@ from marble.types import INDEX_MAX, EntryKind
 
 _PLAIN: Final = frozenset({int, str, bytes})
 """Types of values of which a list is a list of keys, if the key has one column: no value is a tuple or a dict."""
+
+
+def sole_batch(data: object) -> object:
+    """The batch of `data`, if that is a table in memory with just one. Else `data`, of which nothing is read."""
+    if isinstance(data, pa.Table):
+        is_one = all(column.num_chunks == 1 for column in data.columns)
+    else:
+        is_one = type(data).__module__ == "polars.dataframe.frame" and cast(Any, data).n_chunks() == 1
+    batches = list(to_batches(data)) if is_one else []
+    return batches[0] if len(batches) == 1 else data
 
 
 def one_batch(data: object) -> pa.RecordBatch:

@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
+from marble.database.window import failed
 from marble.database.write_gathering import Divided
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges, moved
@@ -131,7 +132,7 @@ class KeyRouting:
                     self.wait(MovedError(str(refused[0][2].exception())), deadline, wait_s)
                     self.look_again(table)
                 except UnavailableError as error:
-                    return [*ended, *((number, _failed(error)) for number, _, _ in refused)]
+                    return [*ended, *((number, failed(error)) for number, _, _ in refused)]
                 wait_s = min(2 * wait_s, WAIT_MAX_S)
         return ended
 
@@ -151,9 +152,3 @@ def index_of(partition: int, index: int) -> int:
 def own_index(partition: int, index: int) -> int:
     """The inverse of `index_of`; 0, after which every row was written, if it is another one's."""
     return index & (1 << INDEX_BITS) - 1 if index >> INDEX_BITS == partition else 0
-
-
-def _failed(error: Exception) -> Future[int]:
-    future: Future[int] = Future()
-    future.set_exception(error)
-    return future

@@ -45,7 +45,7 @@ from marble.database.backend import (
     RetiringBackend,
 )
 from marble.database.changes import FollowedBackend
-from marble.database.entries import limit_of
+from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits
 from marble.database.first_writes import FirstWrites
 from marble.database.held_states import HeldStates
 from marble.database.indexes import GroupIndexes
@@ -177,6 +177,7 @@ class Partitions:
         self.timeout_s: float | None = getattr(catalog, "timeout_s", None)
         """How long a call may take, if that depends on the network; see `marble.runtime.deadlines.in_time`."""
         self._write_s = WRITE_TIMEOUT_S if self.timeout_s is None else self.timeout_s
+        self._limited = catalog if isinstance(catalog, LimitedBackend) else None
         self._first_writes = FirstWrites(self._write_s)
         self._pool: Pool | None = None
         self._closed = Event()
@@ -406,16 +407,14 @@ class Partitions:
         catalog = self._catalog
         home, id_ = table.home, table.id
 
-        def spread(batch: pa.RecordBatch) -> Mapping[int, pa.RecordBatch]:
-            parts = self._split(table, batch)
-            return parts if all(self._first_writes.has_been((table.origin, number)) for number in parts) else {}
-
         made = SingleRows(
             table,
             self._codec(table),
             partial(self._routing.ranges, table),
             lambda number: self._parts.get((home, number), {}).get(id_),
-            spread,
+            partial(self._split, table),
+            lambda number: self._first_writes.has_been((table.origin, number)),
+            lambda batch: fits(batch, self.entry_bytes_max),
             partial(self._is_settled, table),
             partial(self._check_there, table),
             partial(catalog.together, table) if isinstance(catalog, JoiningBackend) else contextlib.nullcontext,
@@ -453,7 +452,7 @@ class Partitions:
 
     @property
     def entry_bytes_max(self) -> int:
-        return limit_of(self._catalog)
+        return USUAL_BYTES_MAX if self._limited is None else self._limited.entry_bytes_max
 
     def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if table.partitioning is None:

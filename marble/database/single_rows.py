@@ -7,6 +7,7 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -20,6 +21,7 @@ import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
+from marble._core.validity import mended
 from marble.database.backend import (
     AskedKeys,
     AskedScan,
@@ -48,6 +50,9 @@ from marble.types import EntryKind
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
+
+SPREADING_MAX: Final = 4
+"""So many threads at a time write into several partitions, each by itself. More do better together: `marble.database.write_gathering`."""
 
 W = TypeVar("W")
 A = TypeVar("A")
@@ -84,8 +89,12 @@ class SingleRows:
         Gives its ranges of keys as far as they are known; None if a hash chooses its partitions.
     known
         Gives a partition by its number, if that takes no asking.
-    spread
-        Gives the rows of a batch by partition; none unless each of these has been written to.
+    split
+        Gives the rows of a batch by partition.
+    has_begun
+        Whether a partition has had its first write, which finds out who takes the others.
+    fits
+        Whether one entry holds a batch.
     is_settled
         Whether all writes that went the other way have their answers.
     check_there
@@ -100,7 +109,9 @@ class SingleRows:
         codec: KeyCodec,
         ranges: Callable[[], KeyRanges | None],
         known: Callable[[int], Part | None],
-        spread: Callable[[pa.RecordBatch], Mapping[int, pa.RecordBatch]],
+        split: Callable[[pa.RecordBatch], Mapping[int, pa.RecordBatch]],
+        has_begun: Callable[[int], bool],
+        fits: Callable[[pa.RecordBatch], bool],
         is_settled: Callable[[], bool],
         check_there: Callable[[], None],
         together: Callable[[], AbstractContextManager[None]],
@@ -114,12 +125,15 @@ class SingleRows:
         self._codec = codec
         self._ranges = ranges
         self._known = known
-        self._spread = spread
+        self._split = split
+        self._has_begun = has_begun
+        self._fits = fits
         self._name = table.name
         self._is_settled = is_settled
         self._check_there = check_there
         self._together = together
         self._ways: dict[int, _Ways] = {}
+        self._spreading: set[int] = set()
 
     def get_row(
         self, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
@@ -211,7 +225,7 @@ class SingleRows:
         return {number: rows for number, rows in found if rows is not None}, afar, deadline
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if self._plain.rows_of(batch) is None:
+        if not (self._is_settled() and self._fits(batch) and self._plain.takes(batch)):
             return 0
         return self._change(EntryKind.WRITE, batch, timeout_s)
 
@@ -219,7 +233,7 @@ class SingleRows:
         """Others may follow, and go out with it."""
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
-        return self._change(EntryKind.DELETE, keys, timeout_s)
+        return self._change(EntryKind.DELETE, keys, timeout_s) if self._is_settled() else 0
 
     def delete_async(self, keys: pa.RecordBatch) -> Future[int] | None:
         """As `delete`, without waiting for anything. None now, or 0 then: it must go another way."""
@@ -251,8 +265,6 @@ class SingleRows:
         return index and GroupIndexes.of({self._first_group + part.number: index})
 
     def _change(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if not self._is_settled():
-            return 0
         try:
             if (number := self._holder_of(batch)) < 0:
                 return self._change_several(kind, batch, timeout_s)
@@ -268,16 +280,23 @@ class SingleRows:
             raise
 
     def _change_several(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if not batch.num_rows or is_calling_back() or self._ranges() is not None:
+        is_crowded = kind is EntryKind.WRITE and len(self._spreading) >= SPREADING_MAX
+        if is_crowded or not batch.num_rows or is_calling_back() or self._ranges() is not None:
             return 0
+        try:
+            self._spreading.add(threading.get_ident())
+            return self._spread(kind, batch, timeout_s)
+        finally:
+            self._spreading.discard(threading.get_ident())
+
+    def _spread(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
         parts, asked = [], []
-        for number, rows in self._spread(batch).items():
-            if (ways := self._ways_of(number)) is None or ways.writer is None:
+        for number, rows in self._split(mended(batch)).items():
+            ways = self._ways_of(number) if kind is EntryKind.DELETE or self._has_begun(number) else None
+            if ways is None or ways.writer is None:
                 return 0
             parts.append(ways.part)
             asked.append((ways.writer, rows))
-        if not asked:
-            return 0
         deadline, answer = time.monotonic() + timeout_s, PartialOutcomes(self._name, len(asked), self._first_group)
         for part, (_, rows), sent in zip(parts, asked, asked[0][0].change_each(kind, asked, timeout_s), strict=True):
             send = part.backend.write if kind is EntryKind.WRITE else part.backend.delete

@@ -38,6 +38,7 @@ from marble.database.arguments import (
     one_batch,
     row_batch,
     rows_for,
+    sole_batch,
     without_uuids,
 )
 from marble.database.backend import (
@@ -353,23 +354,26 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
-        writer = self._writer_of(data)
-        if writer is not None and isinstance(data, pa.RecordBatch):
-            try:
-                index = writer.write(data, self._answer_s)
-            except MarbleError as error:
-                raise noted(error, at_batch(1, self.name)) from error.__cause__
-            if index:
-                return index
+        try:
+            if not isinstance(data, pa.RecordBatch):
+                data = sole_batch(rows_for(info, data))
+            index = self._write_batch(info, data) if isinstance(data, pa.RecordBatch) else 0
+        except MarbleError as error:
+            raise noted(error, at_batch(1, self.name)) from error.__cause__
+        return index or self._write_stream(data)
+
+    def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int:
+        """The index at which `batch` is written as one entry; 0: it has no rows, or is too large for that."""
+        if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
+            return index
         bytes_max = self._entry_bytes_max
-        if self._waiting is not None and isinstance(data, pa.RecordBatch) and data.num_rows and fits(data, bytes_max):
-            data = self._rows(info, data)
-            if fits(data, bytes_max):
-                try:
-                    return self._waiting.write_now(info, data, self._answer_s)
-                except MarbleError as error:
-                    raise noted(error, at_batch(1, self.name)) from error.__cause__
-        return self._write_stream(data)
+        if not (batch.num_rows and fits(batch, bytes_max) and fits(rows := self._rows(info, batch), bytes_max)):
+            return 0
+        if rows is not batch and self._writer is not None and (index := self._writer.write(rows, self._answer_s)):
+            return index
+        if self._waiting is not None:
+            return self._waiting.write_now(info, rows, self._answer_s)
+        return outcome(self._backend.write(info, rows), self._answer_s)
 
     def _rows(self, info: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:
         """`batch` as it is to be written. Raises UsageError if it does not fit, or is for another partition."""

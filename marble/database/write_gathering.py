@@ -32,6 +32,7 @@ from marble._core.plain_table import bytes_of_buffers
 from marble._core.validity import mended
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.outcomes import PartialOutcomes
+from marble.database.window import failed
 from marble.errors import MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
@@ -387,8 +388,7 @@ class WriteGathering:
             if sole:
                 raise
             # Other partitions may have taken theirs by now.
-            future = Future()
-            future.set_exception(error)
+            future = failed(error)
 
         def done(ended: Future[int]) -> None:
             error = ended.exception()
@@ -399,8 +399,7 @@ class WriteGathering:
             if kept:
                 return
             if isinstance(moved, MovedError):
-                ended = Future()
-                ended.set_exception(UnavailableError(f"{moved}: nothing was done; retry later"))
+                ended = failed(UnavailableError(f"{moved}: nothing was done; retry later"))
             for write in writes:
                 write.answer.take(number, ended)
 
@@ -443,11 +442,9 @@ def _is_no_answer(error: BaseException | None) -> bool:
 
 def _too_late() -> Future[int]:
     """What becomes of rows whose time has passed while they waited."""
-    future: Future[int] = Future()
-    future.set_exception(
+    return failed(
         UnavailableError("writes before this one have had no answer in time, so nothing was sent: is a node away?")
     )
-    return future
 
 
 def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> int:
