@@ -84,6 +84,7 @@ WORK: Final = {
     "get_many_of_64": Work("as get_many, in 64 partitions", {1: 0}, beside="get_many"),
     "between_of_64": Work("as between, in 64 partitions", {1: 0}, beside="between"),
     "write_of_64": Work("as write, into 64 partitions", {1: 0, 16: 0}, beside="write"),
+    "hundred_of_12": Work("a pyarrow Table of 100 rows, into 12 partitions", {1: 0, 16: 0}, beside="hundred"),
     "scan_of_64": Work("all rows in the order of their keys, out of 64 partitions", {1: 0}, beside="scan"),
     "txn": Work("a transaction that compares a row and writes it", {1: 1, 16: 2, 64: 3}),
     "aio_txn": Work("as txn, by marble.aio, a task each", {1: 0, 16: 0, 64: 0}),
@@ -101,6 +102,8 @@ WORK: Final = {
     "embedded_mixed": Work("mixed in the process that has the data", {1: 0}),
     "embedded_write": Work("write in the process that has the data", {1: 0}),
     "embedded_pair": Work("pair in the process that has the data", {1: 0, 16: 0}, beside="embedded_write"),
+    "embedded_as_table": Work("as embedded_write, of a pyarrow Table", {1: 0}, beside="embedded_write"),
+    "embedded_hundred_of_12": Work("hundred_of_12 in the process that has the data", {1: 0}, beside="embedded_hundred"),
 }
 
 

@@ -178,6 +178,13 @@ class Calls:
     def write(self, _: int) -> Step:
         return lambda: self.table.write(self.next_row())
 
+    def as_table(self, _: int, count: int = 1) -> Step:
+        tables = [pa.Table.from_batches([rows_from(i * count % self.rows, count)]) for i in range(64)]
+        return lambda: self.table.write(tables[next(self.count) % len(tables)])
+
+    def hundred(self, caller: int) -> Step:
+        return self.as_table(caller, 100)
+
     def delete(self, _: int) -> Step:
         # None of the rows that are looked up.
         return lambda: self.table.delete([self.rows + next(self.count)])

@@ -28,7 +28,7 @@ bool FloatOf(PyObject* value, Float* number) {
     *number = static_cast<Float>(whole);
     return true;
   }
-  if (!PyFloat_CheckExact(value)) return false;
+  if (!PyFloat_CheckExact(value) && !(PyFloat_Check(value) && IsA(value, "numpy.float64"))) return false;
   const double given = PyFloat_AS_DOUBLE(value);
   if (std::isfinite(given) && std::abs(given) > std::numeric_limits<Float>::max()) return false;
   *number = static_cast<Float>(given);

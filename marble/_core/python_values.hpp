@@ -23,9 +23,24 @@
 
 namespace marble {
 
+// Whether `value` is of this very class of the standard library or numpy, in its C form: then its methods run no Python.
+inline bool IsA(PyObject* value, std::string_view name) { return Py_TYPE(value)->tp_name == name; }
+
+// What `take` says of `value` as an int of Python, if it is one of numpy: who goes through an array or a DataFrame has these.
+template <typename Take>
+bool OfNumpy(PyObject* value, Take take) {
+  const std::string_view name = Py_TYPE(value)->tp_name;
+  if (PyType_HasFeature(Py_TYPE(value), Py_TPFLAGS_HEAPTYPE) || !(name.starts_with("numpy.int") || name.starts_with("numpy.uint"))) return false;
+  PyObject* whole = PyNumber_Index(value);
+  if (whole == nullptr) PyErr_Clear();
+  const bool taken = whole != nullptr && take(whole);
+  Py_XDECREF(whole);
+  return taken;
+}
+
 // A signed number of at most `bits`; false if it is none.
 inline bool SignedOf(PyObject* value, int64_t bits, int64_t* number) {
-  if (!PyLong_CheckExact(value)) return false;
+  if (!PyLong_CheckExact(value)) return OfNumpy(value, [&](PyObject* whole) { return SignedOf(whole, bits, number); });
   int overflow = 0;
   *number = PyLong_AsLongLongAndOverflow(value, &overflow);
   return overflow == 0 && (bits == 64 || (*number >> (bits - 1)) == (*number < 0 ? -1 : 0));
@@ -33,7 +48,7 @@ inline bool SignedOf(PyObject* value, int64_t bits, int64_t* number) {
 
 // The same without a sign.
 inline bool UnsignedOf(PyObject* value, int64_t bits, uint64_t* number) {
-  if (!PyLong_CheckExact(value)) return false;
+  if (!PyLong_CheckExact(value)) return OfNumpy(value, [&](PyObject* whole) { return UnsignedOf(whole, bits, number); });
   *number = PyLong_AsUnsignedLongLong(value);
   if (*number == std::numeric_limits<uint64_t>::max() && PyErr_Occurred() != nullptr) {
     PyErr_Clear();
@@ -67,9 +82,6 @@ inline int ImportDatetime() {
   PyDateTime_IMPORT;
   return PyDateTimeAPI == nullptr ? -1 : 0;
 }
-
-// Whether `value` is of this very class of the standard library, in its C form: then its methods run no Python.
-inline bool IsA(PyObject* value, std::string_view name) { return Py_TYPE(value)->tp_name == name; }
 
 // A new reference to what `call` gives, or null. Values are borrowed here, and a collection could run Python that frees them.
 template <typename Call>

@@ -18,7 +18,7 @@ from marble.types import EntryKind
 
 
 class RemoteWriter:
-    """A `marble.database.backend.TableWriter`.
+    """A `marble.database.backend.PartWriter`.
 
     Parameters
     ----------

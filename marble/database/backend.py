@@ -334,6 +334,10 @@ class TableWriter(Protocol):
         """As `Backend.delete`, which is handed such keys, but waits as `write` does. 0: it must go another way."""
         ...
 
+
+class PartWriter(TableWriter, Protocol):
+    """That of one partition."""
+
     def change_each(
         self, kind: EntryKind, parts: Sequence[tuple[Any, pa.RecordBatch]], timeout_s: float
     ) -> list[Future[int] | None]:

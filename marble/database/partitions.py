@@ -45,7 +45,7 @@ from marble.database.backend import (
     RetiringBackend,
 )
 from marble.database.changes import FollowedBackend
-from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits
+from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend
 from marble.database.first_writes import FirstWrites
 from marble.database.held_states import HeldStates
 from marble.database.indexes import GroupIndexes
@@ -56,6 +56,7 @@ from marble.database.merging import merged
 from marble.database.outcomes import PartialOutcomes, all_found
 from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
+from marble.database.spread_changes import SpreadChanges
 from marble.database.window import attempted
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
@@ -174,6 +175,7 @@ class Partitions:
         self._gatherings: dict[int, WriteGathering] = {}
         self._written = WrittenDefinitions()
         self._single_rows: dict[int, SingleRows] = {}
+        self._spreaders: dict[int, SpreadChanges] = {}
         self.timeout_s: float | None = getattr(catalog, "timeout_s", None)
         """How long a call may take, if that depends on the network; see `marble.runtime.deadlines.in_time`."""
         self._write_s = WRITE_TIMEOUT_S if self.timeout_s is None else self.timeout_s
@@ -244,7 +246,7 @@ class Partitions:
 
     def _forget(self, table: TableInfo, others_lie_there: bool) -> None:
         """Nothing is closed: who still reads or follows it has his partitions."""
-        for kept in (self._sought, self._gatherings, self._single_rows, self._codecs):
+        for kept in (self._sought, self._gatherings, self._single_rows, self._spreaders, self._codecs):
             kept.pop(table.id, None)
         for number in range(_division(table).count):
             self._first_writes.forget((table.origin, number))
@@ -412,14 +414,22 @@ class Partitions:
             self._codec(table),
             partial(self._routing.ranges, table),
             lambda number: self._parts.get((home, number), {}).get(id_),
-            partial(self._split, table),
-            lambda number: self._first_writes.has_been((table.origin, number)),
-            lambda batch: fits(batch, self.entry_bytes_max),
             partial(self._is_settled, table),
             partial(self._check_there, table),
             partial(catalog.together, table) if isinstance(catalog, JoiningBackend) else contextlib.nullcontext,
         )
         return self._single_rows.setdefault(id_, made)
+
+    def spreader(self, table: TableInfo) -> SpreadChanges | None:
+        """The short way of batches into `table`, unless its keys may move."""
+        if _is_ranged(table) or (ways := self.writer(table)) is None:
+            return None
+        if (found := self._spreaders.get(table.id)) is not None:
+            return found
+        made = SpreadChanges(
+            table, ways, partial(self._split, table), lambda number: self._first_writes.has_been((table.origin, number))
+        )
+        return self._spreaders.setdefault(table.id, made)
 
     def get_row(
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
@@ -1079,7 +1089,7 @@ class Partitions:
         if table.partitioning is not None:
             self._dropped.add(table.origin)
             for definition in table.definitions:
-                for kept in (self._gatherings, self._single_rows, self._codecs):
+                for kept in (self._gatherings, self._single_rows, self._spreaders, self._codecs):
                     kept.pop(definition.id, None)
             places = [(table.home, number) for number in range(table.partitioning.count)]
             if any(each.lies_with(table) for each in self._catalog.tables()):

@@ -1,4 +1,4 @@
-"""What is about one partition of a table takes the short ways of a table without any, and so do small reads and writes of several.
+"""What is about one partition of a table takes the short ways of a table without any, and so do small reads of several.
 
 Rule 1: nothing here waits for a partition that is not known yet, and no write overtakes one that has no answer: these go the other way.
 Rule 2: so does what is refused because its key has moved; that way finds out where to.
@@ -7,21 +7,18 @@ Rule 2: so does what is refused because its key has moved; that way finds out wh
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
-from marble._core.validity import mended
 from marble.database.backend import (
     AskedKeys,
     AskedScan,
@@ -30,14 +27,13 @@ from marble.database.backend import (
     Consistency,
     HostedBackend,
     InProcessBackend,
+    PartWriter,
     Replica,
     ScanAskingBackend,
     TableWriter,
     WritingBackend,
 )
 from marble.database.indexes import GroupIndexes
-from marble.database.outcomes import PartialOutcomes
-from marble.database.window import attempted, undecided
 from marble.errors import MovedError, UnavailableError
 from marble.model.batches import Batches
 from marble.model.key_ranges import KeyRanges
@@ -45,14 +41,9 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.lazy_future import ClientFuture
-from marble.runtime.settling import is_calling_back
-from marble.types import EntryKind
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
-
-SPREADING_MAX: Final = 4
-"""So many threads at a time write into several partitions, each by itself. More do better together: `marble.database.write_gathering`."""
 
 W = TypeVar("W")
 A = TypeVar("A")
@@ -89,12 +80,6 @@ class SingleRows:
         Gives its ranges of keys as far as they are known; None if a hash chooses its partitions.
     known
         Gives a partition by its number, if that takes no asking.
-    split
-        Gives the rows of a batch by partition.
-    has_begun
-        Whether a partition has had its first write, which finds out who takes the others.
-    fits
-        Whether one entry holds a batch.
     is_settled
         Whether all writes that went the other way have their answers.
     check_there
@@ -109,9 +94,6 @@ class SingleRows:
         codec: KeyCodec,
         ranges: Callable[[], KeyRanges | None],
         known: Callable[[int], Part | None],
-        split: Callable[[pa.RecordBatch], Mapping[int, pa.RecordBatch]],
-        has_begun: Callable[[int], bool],
-        fits: Callable[[pa.RecordBatch], bool],
         is_settled: Callable[[], bool],
         check_there: Callable[[], None],
         together: Callable[[], AbstractContextManager[None]],
@@ -125,15 +107,10 @@ class SingleRows:
         self._codec = codec
         self._ranges = ranges
         self._known = known
-        self._split = split
-        self._has_begun = has_begun
-        self._fits = fits
-        self._name = table.name
-        self._is_settled = is_settled
+        self.is_settled = is_settled
         self._check_there = check_there
         self._together = together
         self._ways: dict[int, _Ways] = {}
-        self._spreading: set[int] = set()
 
     def get_row(
         self, names: tuple[str, ...], key: tuple[object, ...], consistency: Consistency
@@ -225,19 +202,19 @@ class SingleRows:
         return {number: rows for number, rows in found if rows is not None}, afar, deadline
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if not (self._is_settled() and self._fits(batch) and self._plain.takes(batch)):
+        if self._plain.rows_of(batch) is None:
             return 0
-        return self._change(EntryKind.WRITE, batch, timeout_s)
+        return self._change(batch, lambda writer: writer.write(batch, timeout_s))
 
     def write_async(self, batch: object, awaited: bool) -> None:
         """Others may follow, and go out with it."""
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
-        return self._change(EntryKind.DELETE, keys, timeout_s) if self._is_settled() else 0
+        return self._change(keys, lambda writer: writer.delete(keys, timeout_s))
 
     def delete_async(self, keys: pa.RecordBatch) -> Future[int] | None:
         """As `delete`, without waiting for anything. None now, or 0 then: it must go another way."""
-        ways = self._ways_of(self._holder_of(keys)) if self._is_settled() else None
+        ways = self._ways_to_change(keys)
         send = None if ways is None else getattr(ways.writer, "delete_async", None)
         sent: Future[int] | None = None if send is None else send(keys)
         if ways is None or sent is None:
@@ -255,57 +232,39 @@ class SingleRows:
         sent.add_done_callback(tell)
         return answer
 
-    def _holder_of(self, batch: pa.RecordBatch) -> int:
-        """The one partition that has all of its keys; -1 if there is none."""
+    def _ways_to_change(self, batch: pa.RecordBatch) -> _Ways | None:
+        """Those of the one partition that has all of its keys, if nothing would be overtaken."""
+        if not self.is_settled():
+            return None
         ranges = self._ranges()
         [place] = self._codec.partition_of_each((batch,), self._count if ranges is None else ranges.starts)
-        return place if ranges is None or place < 0 else ranges.owners[place]
+        return self._ways_of(place if ranges is None or place < 0 else ranges.owners[place])
 
     def _index_in(self, part: Part, index: int) -> int:
         return index and GroupIndexes.of({self._first_group + part.number: index})
 
-    def _change(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
+    def _change(self, batch: pa.RecordBatch, change: Callable[[TableWriter], int]) -> int:
+        ways = self._ways_to_change(batch)
+        if ways is None or ways.writer is None:
+            return 0
         try:
-            if (number := self._holder_of(batch)) < 0:
-                return self._change_several(kind, batch, timeout_s)
-            if (ways := self._ways_of(number)) is None or (writer := ways.writer) is None:
-                return 0
-            change = writer.write if kind is EntryKind.WRITE else writer.delete
-            return self._index_in(ways.part, change(batch, timeout_s))
+            index = change(ways.writer)
         except MovedError:
             return 0
         except UnavailableError:
-            with within(PATIENCE_S), suppress(UnavailableError):
-                self._check_there()
+            self.check_there()
             raise
+        return self._index_in(ways.part, index)
 
-    def _change_several(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
-        is_crowded = kind is EntryKind.WRITE and len(self._spreading) >= SPREADING_MAX
-        if is_crowded or not batch.num_rows or is_calling_back() or self._ranges() is not None:
-            return 0
-        try:
-            self._spreading.add(threading.get_ident())
-            return self._spread(kind, batch, timeout_s)
-        finally:
-            self._spreading.discard(threading.get_ident())
+    def check_there(self) -> None:
+        """Raise UsageError if the table is found to be gone, which would be why a partition does not answer."""
+        with within(PATIENCE_S), suppress(UnavailableError):
+            self._check_there()
 
-    def _spread(self, kind: EntryKind, batch: pa.RecordBatch, timeout_s: float) -> int:
-        parts, asked = [], []
-        for number, rows in self._split(mended(batch)).items():
-            ways = self._ways_of(number) if kind is EntryKind.DELETE or self._has_begun(number) else None
-            if ways is None or ways.writer is None:
-                return 0
-            parts.append(ways.part)
-            asked.append((ways.writer, rows))
-        deadline, answer = time.monotonic() + timeout_s, PartialOutcomes(self._name, len(asked), self._first_group)
-        for part, (_, rows), sent in zip(parts, asked, asked[0][0].change_each(kind, asked, timeout_s), strict=True):
-            send = part.backend.write if kind is EntryKind.WRITE else part.backend.delete
-            answer.wait_for(part.number, sent or attempted(partial(send, part.info, rows)))
-        try:
-            index: int = answer.result(max(0.0, deadline - time.monotonic()))
-        except TimeoutError:
-            raise undecided(timeout_s) from None
-        return index
+    def writer_of(self, number: int) -> tuple[Part, PartWriter] | None:
+        """Partition `number`, if it is known and has short ways for writes."""
+        ways = self._ways_of(number)
+        return None if ways is None or ways.writer is None else (ways.part, cast(PartWriter, ways.writer))
 
     def _number_of(self, key: tuple[object, ...]) -> int:
         """Of the partition that has `key`; -1 if it is none that kernels take."""

@@ -143,6 +143,7 @@ class Table:
         """
         self.info = info
         self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
+        self._spreader = self._backend.spreader(info) if isinstance(self._backend, Partitions) else None
         # Together, since other threads may be reading.
         self._row_form = info, tuple(info.schema.names)
         self.plain = info, checked_table(info)
@@ -363,14 +364,15 @@ class Table:
         return index or self._write_stream(data)
 
     def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int:
-        """The index at which `batch` is written as one entry; 0: it has no rows, or is too large for that."""
+        """The index at which `batch` is written; 0: it has no rows, or is too large for one entry."""
         if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
             return index
         bytes_max = self._entry_bytes_max
         if not (batch.num_rows and fits(batch, bytes_max) and fits(rows := self._rows(info, batch), bytes_max)):
             return 0
-        if rows is not batch and self._writer is not None and (index := self._writer.write(rows, self._answer_s)):
-            return index
+        for short in (self._writer if rows is not batch else None, self._spreader):
+            if short is not None and (index := short.write(rows, self._answer_s)):
+                return index
         if self._waiting is not None:
             return self._waiting.write_now(info, rows, self._answer_s)
         return outcome(self._backend.write(info, rows), self._answer_s)
@@ -512,6 +514,8 @@ class Table:
         warn_beside(self._backend, "delete")
         batch = self._keys(keys)
         index = self._change_alone(EntryKind.DELETE, batch) if batch.num_rows else 0
+        if not index and batch.num_rows and self._spreader is not None and fits(batch, self._entry_bytes_max):
+            index = self._spreader.delete(batch, self._answer_s)
         return index or outcome(self._send_delete(batch), self._answer_s)
 
     def _keys(self, keys: object) -> pa.RecordBatch:

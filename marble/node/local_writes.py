@@ -94,7 +94,7 @@ class LocalWriter:
     def change_each(
         self, kind: EntryKind, parts: Sequence[tuple[LocalWriter, pa.RecordBatch]], timeout_s: float
     ) -> list[Future[int] | None]:
-        """See `marble.database.backend.TableWriter`. The futures have ended."""
+        """See `marble.database.backend.PartWriter`. The futures have ended."""
         deadline, entries = time.monotonic() + timeout_s, {}
         for writer, batch in parts:
             known = writer._known = _look(writer._machine, writer._id, writer._known)

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 import pyarrow as pa
 
 from marble.client.table_writer import RemoteWriter
-from marble.database.backend import TableWriter
+from marble.database.backend import PartWriter, TableWriter
 from marble.errors import NotLeaderError, UnavailableError
 from marble.model.schema import TableInfo
 from marble.node.local import PartitionBackend
@@ -22,7 +22,7 @@ from marble.types import EntryKind
 
 
 class NodeWriter:
-    """A `marble.database.backend.TableWriter`.
+    """A `marble.database.backend.PartWriter`.
 
     Parameters
     ----------
@@ -80,13 +80,13 @@ class NodeWriter:
         made: dict[object, Future[int] | None] = {}
         # Other nodes work while this thread waits here.
         for sort in (RemoteWriter, LocalWriter):
-            some: list[tuple[TableWriter, pa.RecordBatch]] = [(way, batch) for way, batch in ways if type(way) is sort]
+            some: list[tuple[PartWriter, pa.RecordBatch]] = [(way, batch) for way, batch in ways if type(way) is sort]
             if some:
                 sent = some[0][0].change_each(kind, some, min(timeout_s, self._timeout_s))
                 made.update(zip((way for way, _ in some), sent, strict=True))
         return [made.get(way) for way, _ in ways]
 
-    def _way(self) -> TableWriter | None:
+    def _way(self) -> PartWriter | None:
         if not self._pending.is_empty:
             return None
         leader, here = self._leader(), self._here

@@ -78,7 +78,13 @@ DECIMALS = st.decimals() | st.builds(
     st.integers(-(10**6), 10**6) | st.integers(-(10**39), 10**39),
     st.integers(-7, 2),
 )
+OF_NUMPY = st.one_of(
+    *(st.integers(np.iinfo(kind).min, np.iinfo(kind).max).map(kind) for kind in (np.int8, np.int64, np.uint64)),
+    st.floats(allow_nan=False).map(np.float64),
+    st.sampled_from([np.True_, np.timedelta64(1, "ns"), np.datetime64(1, "ns"), np.float32(1)]),
+)
 FURTHER = [
+    *((type_, OF_NUMPY) for type_ in (pa.int8(), pa.int64(), pa.uint8(), pa.uint64(), pa.float32(), pa.float64())),
     *((pa.timestamp(unit, zone), MOMENTS) for unit in ("s", "ms", "us", "ns") for zone in (None, "Asia/Tokyo")),
     *((pa.decimal128(*digits), DECIMALS) for digits in ((5, 2), (2, 2), (38, 0), (38, 20), (38, 38), (3, 5), (5, -2))),
     *((type_, st.floats(allow_nan=False) | st.integers()) for type_ in (pa.float32(), pa.float64())),
@@ -110,6 +116,9 @@ def test_nothing_is_taken_that_is_else_refused_or_another_value(type_: pa.DataTy
         (Decimal("-0.5"), pa.decimal128(10, 2)),
         (0.1, pa.float32()),
         (7, pa.float64()),
+        (np.int64(-7), pa.int8()),
+        (np.uint64(2**64 - 1), pa.uint64()),
+        (np.float64(0.5), pa.float64()),
     ],
     ids=str,
 )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
 
+import polars
 import pyarrow as pa
 import pytest
 
@@ -311,6 +312,25 @@ def test_what_was_written_survives(tmp_path: Path) -> None:
         last.result(WAIT_S)
     with marble.open(tmp_path) as db:
         assert db.table("t").count_rows() == 200
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        lambda batch: pa.Table.from_batches([batch]),
+        lambda batch: batch.select(batch.schema.names[::-1]),
+        pa.RecordBatch.to_pandas,
+        polars.from_arrow,
+    ],
+    ids=["table", "other order", "pandas", "polars"],
+)
+def test_one_batch_takes_the_quick_way_in_any_form(db: Database, form: Callable[[pa.RecordBatch], object]) -> None:
+    table = db.create_table("t", SCHEMA, ["id"])
+    native = 0
+    for key in range(40):
+        native += table.write(form(row(key, key))) == answered(db)
+        assert table.get(key) == {"id": key, "v": key}
+    assert native > 20
 
 
 def test_a_write_that_does_not_fit_is_refused_at_once(db: Database) -> None:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -16,6 +17,7 @@ from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 import marble
 import marble.aio
 from marble.database.partitions import Partitions
+from marble.database.spread_changes import SpreadChanges
 from marble.database.window import failed
 from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
 from marble.node import local_writes
@@ -148,6 +150,16 @@ def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[st
         for each in sent:
             each.result(WAIT_S)
         assert table.scan().to_table().column("count").to_pylist() == ([] if count % 4 else [count + 1] * len(KEYS))
+
+
+def test_a_transaction_of_one_batch_is_not_spread(db: marble.Database, long_ways: list[str]) -> None:
+    table = spread_table(db, long_ways)
+    with mock.patch.object(SpreadChanges, "_change", side_effect=AssertionError("it would not be atomic")):
+        with db.transaction() as t:
+            t.write(table, pa.RecordBatch.from_pylist(all_rows(1), SCHEMA))
+        with db.transaction() as t:
+            t.delete(table, KEYS[1:])
+    assert table.scan().to_table().to_pylist() == [row(KEYS[0], 1)]
 
 
 def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Database, long_ways: list[str]) -> None:
