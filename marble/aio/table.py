@@ -20,11 +20,12 @@ from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.look_ups import ways_to_rows
 from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
-from marble.database.arguments import absence, is_one_key, key_values, rows_for, without_uuids
+from marble.database.arguments import absence, is_one_key, key_values, rows_for, sole_batch, without_uuids
 from marble.database.backend import AskingBackend, PromptBackend
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits
 from marble.database.indexes import GroupIndexes
+from marble.database.single_rows import SingleRows
 from marble.database.table import warn_beside
 from marble.database.write_gathering import size_of
 from marble.errors import UsageError
@@ -108,7 +109,7 @@ class Table:
         if isinstance(data, dict | list):
             info, plain = self._plain.plain
             data = rows_for(info, data, plain)
-        batch = _only_batch(data)
+        batch = sole_batch(data)
         if if_absent and batch is not None and size_of(batch) <= AT_ONCE_BYTES_MAX:
             info = self.info
             rows = self._plain._rows(info, batch)
@@ -125,11 +126,12 @@ class Table:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
         warn_beside(self._backend, "delete")
         send = getattr(self._plain._writer, "delete_async", None)  # A client has it, and a table with partitions.
-        if send is not None and (_are_few(keys) or is_one_key(self.info, keys)):
+        if (send is not None or self._prompt is not None) and (_are_few(keys) or is_one_key(self.info, keys)):
             keys = batch = self._plain._keys(keys)
             size = size_of(batch)
             small = size <= AT_ONCE_BYTES_MAX and fits(batch, self._plain._entry_bytes_max)
-            if small and (index := await self._calls.write(size, functools.partial(send, batch))):
+            alone = None if self._prompt is None else functools.partial(self._plain.delete, batch)
+            if small and (index := await self._calls.write(size, lambda: send and send(batch), alone)):
                 return index
         return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
 
@@ -188,8 +190,13 @@ class Table:
                 return self._plain._row_in(found[0]), self._plain._marked(found[1])
         elif asking is not None:
             values = (key,) if type(key) in _PLAIN_KEYS else self._values_of(key)
-            if values is not None and (row := await self._calls.here.row(self._ways[consistency], values)) is not False:
-                return row
+            if values is not None:
+                divided = self._plain._writer
+                row = divided.get_at_once(values, consistency) if type(divided) is SingleRows else False
+                if row is False:
+                    row = await self._calls.here.row(self._ways[consistency], values)
+                if row is not False:
+                    return row
         again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
@@ -398,11 +405,3 @@ class Rows:
 def _are_few(keys: object) -> bool:
     """Whether it is known that there are some, and that the loop can make a batch of them."""
     return isinstance(keys, list | pa.Array | pa.RecordBatch) and 0 < len(keys) <= AT_ONCE_KEYS_MAX
-
-
-def _only_batch(data: object) -> pa.RecordBatch | None:
-    """The one batch with rows that `data` has, if that is known without reading a stream."""
-    if isinstance(data, pa.Table):
-        batches = [batch for batch in data.to_batches() if batch.num_rows]
-        return batches[0] if len(batches) == 1 else None
-    return data if isinstance(data, pa.RecordBatch) and data.num_rows else None

@@ -29,14 +29,13 @@ _PLAIN: Final = frozenset({int, str, bytes})
 """Types of values of which a list is a list of keys, if the key has one column: no value is a tuple or a dict."""
 
 
-def sole_batch(data: object) -> object:
-    """The batch of `data`, if that is a table in memory with just one. Else `data`, of which nothing is read."""
-    if isinstance(data, pa.Table):
-        is_one = all(column.num_chunks == 1 for column in data.columns)
-    else:
-        is_one = type(data).__module__ == "polars.dataframe.frame" and cast(Any, data).n_chunks() == 1
-    batches = list(to_batches(data)) if is_one else []
-    return batches[0] if len(batches) == 1 else data
+def sole_batch(data: object) -> pa.RecordBatch | None:
+    """The one batch with rows that `data` has, if that is known without reading a stream."""
+    if isinstance(data, pa.RecordBatch):
+        return data if data.num_rows else None
+    is_polars = type(data).__module__ == "polars.dataframe.frame" and cast(Any, data).n_chunks() == 1
+    batches = [each for each in to_batches(data) if each.num_rows] if is_polars or isinstance(data, pa.Table) else []
+    return batches[0] if len(batches) == 1 else None
 
 
 def one_batch(data: object) -> pa.RecordBatch:

@@ -230,8 +230,11 @@ class BeginningBackend(Protocol):
         ...
 
 
-class Replica(Protocol):
+class Replica(InProcessBackend, Protocol):
     """A partition as the node in this process has it."""
+
+    def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:
+        """See `PromptBackend`."""
 
     def get_each(
         self, asked: Sequence[tuple[Self, TableInfo, pa.RecordBatch]], consistency: Consistency

@@ -34,7 +34,7 @@ from marble.database.backend import (
     WritingBackend,
 )
 from marble.database.indexes import GroupIndexes
-from marble.errors import MovedError, UnavailableError
+from marble.errors import MarbleError, MovedError, UnavailableError
 from marble.model.batches import Batches
 from marble.model.key_ranges import KeyRanges
 from marble.model.requests import ScanRequest
@@ -102,6 +102,7 @@ class SingleRows:
         self._count = table.partitioning.count
         self._first_group = table.group(0)
         self._places = [table.key.index(name) for name in table.partitioning.by]
+        self._names = tuple(table.schema.names)
         self._key_length = len(table.key)
         self._plain = checked_table(table)
         self._codec = codec
@@ -120,6 +121,19 @@ class SingleRows:
         if ways is None or ways.near is None:
             return False
         return ways.near.get_row(ways.part.info, names, key, consistency)
+
+    def get_at_once(self, key: tuple[object, ...], consistency: Consistency) -> dict[str, Any] | Literal[False] | None:
+        """As `get_row`, if a replica in this process has the answer without waiting for anybody."""
+        if (ways := self._ways_of(self._number_of(key))) is None or ways.hosted is None:
+            return False
+        table = ways.part.info
+        replica = ways.hosted.replica_for(table, consistency)
+        if replica is None or not replica.is_prompt(table, consistency):
+            return False
+        try:
+            return replica.get_row(table, self._names, key, consistency)
+        except MarbleError:
+            return False  # Another node may answer.
 
     def ask_each(self, keys: list[tuple[object, ...]], consistency: Consistency) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`. A node is sent one message for all, and no two partitions share an answer."""

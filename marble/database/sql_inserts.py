@@ -88,7 +88,7 @@ def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
     answers = [] if asking.returned is None else [asking.returned.of(one_batch(pa.Table.from_batches(batches)))]
     begin_change()
     try:
-        index = table.write(pa.RecordBatchReader.from_batches(batches[0].schema, batches))
+        index = table.write(pa.Table.from_batches(batches))
     except REFUSALS as error:
         if len(batches) == 1:
             raise

@@ -357,18 +357,18 @@ class Table:
             data = rows_for(info, data, plain)
         try:
             if not isinstance(data, pa.RecordBatch):
-                data = sole_batch(rows_for(info, data))
-            index = self._write_batch(info, data) if isinstance(data, pa.RecordBatch) else 0
+                data = rows_for(info, data)
+            index = 0 if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
         except MarbleError as error:
             raise noted(error, at_batch(1, self.name)) from error.__cause__
         return index or self._write_stream(data)
 
     def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int:
-        """The index at which `batch` is written; 0: it has no rows, or is too large for one entry."""
+        """The index at which `batch` is written; 0: it is too large for one entry."""
         if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
             return index
         bytes_max = self._entry_bytes_max
-        if not (batch.num_rows and fits(batch, bytes_max) and fits(rows := self._rows(info, batch), bytes_max)):
+        if not (fits(batch, bytes_max) and fits(rows := self._rows(info, batch), bytes_max)):
             return 0
         for short in (self._writer if rows is not batch else None, self._spreader):
             if short is not None and (index := short.write(rows, self._answer_s)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ import pyarrow as pa
 import pytest
 
 import marble
+import marble.aio
 from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.database import Consistency, Database, Table
@@ -331,6 +333,19 @@ def test_one_batch_takes_the_quick_way_in_any_form(db: Database, form: Callable[
         native += table.write(form(row(key, key))) == answered(db)
         assert table.get(key) == {"id": key, "v": key}
     assert native > 20
+
+
+def test_so_do_the_deletes_of_a_task_that_is_alone(tmp_path: Path) -> None:
+    async def count_native() -> int:
+        async with marble.aio.open(tmp_path) as db:
+            table, native = await db.create_table("t", SCHEMA, ["id"]), 0
+            await table.write([{"id": key, "v": key} for key in range(40)])
+            for key in range(40):
+                native += await table.delete(key) == table._backend.node.answered()
+                assert await table.get(key) is None
+            return native
+
+    assert asyncio.run(count_native()) > 20
 
 
 def test_a_write_that_does_not_fit_is_refused_at_once(db: Database) -> None:

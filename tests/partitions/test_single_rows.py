@@ -231,6 +231,28 @@ def test_tasks_look_up_and_count_without_a_scan(cluster: Cluster, monkeypatch: p
     asyncio.run(run())
 
 
+def test_a_task_finds_a_row_of_its_own_process_at_once_and_never_an_old_one(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with marble.aio.open(tmp_path) as db:
+            table = await db.create_table("t", SCHEMA, ["shop", "id"], partitions=3)
+            for count in range(30):
+                await table.write(row(KEYS[0], count))
+                assert await table.get(KEYS[0]) == row(KEYS[0], count)
+                await table.delete(KEYS[0])
+                assert await table.get(KEYS[0]) is None
+            await table.write(all_rows(1))
+            assert await table.count_rows() == len(KEYS)
+            with mock.patch.object(marble.Table, "get", side_effect=AssertionError("on a thread")):
+                assert [await table.get(key) for key in KEYS] == all_rows(1)
+            await (await db.table("t")).alter(add={"note": pa.string()})
+            assert await table.get(KEYS[0]) == row(KEYS[0], 1) | {"note": None}
+            await db.drop_table("t")
+            with pytest.raises(UsageError, match="dropped"):
+                await table.get(KEYS[0])
+
+    asyncio.run(run())
+
+
 OUTLIVES = """
 import sys, threading, marble, pyarrow as pa
 
