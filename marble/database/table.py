@@ -365,10 +365,11 @@ class Table:
 
     def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int:
         """The index at which `batch` is written; 0: it is too large for one entry."""
+        if not fits(batch, bytes_max := self._entry_bytes_max):
+            return 0
         if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
             return index
-        bytes_max = self._entry_bytes_max
-        if not (fits(batch, bytes_max) and fits(rows := self._rows(info, batch), bytes_max)):
+        if not fits(rows := self._rows(info, batch), bytes_max):
             return 0
         for short in (self._writer if rows is not batch else None, self._spreader):
             if short is not None and (index := short.write(rows, self._answer_s)):
