@@ -358,19 +358,19 @@ class Table:
         try:
             if not isinstance(data, pa.RecordBatch):
                 data = rows_for(info, data)
-            index = 0 if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
+            index = None if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
         except MarbleError as error:
             raise noted(error, at_batch(1, self.name)) from error.__cause__
-        return index or self._write_stream(data)
+        return self._write_stream(data) if index is None else index
 
-    def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int:
-        """The index at which `batch` is written; 0: it is too large for one entry."""
+    def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int | None:
+        """The index at which `batch` is written; None: it is too large for one entry."""
         if not fits(batch, bytes_max := self._entry_bytes_max):
-            return 0
+            return None
         if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
             return index
         if not fits(rows := self._rows(info, batch), bytes_max):
-            return 0
+            return None
         for short in (self._writer if rows is not batch else None, self._spreader):
             if short is not None and (index := short.write(rows, self._answer_s)):
                 return index
