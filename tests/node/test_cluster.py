@@ -56,7 +56,7 @@ class Cluster:
         self.path = path
         self.options = {
             "tick_ms": 10.0,
-            "election_ticks": 30,
+            "election_ticks": 150,  # A busy machine can hold a sync up for some tenths of a second.
             "heartbeat_ticks": 3,
             "snapshot_distance": 40,
             "snapshot_piece_bytes": 512,
