@@ -77,6 +77,8 @@ WORK: Final = {
     "row": Work("a transaction that writes one row", {1: 0.9, 16: 0.9}, beside="write"),
     "pair": Work("a transaction that writes a row into each of two tables", {1: 0, 16: 0}, beside="write"),
     "merge": Work("a row that is summed, counted and stamped", {1: 0, 16: 0}, beside="write"),
+    "merge_float": Work("as merge, where the sum is a float and cannot be refused", {1: 0, 16: 0}, beside="write"),
+    "stamped": Work("as write, of a row that is stamped with the time", {1: 0, 16: 0}, beside="write"),
     "write_former": Work("as write, by a Table from before an alteration", {1: 0, 16: 0}, beside="write"),
     "get_expiring": Work("as get, of rows with a time to live", {1: 0, 16: 0}, beside="get"),
     "delete_range": Work("of ten rows, which are written again in the same transaction", {1: 0, 16: 0}, beside="txn"),
@@ -102,6 +104,9 @@ WORK: Final = {
     "embedded_mixed": Work("mixed in the process that has the data", {1: 0}),
     "embedded_write": Work("write in the process that has the data", {1: 0}),
     "embedded_pair": Work("pair in the process that has the data", {1: 0, 16: 0}, beside="embedded_write"),
+    "embedded_merge": Work("merge in the process that has the data", {1: 0}, beside="embedded_write"),
+    "embedded_merge_float": Work("merge_float in the process that has the data", {1: 0}, beside="embedded_write"),
+    "embedded_stamped": Work("stamped in the process that has the data", {1: 0}, beside="embedded_write"),
     "embedded_as_table": Work("as embedded_write, of a pyarrow Table", {1: 0}, beside="embedded_write"),
     "embedded_hundred_of_12": Work("hundred_of_12 in the process that has the data", {1: 0}, beside="embedded_hundred"),
 }

@@ -243,11 +243,20 @@ class Calls:
         batches = [rows_from(i * BATCH_ROWS % self.rows, BATCH_ROWS) for i in range(8)]
         return lambda: self.table.write(batches[next(self.count) % len(batches)])
 
-    def merge(self, _: int) -> Step:
-        schema = pa.schema([("id", pa.int64()), ("sum", pa.int64()), ("count", pa.int64()), ("at", pa.timestamp("us"))])
+    def merge(self, _: int, number: str = "int64") -> Step:
+        schema = pa.schema([("id", pa.int64()), ("sum", number), ("count", pa.int64()), ("at", pa.timestamp("us"))])
         options = {"merge": {"sum": "sum", "count": "count"}, "ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
-        table = self.db.create_table("totals", schema, key=["id"], exist_ok=True, **options)
+        table = self.db.create_table(f"totals_{number}", schema, key=["id"], exist_ok=True, **options)
         return lambda: table.write({"id": self.next_key() % BATCH_ROWS, "sum": 3})
+
+    def merge_float(self, caller: int) -> Step:
+        return self.merge(caller, "float64")
+
+    def stamped(self, _: int) -> Step:
+        schema = SCHEMA.append(pa.field("at", pa.timestamp("us")))
+        options = {"ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
+        table, value = self.db.create_table("seen", schema, key=["id"], exist_ok=True, **options), bytes(VALUE_BYTES)
+        return lambda: table.write({"id": self.next_key(), "value": value})
 
     def txn(self, caller: int, by_name: bool = False, kept: bool = False) -> Step:
         schema = pa.schema([("id", pa.int64()), ("value", pa.int64())])

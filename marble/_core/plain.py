@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 import pyarrow as pa
+import pyarrow.types as pt
 
 from marble._core.plain_table import PlainTable
 from marble.model.alteration import filled_bytes, mapping
@@ -14,6 +15,9 @@ from marble.model.whole_numbers import is_float_of
 
 CARRIED_BYTES_MAX: Final = 256 << 10
 """Of the defaults that a leader adds to a write in former columns. With more it goes into the log as it came."""
+
+MERGED_AHEAD_ROWS_MAX: Final = 16
+"""Of a merge that is answered before it is applied. So many values, each as large as an entry, fit into a column; and merging keeps up."""
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
@@ -35,7 +39,7 @@ def free_table(table: TableInfo) -> PlainTable | None:
 
 
 def checked_table(table: TableInfo) -> PlainTable:
-    """The same, also where applying merges or stamps rows. What fits there is acknowledged when it has been applied."""
+    """The same, also where applying merges or stamps rows. What fits there may be refused: see `certain_rows_max`."""
     return _described(table)
 
 
@@ -63,6 +67,7 @@ def _described(table: TableInfo, former: tuple[PlainTable, list[int], pa.RecordB
         operators=[numbers.get(name, 0) for name in table.schema.names] if numbers else (),
         lacking=_lacking(table),
         former=former,
+        certain_rows_max=certain_rows_max(table),
     )
 
 
@@ -76,6 +81,20 @@ def plain_keys(table: TableInfo) -> PlainTable | None:
 def is_as_given(table: TableInfo) -> bool:
     """Whether its rows are written as they are: neither merged nor stamped."""
     return not (table.options.merge or table.options.ttl_stamped)
+
+
+def certain_rows_max(table: TableInfo) -> int | None:
+    """How many rows a write may have that `marble.lsm.merge` cannot refuse, whatever is there. None: any number."""
+    operators = dict(table.options.merge)
+    if not operators:
+        return None
+    merged = (field for field in table.schema if field.name not in table.key)
+    return 0 if any(_may_overflow(each.type, operators.get(each.name)) for each in merged) else MERGED_AHEAD_ROWS_MAX
+
+
+def _may_overflow(type_: pa.DataType, operator: str | None) -> bool:
+    """A float becomes infinite instead, and no count gets as far as 2^63. Items of lists may take no bytes, so they have no bound."""
+    return pt.is_nested(type_) or (operator == "sum" and not pt.is_floating(type_))
 
 
 def _expiry(table: TableInfo) -> tuple[int, int, int, bool] | None:

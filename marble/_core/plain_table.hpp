@@ -59,10 +59,11 @@ struct PlainTable {
   std::vector<MergeOperator> operators;         // of each column; none: a row replaces the one with its key
   std::shared_ptr<arrow::RecordBatch> lacking;  // one row of the columns that a writer may leave out; null: there are none
   std::shared_ptr<const FormerColumns> former;  // null: rows are given in `schema`
+  int64_t certain_rows_max = INT64_MAX;         // Merging may refuse a write of more.
 
   const std::shared_ptr<arrow::Schema>& given_schema() const;
-  // Else applying merges or stamps rows.
-  bool as_given() const { return operators.empty() && !expiry.stamped; }
+  // Whether applying `rows`, which are right, cannot fail, whatever is there.
+  bool IsCertain(const arrow::RecordBatch& rows) const { return rows.num_rows() <= certain_rows_max; }
   bool TakesAdditions(int column) const { return operators.empty() && !(expiry.stamped && column == expiry.column); }
 
   // `places`: where the key's columns are in `rows`. Null: they cannot be encoded.
@@ -101,7 +102,7 @@ struct PlainTable {
     return TakesKeys(rows, places);
   }
   bool IsKey(int column) const { return std::find(key.begin(), key.end(), column) != key.end(); }
-  // Whether a write of `rows` is right: applying it `as_given` cannot fail.
+  // Whether a write of `rows` is right.
   bool Fits(const arrow::RecordBatch& rows) const {
     const auto& other = rows.schema();
     return (other == schema || other->Equals(*schema, /*check_metadata=*/true)) && Holds(rows);

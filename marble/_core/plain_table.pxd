@@ -31,6 +31,7 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
         vector[MergeOperator] operators
         shared_ptr[CRecordBatch] lacking
         shared_ptr[CFormerColumns] former
+        int64_t certain_rows_max
         cbool Fits(const CRecordBatch& rows)
     cdef cppclass CFormerColumns "marble::FormerColumns":
         CPlainTable table

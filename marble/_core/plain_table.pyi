@@ -17,6 +17,8 @@ class PlainTable:
         rows are stamped.
     operators
         Where there are some, the merge operator of each column: its place in `MERGE_OPERATORS`, counted from 1; 0: none.
+    certain_rows_max
+        See `marble._core.plain.certain_rows_max`.
     lacking
         One row of the columns that a writer may leave out.
     former
@@ -37,6 +39,7 @@ class PlainTable:
         operators: Sequence[int] = (),
         lacking: pa.RecordBatch | None = None,
         former: tuple[PlainTable, Sequence[int], pa.RecordBatch, int] | None = None,
+        certain_rows_max: int | None = None,
     ) -> Self: ...
     def writes_per_entry(self, rows: pa.RecordBatch, writes: Sequence[tuple[int, bool]]) -> list[int]:
         """How many of `writes` go into each entry; see ``awaited_keys.hpp``. Each: how many of `rows` it has, and whether it is awaited."""

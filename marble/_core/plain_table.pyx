@@ -79,12 +79,14 @@ cdef shared_ptr[CFormerColumns] former_columns(PlainTable table, places, default
 @cython.final
 cdef class PlainTable:
     def __cinit__(self, uint32_t table, schema, key, bytes lower=None, bytes upper=None, *,
-                  deletes=False, expiry=None, operators=(), lacking=None, former=None):
+                  deletes=False, expiry=None, operators=(), lacking=None, former=None, certain_rows_max=None):
         self.core.id = table
         if expiry is not None:
             self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns, self.core.expiry.stamped = expiry
         for number in operators:
             self.core.operators.push_back(<MergeOperator><uint8_t>number)
+        if certain_rows_max is not None:
+            self.core.certain_rows_max = certain_rows_max
         if lacking is not None:
             self.core.lacking = unwrap_batch(lacking).ValueOrDie()
         if former is not None:

@@ -44,18 +44,13 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         int64_t entry_bytes_max
         uint64_t known_at, session, sequence, term
 
-    cdef enum class CWriteState "marble::LocalWrite::State":
-        kUnderWay
-        kCommitted
-        kLeft
-
     cdef cppclass CPlainChange "marble::PlainChange":
         const CPlainTable* table
         shared_ptr[CRecordBatch] rows
 
     cdef cppclass CLocalWrite "marble::LocalWrite":
         uint64_t index, term
-        CWriteState state
+        cbool answered()
 
     shared_ptr[CStreamWriter] MetadataWriterOf(const shared_ptr[CRecordBatchWriter]& writer)
 

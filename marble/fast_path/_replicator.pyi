@@ -36,8 +36,8 @@ def write_own(
     Returns
     -------
     list
-        Of each its index and term, and whether it is committed. If it is not, the core will have heard of it (`Replicator.take_left`) by
-        its next turn. None: it must take another way.
+        Of each its index and term, and whether it is committed and certain to take effect. If not, the core will have heard of it
+        (`Replicator.take_left`) by its next turn. None: it must take another way.
     """
 
 @final

@@ -80,7 +80,7 @@ def write_own(entries, int64_t entry_bytes_max):
             changes.back().parts.push_back(part)
     with nogil:
         writes = WriteOwn(changes, entry_bytes_max)
-    return [(each.index, each.term, each.state == CWriteState.kCommitted) if each.index else None for each in writes]
+    return [(each.index, each.term, each.answered()) if each.index else None for each in writes]
 
 
 cdef void on_news(void* self) noexcept with gil:

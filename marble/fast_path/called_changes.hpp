@@ -55,9 +55,7 @@ class CalledChanges {
       if (table->table.former != nullptr) return TakeCarried(call, entry.payload);
       known_at = std::min(known_at, table->known_at);
       if (!part.is_condition()) std::ranges::copy(LastWrites::OfTable(part.table), std::back_inserter(slots));
-      const PlainTable& plain = table->table;
-      const bool certain = part.kind == kDelete || (part.kind == kWrite && plain.as_given());
-      early = early && certain && plain.schema != nullptr && RowsOf(part, plain).ok();
+      early = early && IsCertain(part, table->table);
     }
     UnderWay* under = under_.at({call.group, call.session}).get();
     const auto taken = under->group->TakeChange(&under->client, call.number, known_at, std::move(entry), early, std::move(slots));
@@ -96,6 +94,13 @@ class CalledChanges {
     ClientStream client;
   };
   using Place = std::tuple<uint32_t, uint32_t, uint64_t, uint32_t>;  // group, table, session, and the kind of what changes it
+
+  // Whether applying `part` cannot fail.
+  static bool IsCertain(const ChangePart& part, const PlainTable& table) {
+    if (table.schema == nullptr || (part.kind != kWrite && part.kind != kDelete)) return false;
+    const auto rows = RowsOf(part, table);
+    return rows.ok() && (part.kind == kDelete || table.IsCertain(**rows));
+  }
 
   Replicator* TakeCarried(const Call& call, const std::shared_ptr<Buffer>& payload) {
     const auto carried = CarriedParts(static_cast<uint8_t>(call.kind), payload, [&](uint32_t id) {

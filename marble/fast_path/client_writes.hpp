@@ -1,7 +1,7 @@
 // What a leader keeps of clients whose writes need no look of Python's: plain rows of a table that nothing else is known to change.
 //
-// Such a write is answered when it is committed, before it is applied: what applying it will say is known. `MayTake` has the reasons. Where rows are
-// merged or stamped, it is answered when it has been applied.
+// Such a write is answered when it is committed, before it is applied: what applying it will say is known. `MayTake` has the reasons. Where merging
+// may refuse rows, it is answered when it has been applied.
 // Ownership: a stream's state is its handler's, from the first of its writes to the last answer.
 // Thread safety: none; the replicator's mutex guards all of it.
 #pragma once
@@ -84,7 +84,10 @@ struct LocalWrite {
   enum class State { kUnderWay, kCommitted, kLeft };  // kLeft: the core is to say what becomes of it
   uint64_t index = 0, term = 0;                       // 0: others are to take it
   State state = State::kUnderWay;
+  bool certain = true;  // Else the core says in any case what applying it gives.
   int64_t bytes = 0;
+
+  bool answered() const { return certain && state == State::kCommitted; }
 };
 
 // The stamp of a write, in just the form in which marble's clients write it; false for any other text, which Python reads.

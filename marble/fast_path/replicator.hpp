@@ -525,6 +525,7 @@ class Replicator final : public GroupEnd {
   bool AppendHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, LocalWrite* write) {
     ProposalData entry;
     if (!ProposalOf(&changes, entry_bytes_max, &entry)) return false;
+    write->certain = std::ranges::all_of(changes, [](const PlainChange& each) { return each.table->IsCertain(*each.rows); });
     LastWrites::Slots slots;
     for (const auto& [table, rows] : changes) {
       const auto more = SlotsOf(*table, rows);
@@ -538,7 +539,8 @@ class Replicator final : public GroupEnd {
     const std::lock_guard lock(mutex_);
     if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
     write->term = leader_->term();
-    write->index = AppendCertain(std::move(entry), NowUs(), slots);
+    write->index = write->certain ? AppendCertain(std::move(entry), NowUs(), slots) : AppendAwaited(std::move(entry), NowUs(), slots);
+    if (!write->certain) left_.push_back(write->index);
     local_.push_back(write);
     return true;
   }
@@ -562,10 +564,8 @@ class Replicator final : public GroupEnd {
       unwritten_ |= HasUnwritten();
       news = true;
     }
-    if (write->state == LocalWrite::State::kCommitted) {
-      answered_ = std::max<uint64_t>(answered_, write->index);
-      Count(came, 1, write->bytes);
-    }
+    if (write->answered()) answered_ = std::max<uint64_t>(answered_, write->index);
+    if (write->state == LocalWrite::State::kCommitted) Count(came, 1, write->bytes);
     local_.erase(std::find(local_.begin(), local_.end(), write));
     lock.unlock();
     if (news) News();
@@ -673,7 +673,7 @@ class Replicator final : public GroupEnd {
     if (write->state != LocalWrite::State::kUnderWay) return;
     const bool committed = write->index <= leader_->commit();
     write->state = committed ? LocalWrite::State::kCommitted : LocalWrite::State::kLeft;
-    if (!committed) left_.push_back(write->index);
+    if (!committed && write->certain) left_.push_back(write->index);
   }
 
   // Whether a write of this stream can be answered as soon as it is committed, because applying it will do what it says:
@@ -727,6 +727,10 @@ class Replicator final : public GroupEnd {
   uint64_t AppendCertain(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots) {
     return certain_.emplace_back(leader_->Append(std::move(entry), now_us, /*certain=*/true, slots));
   }
+  // Takes in what is answered when it has been applied.
+  uint64_t AppendAwaited(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots) {
+    return awaited_.emplace_back(leader_->Append(std::move(entry), now_us, /*certain=*/false, slots));
+  }
   // None while nobody asks for them.
   LastWrites::Slots SlotsOf(const PlainTable& table, std::shared_ptr<RecordBatch> rows) const {
     if (!is_read_) return {};
@@ -751,7 +755,7 @@ class Replicator final : public GroupEnd {
     client->sequence = sequence;
     client->last_us = now_us;
     client->taken_bytes = bytes;
-    const bool certain = table.table.as_given();
+    const bool certain = table.table.IsCertain(*rows);
     const uint64_t index = certain ? AppendCertain(std::move(entry), now_us, slots)
                                    : AppendUnanswered(std::move(entry), now_us, slots, {client, 0, bytes, came, /*in_line=*/true});
     Owe(client, {index, rows->num_rows(), bytes, came, 0, certain});
@@ -772,10 +776,10 @@ class Replicator final : public GroupEnd {
     bool in_line = false;  // It is also owed, and has no answer of its own.
   };
   uint64_t AppendUnanswered(ProposalData entry, uint64_t now_us, const LastWrites::Slots& slots, const Unanswered& change) {
-    const uint64_t index = leader_->Append(std::move(entry), now_us, /*certain=*/false, slots);
+    const uint64_t index = AppendAwaited(std::move(entry), now_us, slots);
     ++change.client->unapplied;
     unapplied_[index] = change;
-    return awaited_.emplace_back(index);
+    return index;
   }
 
   // Whether a change was taken in; and, if it was, whether somebody may hold rows since its tables were looked at, or hold them no longer.

@@ -156,7 +156,7 @@ class LocalBackend:
         self.at_end: Callable[[], object] | None = None
         """Called when the database has been closed."""
         self._replicator = node.replicator(group)
-        self._transactions = LocalTransactions(node, group, machine)
+        self._transactions = LocalTransactions(node, self.replica, machine)
         self._listed: tuple[object, object, list[TableInfo]] = None, None, []
         """The last list of all tables, behind the catalogs that it was made of: each transaction of a task asks."""
         self._closed = False
@@ -214,7 +214,7 @@ class LocalBackend:
     def writer(self, table: TableInfo) -> LocalWriter | None:
         if table.local or self.only_read:
             return None
-        return LocalWriter(self.node, self.group, self.machine, table, self._check_open)
+        return LocalWriter(self.node, self.replica, self.machine, table, self._check_open)
 
     @property
     def entry_bytes_max(self) -> int:

@@ -5,7 +5,8 @@ the log is lent to `marble.fast_path`. Those that nobody waits for are gathered 
 
 Rule 1: what a thread writes keeps its order. Whatever is offered to the engine comes after what was gathered before, and what is written
 here only while nothing waits for the engine.
-Rule 2: only writes that applying cannot refuse for their own sake (`marble._core.plain`): what shares an entry shares its fate.
+Rule 2: only writes that applying cannot refuse for their own sake (`marble._core.plain`) share an entry, and so its fate, or are answered
+before they are applied.
 """
 
 from __future__ import annotations
@@ -18,15 +19,16 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.plain import free_table, given_as, is_as_given, is_free, plain_keys
+from marble._core.plain import free_table, given_as, is_free, plain_keys
 from marble._core.plain_table import PlainTable
-from marble.database.window import failed, nothing_done
-from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.database.window import failed, nothing_done, outcome
+from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.fast_path._replicator import Replicator, write_own
 from marble.lsm.machine import TableMachine
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
+from marble.node.pending_requests import PendingRequests
 from marble.replica.futures import then
 from marble.runtime.settling import is_completing
 from marble.types import EntryKind
@@ -57,11 +59,17 @@ class LocalWriter:
     """
 
     def __init__(
-        self, node: Node, group: int, machine: TableMachine, table: TableInfo, check_open: Callable[[], None]
+        self,
+        node: Node,
+        requests: PendingRequests,
+        machine: TableMachine,
+        table: TableInfo,
+        check_open: Callable[[], None],
     ) -> None:
         self._node = node
-        self._group = group
+        self._group = requests.driver.group
         self._inbox = node.inbox
+        self._requests = requests
         self._check_open = check_open
         self._machine = machine
         self._id = table.id
@@ -107,9 +115,8 @@ class LocalWriter:
     def _ended(self, written: Written | None, deadline: float) -> Future[int] | None:
         if written is None:
             return None
-        index, term, committed = written
         try:
-            return nothing_done(index if committed else self._await(index, term, max(0.0, deadline - time.monotonic())))
+            return nothing_done(self._index_of(written, max(0.0, deadline - time.monotonic())))
         except (NotLeaderError, UnavailableError):
             return None  # Nothing was written.
         except MarbleError as error:
@@ -120,22 +127,20 @@ class LocalWriter:
         if written is None:
             self._known = _look(self._machine, self._id, self._known)
             return 0
-        index, term, committed = written
-        return index if committed else self._await(index, term, timeout_s)
+        return self._index_of(written, timeout_s)
 
-    def _await(self, index: int, term: int, timeout_s: float) -> int:
-        try:
-            return _outcome_of(self._node, self._group, index, term).result(timeout_s)
-        except TimeoutError as error:
-            raise _undecided(index, term) from error
+    def _index_of(self, written: Written, timeout_s: float) -> int:
+        index, term, certain = written
+        return index if certain else outcome(self._requests.claim(index, term), timeout_s).index
 
 
 class LocalTransactions:
     """Transactions of this process that only write and delete rows of one group, on the way of `LocalWriter.write`. Thread-safe."""
 
-    def __init__(self, node: Node, group: int, machine: TableMachine) -> None:
+    def __init__(self, node: Node, requests: PendingRequests, machine: TableMachine) -> None:
         self._node = node
-        self._group = group
+        self._group = requests.driver.group
+        self._requests = requests
         self._machine = machine
         self._known: dict[int, _Known] = {}
 
@@ -157,8 +162,8 @@ class LocalTransactions:
         written = _append(self._node, self._group, tuple(parts), known_at)
         if written is None:
             return None
-        index, term, committed = written
-        return nothing_done(index) if committed else _outcome_of(self._node, self._group, index, term)
+        index, term, certain = written
+        return nothing_done(index) if certain else then(self._requests.claim(index, term), attrgetter("index"))
 
 
 def _look(machine: TableMachine, id_: int, known: _Known) -> _Known:
@@ -172,7 +177,7 @@ def _look(machine: TableMachine, id_: int, known: _Known) -> _Known:
         return _UNKNOWN  # The usual way tells the caller.
     if table is known.table:
         return _Known(applied, table, known.rows, known.keys)
-    rows = given_as(table, table.as_of(id_)) if is_free(table) and is_as_given(table) else None
+    rows = given_as(table, table.as_of(id_)) if is_free(table) else None
     return _Known(applied, table, rows, plain_keys(table))
 
 
@@ -192,14 +197,3 @@ def _taker(node: Node, group: int) -> Replicator | None:
     if is_completing() and (lending := node.requests(group).driver.lending) is not None and lending.held:
         return None
     return replicator
-
-
-def _outcome_of(node: Node, group: int, index: int, term: int) -> Future[int]:
-    try:
-        return then(node.outcome_of(index, term, group), attrgetter("index"))
-    except MarbleError as error:
-        raise _undecided(index, term) from error
-
-
-def _undecided(index: int, term: int) -> OutcomeUnknownError:
-    return OutcomeUnknownError(f"entry {index} of term {term} was not decided in time: it may still take effect")

@@ -405,15 +405,6 @@ class Node:
         """
         return self._engine.gather(GROUP, table, batch, awaited, term, lane)
 
-    def outcome_of(self, index: int, term: int, group: int = GROUP) -> Future[Committed]:
-        """What becomes of a write that this process has put into the log without the engine, which has heard of it since."""
-
-        def claim() -> Future[Committed]:
-            self._groups.use(group)
-            return self.requests(group).claim(index, term)
-
-        return self._engine.ask(claim)
-
     def decides_alone(self, group: int = GROUP) -> bool:
         """Whether what this node has applied of `group` is all that was ever acknowledged: then a read needs no more than that.
 

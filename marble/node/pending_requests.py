@@ -3,8 +3,8 @@
 Rule 1: offers reach the core in the order in which they came. What the core has no room for waits, with all that came after
 it; refusing one and taking the next would leave a gap in somebody's stream.
 
-The engine thread owns it; `role`, `leader`, `leading_term`, `alone`, `members` and `endpoints` may be read, and `wait_for_leader`
-called, on any thread.
+The engine thread owns it; `role`, `leader`, `leading_term`, `alone`, `members` and `endpoints` may be read, and `claim` and
+`wait_for_leader` called, on any thread.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
+from marble.database.window import failed
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm.held_keys import HELD
 from marble.lsm.machine import TableMachine
@@ -26,7 +27,7 @@ from marble.node.latency import LatencyTracker
 from marble.node.options import NodeOptions
 from marble.raft.messages import RoleChanged
 from marble.replica.driver import Driver, Outcome
-from marble.replica.futures import Committed, Offer, PendingFutures, promise
+from marble.replica.futures import Committed, Offer, PendingFutures, promise, stopped_before
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
@@ -126,7 +127,8 @@ class PendingRequests:
         self._new_kinds = False
         """Whether an offer may be of a kind that not every member knows."""
         self._left: dict[tuple[int, int], Future[Committed]] = {}
-        """Writes that were taken over, by index and term."""
+        """By index and term: writes that were taken over or claimed, and not yet both."""
+        self._abandoned = False
         self._stalled_since: float | None = None
         self._handovers: list[_Handover] = []
         self._snapshots: list[tuple[int, Future[int]]] = []
@@ -230,19 +232,24 @@ class PendingRequests:
     def take_over(self, indexes: Sequence[int], term: int) -> None:
         """Writes of this process that are under way at `indexes` were put there without this: somebody will `claim` their outcome."""
         for index in indexes:
-            future: Future[Committed] = promise()
+            future = self._meet(index, term)
             if index <= self.driver.raft.applied_index:
                 future.set_result(Committed(index, term, 0))
             else:
                 self.pending.add_writes(index, term, [future], self._now_us() / 1_000_000)
-            self._left[index, term] = future
 
     def claim(self, index: int, term: int) -> Future[Committed]:
-        """The future of a write that was taken over; once for each. Raises UnavailableError if the engine ended before that."""
-        found = self._left.pop((index, term), None)
-        if found is None:
-            raise UnavailableError("the node has stopped")
-        return found
+        """The future of a write that is taken over, before this call or after it; once for each."""
+        future = self._meet(index, term)
+        return failed(stopped_before(index)) if self._abandoned and not future.done() else future
+
+    def _meet(self, index: int, term: int) -> Future[Committed]:
+        """The future on which the engine and the caller of a write agree, whoever comes first."""
+        own: Future[Committed] = promise()
+        future = self._left.setdefault((index, term), own)
+        if future is not own:
+            del self._left[index, term]
+        return future
 
     def _check_backlog(self) -> None:
         """Raise UnavailableError while the machine's files lag too far behind: who writes waits, who applies never does."""
@@ -412,6 +419,10 @@ class PendingRequests:
         for offer in offers:
             offer.future.set_exception(gone)
         self.pending.abandon(gone)
+        self._abandoned = True
+        for (index, _), claimed in self._left.copy().items():
+            if not claimed.done():
+                claimed.set_exception(stopped_before(index))
         for handover in self._handovers:
             handover.future.set_exception(gone)
         for _, future in self._snapshots:

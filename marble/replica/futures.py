@@ -299,7 +299,7 @@ class PendingFutures:
         reads, self._reads = self._reads, {}
         for index, waiting in writes.items():
             for write in waiting:
-                write.future.set_exception(OutcomeUnknownError(f"the node stopped before entry {index} was decided"))
+                write.future.set_exception(stopped_before(index))
         for read in reads.values():
             read.future.set_exception(gone)
 
@@ -314,6 +314,11 @@ class PendingFutures:
         read.ticks = 0
         self._reads[request] = read
         self._ask(request, read.lease)
+
+
+def stopped_before(index: int) -> OutcomeUnknownError:
+    """For who waits for the entry at `index` when the engine ends."""
+    return OutcomeUnknownError(f"the node stopped before entry {index} was decided")
 
 
 def _skipped(index: int, term: int) -> OutcomeUnknownError:

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import slots_of_change
-from marble._core.plain import checked_table, is_as_given, plain_keys, plain_table
+from marble._core.plain import certain_rows_max, checked_table, plain_keys, plain_table
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -256,7 +256,7 @@ class SimulatedProcess:
         info = machine.catalog.by_id.get(proposal.table)
         if info is None or proposal.kind not in (EntryKind.WRITE, EntryKind.DELETE):
             return False
-        if proposal.kind is EntryKind.WRITE and not is_as_given(info):
+        if proposal.kind is EntryKind.WRITE and certain_rows_max(info) is not None:
             return False
         if not proposal.session:
             return True

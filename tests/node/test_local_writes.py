@@ -6,7 +6,7 @@ import asyncio
 import random
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import polars
@@ -415,15 +415,56 @@ def test_what_waits_when_the_database_closes_has_an_answer(tmp_path: Path) -> No
 
 
 def test_what_the_core_says_of_a_write_is_what_its_caller_hears(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    table = db.create_table("t", SCHEMA, ["id"])
-    node, decided = backend(db).node, Future[object]()
-    with pytest.raises(UnavailableError):
-        node.requests().claim(99, 1)  # as when the engine has failed
-    writer = table._writer
+    writer, decided = db.create_table("t", SCHEMA, ["id"])._writer, Future[object]()
     assert isinstance(writer, LocalWriter)
-    monkeypatch.setattr(node, "outcome_of", lambda index, term, group: decided)
+    monkeypatch.setattr(backend(db).replica, "claim", lambda index, term: decided)
     with pytest.raises(OutcomeUnknownError):
-        writer._await(5, 1, 0.01)
+        writer._index_of((5, 1, False), 0.01)
     decided.set_exception(UnavailableError("nothing was written"))
     with pytest.raises(UnavailableError, match="nothing was written"):
-        writer._await(5, 1, WAIT_S)
+        writer._index_of((5, 1, False), WAIT_S)
+
+
+def test_a_write_that_the_engine_never_hears_of_may_have_taken_effect(db: Database) -> None:
+    requests = backend(db).replica
+    before = requests.claim(99, 1)
+    assert not before.done()
+    db.close()
+    for claimed in (before, requests.claim(100, 1)):
+        assert isinstance(claimed.exception(0), OutcomeUnknownError)
+
+
+def test_each_of_many_threads_hears_what_came_of_its_own_sum(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
+    requests, claimed = backend(db).replica, []
+    claim = requests.claim
+    monkeypatch.setattr(requests, "claim", lambda index, term: claimed.append(index) or claim(index, term))
+
+    def add(key: int) -> list[int]:
+        indexes = []
+        for _ in range(50):
+            indexes.append(table.write(row(key, 1)))
+            with pytest.raises(UsageError, match="too large for int64"):
+                table.write(row(key, 2**63 - 1))
+        return indexes
+
+    with ThreadPoolExecutor(4) as threads:
+        indexes = [index for each in threads.map(add, range(4)) for index in each]
+    assert table.scan().to_table()["v"].to_pylist() == [50] * 4
+    assert len({*indexes}) == 200
+    assert claimed
+    assert not requests._left
+
+
+def test_a_write_waits_no_longer_than_its_time_for_an_engine_that_hangs(db: Database) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
+    table.write(row(1, 1))
+    requests, hangs, goes_on = backend(db).replica, threading.Event(), threading.Event()
+    backend(db).node._engine.call(lambda: (backend(db).node._groups.settle(), hangs.set(), goes_on.wait(WAIT_S)))
+    assert hangs.wait(WAIT_S)
+    with pytest.raises(OutcomeUnknownError, match="not decided within 0.01 s"):
+        table._writer.write(row(1, 2), 0.01)
+    [claimed] = requests._left.values()
+    goes_on.set()
+    assert claimed.result(WAIT_S).value == 1
+    assert table.get(1) == {"id": 1, "v": 3}

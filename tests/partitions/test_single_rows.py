@@ -22,6 +22,7 @@ from marble.database.window import failed
 from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
 from marble.node import local_writes
 from marble.node.node import Node
+from marble.node.pending_requests import PendingRequests
 
 SCHEMA = pa.schema([("shop", pa.string()), ("id", pa.int32()), ("count", pa.int64())])
 KEYS = [(shop, number) for shop in ("a", "bü", "") for number in range(-4, 8)]
@@ -194,7 +195,7 @@ def test_a_part_that_is_left_to_the_core_goes_again_only_if_it_was_refused(
         monkeypatch.setattr(
             local_writes, "write_own", lambda entries, most: [(99, 1, False), *write_own([*entries][1:], most)]
         )
-        monkeypatch.setattr(Node, "outcome_of", lambda *_: failed(error))
+        monkeypatch.setattr(PendingRequests, "claim", lambda *_: failed(error))
         if isinstance(error, NotLeaderError):
             write_all(table, 1)
             assert table.get_many(KEYS).to_pylist() == all_rows(1)

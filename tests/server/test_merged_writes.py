@@ -1,17 +1,21 @@
-"""Small writes into tables that merge or stamp rows share a client's one stream, and are answered when they have been applied."""
+"""Small writes into tables that merge or stamp rows share a client's one stream, and are answered when nothing can refuse them any more."""
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pyarrow as pa
 import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
+from marble._core.plain import MERGED_AHEAD_ROWS_MAX
 from marble.errors import UsageError
+from marble.lsm.machine import TableMachine
+from marble.runtime.workers import Worker
 
 SCHEMA = pa.schema([("id", pa.int64()), ("sum", pa.int8()), ("count", pa.int64()), ("order", pa.list_(pa.int64()))])
 MERGE = {"sum": "sum", "count": "count", "order": "append"}
@@ -70,6 +74,71 @@ def test_who_follows_is_given_the_stamps_and_the_deletes(shared: Cluster) -> Non
                 index = table.delete([key])
                 [row] = next(changes).to_pylist()
                 assert (row["id"], row["_marble_operation"], row["_marble_index"]) == (key, "delete", index)
+
+
+@contextlib.contextmanager
+def nothing_applied() -> Iterator[None]:
+    apply, goes_on = TableMachine.apply, threading.Event()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Worker, "quick", False)  # Else the engine would wait, too.
+        patch.setattr(TableMachine, "apply", lambda *given: goes_on.wait(WAIT_S) and apply(*given))
+        try:
+            yield
+        finally:
+            goes_on.set()
+
+
+def write_one(db: marble.Database, table: marble.Table, rows: list[dict[str, int]]) -> int:
+    return table.write(rows)
+
+
+def write_twice(db: marble.Database, table: marble.Table, rows: list[dict[str, int]]) -> int:
+    with db.transaction() as t:
+        t.write(table, rows)
+        t.write(table, rows)
+    return t.index
+
+
+@pytest.mark.parametrize("write", [write_one, write_twice])
+@pytest.mark.parametrize("embedded", [False, True])
+@pytest.mark.parametrize(
+    ("type_", "operator", "count", "early"),
+    [
+        (pa.int64(), None, 100, True),
+        (pa.int64(), "max", 1, True),
+        (pa.float64(), "sum", MERGED_AHEAD_ROWS_MAX, True),
+        (pa.float64(), "sum", MERGED_AHEAD_ROWS_MAX + 1, False),
+        (pa.int64(), "sum", 1, False),
+    ],
+)
+def test_only_what_cannot_be_refused_is_answered_before_it_is_applied(
+    shared: Cluster,
+    type_: pa.DataType,
+    operator: str | None,
+    count: int,
+    early: bool,
+    embedded: bool,
+    write: Callable[..., int],
+) -> None:
+    schema = pa.schema([("id", pa.int64()), ("v", type_), ("at", pa.timestamp("us"))])
+    options = {"merge": operator and {"v": operator}, "ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
+    with connect(shared) as client, ThreadPoolExecutor(1) as pool:
+        db = shared.servers[shared.leader()].database if embedded else client
+        table = db.create_table(f"ahead{shared.last_index()}", schema, key=["id"], **options)
+        plain = db.create_table(f"plain{shared.last_index()}", schema.remove(2), key=["id"])
+        for each in (plain, table) if early else (plain,):
+            shared.await_fast_path(lambda each=each: write(db, each, [{"id": 0, "v": 0}]))
+        write(db, table, [{"id": 0, "v": 0}])
+        before = shared.last_index()
+        with nothing_applied():
+            written = pool.submit(write, db, table, [{"id": 1, "v": 3}] * count)
+            eventually(lambda: shared.last_index() > before, "the entry")
+            wait([written], WAIT_S if early else 0.2)
+            assert written.done() == early
+        assert written.result(WAIT_S) > before
+        row = table.get(1)
+        assert row["v"] == (3 * count * (1 + (write is write_twice)) if operator == "sum" else 3)
+        assert row["at"].year >= 2025
 
 
 def test_such_tables_cost_no_thread_each(shared: Cluster) -> None:
