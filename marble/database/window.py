@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from marble.database.indexes import following
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
@@ -73,9 +73,9 @@ def nothing_done(index: int = 0) -> Future[int]:
     return future
 
 
-def failed(error: BaseException) -> Future[int]:
+def failed(error: BaseException) -> Future[Any]:
     """What has ended with `error`."""
-    future: Future[int] = Future()
+    future: Future[Any] = Future()
     future.set_exception(error)
     return future
 

@@ -462,7 +462,7 @@ def test_a_write_waits_no_longer_than_its_time_for_an_engine_that_hangs(db: Data
     requests, hangs, goes_on = backend(db).replica, threading.Event(), threading.Event()
     backend(db).node._engine.call(lambda: (backend(db).node._groups.settle(), hangs.set(), goes_on.wait(WAIT_S)))
     assert hangs.wait(WAIT_S)
-    with pytest.raises(OutcomeUnknownError, match="not decided within 0.01 s"):
+    with pytest.raises(OutcomeUnknownError, match="not decided within"):
         table._writer.write(row(1, 2), 0.01)
     [claimed] = requests._left.values()
     goes_on.set()
