@@ -107,6 +107,7 @@ WORK: Final = {
     "embedded_merge": Work("merge in the process that has the data", {1: 0}, beside="embedded_write"),
     "embedded_merge_float": Work("merge_float in the process that has the data", {1: 0}, beside="embedded_write"),
     "embedded_stamped": Work("stamped in the process that has the data", {1: 0}, beside="embedded_write"),
+    "embedded_own": Work("as embedded_write, into a table that is not replicated", {1: 0}, beside="embedded_write"),
     "embedded_as_table": Work("as embedded_write, of a pyarrow Table", {1: 0}, beside="embedded_write"),
     "embedded_hundred_of_12": Work("hundred_of_12 in the process that has the data", {1: 0}, beside="embedded_hundred"),
 }

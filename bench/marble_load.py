@@ -178,6 +178,10 @@ class Calls:
     def write(self, _: int) -> Step:
         return lambda: self.table.write(self.next_row())
 
+    def own(self, _: int) -> Step:
+        table = self.db.create_table("own", SCHEMA, key=["id"], replicated=False, exist_ok=True)
+        return lambda: table.write(self.next_row())
+
     def as_table(self, _: int, count: int = 1) -> Step:
         tables = [pa.Table.from_batches([rows_from(i * count % self.rows, count)]) for i in range(64)]
         return lambda: self.table.write(tables[next(self.count) % len(tables)])

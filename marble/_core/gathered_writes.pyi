@@ -20,7 +20,13 @@ class GatheredWrites(Generic[_F]):
 
     def __new__(cls, bytes_max: int, entry_bytes_max: int, future: Callable[[], _F]) -> Self: ...
     def add(
-        self, table: PlainTable, batch: object, awaited: bool = True, term: int | None = None, lane: object = None
+        self,
+        group: int,
+        table: PlainTable,
+        batch: object,
+        awaited: bool = True,
+        term: int | None = None,
+        lane: object = None,
     ) -> _F | None:
         """Take in a write, and return its future. None: it is not small and right, there is no
         room, or all was taken; nothing has changed then. Only those of one `lane`, which has one `term`, share an entry;
@@ -29,8 +35,8 @@ class GatheredWrites(Generic[_F]):
     def join(self, batch: object, awaited: bool, future: object) -> bool:
         """As `add`, into the entry of the last write, whose `future` stands for both. False: that is another one, or as None there."""
 
-    def take(self) -> list[tuple[int, pa.RecordBatch, list[_F], int | None, Any]]:
-        """For each entry: the table's id, the rows, the futures that share its fate, their term and their lane."""
+    def take(self) -> list[tuple[int, int, pa.RecordBatch, list[_F], int | None, Any]]:
+        """For each entry: the group, the table's id, the rows, the futures that share its fate, their term and their lane."""
 
     @property
     def taken(self) -> bool:

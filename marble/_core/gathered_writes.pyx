@@ -49,7 +49,7 @@ cdef class _Shared:
     cdef vector[shared_ptr[CRecordBatch]] parts
     cdef AwaitedKeys keys
     cdef list futures
-    cdef object term, lane
+    cdef object group, term, lane
     cdef int64_t nbytes
 
 
@@ -92,7 +92,7 @@ cdef class GatheredWrites:
         self.nbytes += nbytes + OBJECT_BYTES
         return True
 
-    def add(self, PlainTable table not None, batch, bint awaited=True, term=None, lane=None):
+    def add(self, group, PlainTable table not None, batch, bint awaited=True, term=None, lane=None):
         cdef _Shared last
         cdef shared_ptr[CRecordBatch] rows = self._rows(table, batch)
         if rows.get() == NULL:
@@ -101,7 +101,7 @@ cdef class GatheredWrites:
         # What makes objects may run anything, and so let another thread take all of this. What follows makes none.
         cdef _Shared fresh = _Shared.__new__(_Shared)
         fresh.table, fresh.futures, fresh.nbytes = table, [], OverheadMax(rows.get()[0])
-        fresh.term, fresh.lane = term, lane
+        fresh.group, fresh.term, fresh.lane = group, term, lane
         if self._entries is None:
             return None
         last = <_Shared>self._entries[-1] if self._entries else None
@@ -130,7 +130,7 @@ cdef class GatheredWrites:
             joined = CopyBatches(each.parts)
             take_gil(released)
             raise_status(joined.status())
-            found.append((each.table.core.id, wrap_batch(joined.ValueOrDie()), each.futures, each.term, each.lane))
+            found.append((each.group, each.table.core.id, wrap_batch(joined.ValueOrDie()), each.futures, each.term, each.lane))
         return found
 
     @property

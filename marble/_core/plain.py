@@ -25,7 +25,7 @@ def plain_table(table: TableInfo) -> PlainTable | None:
 
     What fits is acknowledged before it is applied, so this knows every reason for which applying refuses rows.
     """
-    return free_table(table) if is_free(table) else None
+    return checked_table(table) if is_free(table) and is_as_given(table) else None
 
 
 def is_free(table: TableInfo) -> bool:
@@ -34,12 +34,12 @@ def is_free(table: TableInfo) -> bool:
 
 
 def free_table(table: TableInfo) -> PlainTable | None:
-    """As `plain_table`, for rows that are in their partition, and that nobody holds."""
-    return checked_table(table) if is_as_given(table) and table.promised is None else None
+    """The same for writes that are to share an entry: of rows that are in their partition, and that nobody holds. They may be stamped."""
+    return None if table.options.merge or table.promised is not None else checked_table(table)
 
 
 def checked_table(table: TableInfo) -> PlainTable:
-    """The same, also where applying merges or stamps rows. What fits there may be refused: see `certain_rows_max`."""
+    """The same, also where applying merges rows. What fits there may be refused: see `certain_rows_max`."""
     return _described(table)
 
 

@@ -312,9 +312,7 @@ class Engine:
     ) -> LazyFuture | None:
         """Have a small write proposed together with others. None: it must go another way. Raises as `offer`."""
         self._check_space()
-        return self.inbox.gather(
-            table, batch, lambda gathered: self._offer_gathered(group, gathered), awaited, term, lane
-        )
+        return self.inbox.gather(group, table, batch, self._offer_gathered, awaited, term, lane)
 
     def _check_space(self) -> None:
         if self._log.lacks_space:
@@ -635,8 +633,8 @@ class Engine:
         requests.offer(offer)
         self._offering.add(group)
 
-    def _offer_gathered(self, group: int, gathered: GatheredWrites[LazyFuture]) -> None:
-        for offer in self.inbox.take(gathered, self._clock.monotonic()):
+    def _offer_gathered(self, gathered: GatheredWrites[LazyFuture]) -> None:
+        for group, offer in self.inbox.take(gathered, self._clock.monotonic()):
             self._offer(group, offer)
 
     def _propose(self, now: float) -> None:

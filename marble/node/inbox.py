@@ -103,6 +103,7 @@ class Inbox:
 
     def gather(
         self,
+        group: int,
         table: PlainTable,
         batch: object,
         take: Callable[[GatheredWrites[LazyFuture]], None],
@@ -117,12 +118,12 @@ class Inbox:
         with self.lock:
             self._check_running()
             gathered = self.gathered
-            if gathered is not None and (future := gathered.add(table, batch, awaited, term, lane)) is not None:
+            if gathered is not None and (future := gathered.add(group, table, batch, awaited, term, lane)) is not None:
                 return future
             self._seal()
             self._check_room(0)
             fresh = GatheredWrites(GATHERED_BYTES_MAX, self._entry_bytes_max, LazyFuture)
-            future = fresh.add(table, batch, awaited, term, lane)
+            future = fresh.add(group, table, batch, awaited, term, lane)
             if future is not None:
                 # Others may add to it once it has its place.
                 self.actions.put(lambda: take(fresh))
@@ -134,16 +135,16 @@ class Inbox:
         gathered = self.gathered
         return gathered is not None and gathered.join(batch, awaited, future)
 
-    def take(self, gathered: GatheredWrites[LazyFuture], now: float) -> list[Offer]:
-        """What was gathered, as offers that wait from now on."""
+    def take(self, gathered: GatheredWrites[LazyFuture], now: float) -> list[tuple[int, Offer]]:
+        """What was gathered, as offers to groups, which wait from now on."""
         with self.lock:
             self._bytes += 1  # So that something waits all the time.
         offers = []
-        for table, rows, futures, term, lane in gathered.take():
+        for group, table, rows, futures, term, lane in gathered.take():
             proposal = Proposal(EntryKind.WRITE, table, encode_payload(rows))
-            offers.append(Offer(proposal, SharedOutcome(futures), term, lane, now))
+            offers.append((group, Offer(proposal, SharedOutcome(futures), term, lane, now)))
         with self.lock:
-            self._bytes += sum(offer.proposal.nbytes for offer in offers) - 1 - self._sealed.pop(gathered, 0)
+            self._bytes += sum(offer.proposal.nbytes for _, offer in offers) - 1 - self._sealed.pop(gathered, 0)
         return offers
 
     def release(self, nbytes: int) -> None:

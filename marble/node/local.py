@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -30,6 +30,7 @@ from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
 from marble.database.window import LATE_CAUSES, outcome
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
+from marble.fast_path._replicator import Replicator
 from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.keyrange import KeyRange
@@ -56,6 +57,7 @@ from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
 from marble.node.partition_reads import look_up, views_of
+from marble.node.pending_requests import PendingRequests
 from marble.replica.futures import Committed, IndexFuture, OfferStream
 from marble.replica.identity import EMBEDDED
 from marble.replica.looking import is_backup, looked_into
@@ -114,6 +116,21 @@ def _placed(info: TableInfo, local: bool) -> TableInfo:
     return dataclasses.replace(info, local=local)
 
 
+class _Group(NamedTuple):
+    """One that has tables at this node."""
+
+    number: int
+    machine: TableMachine
+    replica: PendingRequests
+    replicator: Replicator | None
+    transactions: LocalTransactions
+
+    @staticmethod
+    def at(node: Node, number: int, machine: TableMachine) -> _Group:
+        replica = node.requests(number)
+        return _Group(number, machine, replica, node.replicator(number), LocalTransactions(node, replica, machine))
+
+
 class LocalBackend:
     """What `marble.database.Database` does, done on a node in this process. Thread-safe.
 
@@ -149,14 +166,14 @@ class LocalBackend:
         self.lease_reads = lease_reads
         self._watch = watch
         self.group = group
-        self.replica = node.requests(group)
+        self._shared = _Group.at(node, group, machine)
+        self._own = None if own is None else _Group.at(node, LOCAL_GROUP, own)
+        self.replica = self._shared.replica
         """How this node stands in that group."""
         self.only_read = ""
         """Why nothing can be written, if that is so."""
         self.at_end: Callable[[], object] | None = None
         """Called when the database has been closed."""
-        self._replicator = node.replicator(group)
-        self._transactions = LocalTransactions(node, self.replica, machine)
         self._listed: tuple[object, object, list[TableInfo]] = None, None, []
         """The last list of all tables, behind the catalogs that it was made of: each transaction of a task asks."""
         self._closed = False
@@ -212,9 +229,8 @@ class LocalBackend:
         return self.propose(EntryKind.DELETE, table.id, body, term, stamp, lane)
 
     def writer(self, table: TableInfo) -> LocalWriter | None:
-        if table.local or self.only_read:
-            return None
-        return LocalWriter(self.node, self.replica, self.machine, table, self._check_open)
+        group = self._group_of(table.local)
+        return None if self.only_read else LocalWriter(self.node, group.replica, group.machine, table, self._check_open)
 
     @property
     def entry_bytes_max(self) -> int:
@@ -229,9 +245,9 @@ class LocalBackend:
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         # Not a single change: it may be one of many, each for a partition, and the wait would hold the others up.
-        if len(changes) > 1 and not (conditions or changes[0].table.local or self.only_read):
+        if len(changes) > 1 and not (conditions or self.only_read):
             self._check_open()
-            if (made := self._transactions.make(changes)) is not None:
+            if (made := self._group_of(changes[0].table.local).transactions.make(changes)) is not None:
                 return made
         return self.offer_change(changes, conditions)
 
@@ -337,11 +353,11 @@ class LocalBackend:
         looked up.
         """
         self._check_open()
-        machine = self._machine_of(table.local)
+        group, machine, _, replicator, _ = self._group_of(table.local)
         if consistency == "linearizable" and (at_index is None or at_index > machine.applied_index):
-            self.confirm(LOCAL_GROUP if table.local else self.group)
-        elif not table.local:
-            self._catch_up()
+            self.confirm(group)
+        elif replicator is not None and replicator.answered > machine.applied_index:
+            self.node.catch_up(group)
         if consistency == "linearizable" and at_index is None:
             return read_settled(self.node, self.group, machine, table.id, keys)
         return machine.read(table.id, at_index)
@@ -350,41 +366,40 @@ class LocalBackend:
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
     ) -> dict[str, Any] | Literal[False] | None:
         # As `view` does, step by step: a call costs about as much as finding the row.
-        if self._closed or table.local:
-            view = self.view(table, consistency)
-            return view.get_row(names, key) if view.info.id == table.id else False
-        if consistency == "linearizable" and not self.replica.alone:
-            if self.node.is_behind(self.group):
+        if self._closed:
+            self._check_open()
+        group, machine, replica, replicator, _ = self._group_of(True) if table.local else self._shared
+        if consistency == "linearizable" and not replica.alone:
+            if self.node.is_behind(group):
                 return False  # Another node may have to answer.
-            index = self._read_index(self.group)
+            index = self._read_index(group)
         else:
-            index = 0 if self._replicator is None else self._replicator.answered
-        if index > self.machine.applied_index:
-            self.node.catch_up(self.group, self._last_write(table, key, index))
+            index = 0 if replicator is None else replicator.answered
+        if index > machine.applied_index:
+            self.node.catch_up(group, self._last_write(replicator, table, key, index))
         try:
-            view = self.machine.read(table.id)
+            view = machine.read(table.id)
         except UsageError:
             return False  # Another node may know the table.
         if view.info.id != table.id:
             # Writes in the present columns are noted under another id.
             if index > view.index:
-                self.node.catch_up(self.group, index)
-                view = self.machine.read(table.id)
+                self.node.catch_up(group, index)
+                view = machine.read(table.id)
             names = tuple(view.info.schema.names)
         return False if view.info.held else view.get_row(names, key)
 
-    def _last_write(self, table: TableInfo, key: tuple[object, ...], index: int) -> int:
+    def _last_write(self, replicator: Replicator | None, table: TableInfo, key: tuple[object, ...], index: int) -> int:
         """An entry after which this row is as after entry `index`. Any entry moves the time on, by which rows expire."""
         self.node.decides_alone(self.group)  # Raises in a forked child, where the fast path may be locked for ever.
-        if self._replicator is None or table.options.ttl_column is not None or is_completing():
+        if replicator is None or table.options.ttl_column is not None or is_completing():
             return index
         encoded = KeyCodec(table.key_schema).encode_values(key)
-        return index if encoded is None else self._replicator.last_write(index, table.id, [encoded])
+        return index if encoded is None else replicator.last_write(index, table.id, [encoded])
 
     def is_prompt(self, table: TableInfo, consistency: str) -> bool:
-        if table.local:
-            return True
-        return self.node.is_caught_up(self.group) and (consistency != "linearizable" or self.replica.alone)
+        group = self._group_of(table.local)
+        return self.node.is_caught_up(group.number) and (consistency != "linearizable" or group.replica.alone)
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         view = self.view(table, consistency)
@@ -510,13 +525,16 @@ class LocalBackend:
                 raise table_dropped(table)
 
     def _machine_of(self, local: bool) -> TableMachine:
+        return self._group_of(local).machine
+
+    def _group_of(self, local: bool) -> _Group:
         if not local:
-            return self.machine
-        if self.own is None:
+            return self._shared
+        if self._own is None:
             raise UsageError(
                 "this node has no tables of its own: replicated=False is for marble.open and RaftServer.database"
             )
-        return self.own
+        return self._own
 
     def status(self) -> dict[str, Any]:
         return self.node.status(self.group) | ({} if self._watch is None else {"page": self._watch.url})
@@ -586,19 +604,20 @@ class LocalBackend:
         machine = self.node.dropped_machine(group)
         return None if machine is None else DroppedPartition(self.node, machine, group)
 
-    def replica_of(self, group: int) -> PartitionBackend:
-        """The tables of a partition's group at this node. Raises UnavailableError if it is not here."""
-        machine = self.node.machines.get(group)
+    def shared_machine(self, group: int) -> TableMachine:
+        """The tables of a group that a client names. Raises UnavailableError if they are not here, UsageError if they are not for him."""
+        machine, node = self.node.machines.get(group), self.node.options.node_id
+        if group == LOCAL_GROUP:
+            raise UsageError(f"group {group} has tables of node {node} alone: use them in the process that runs it")
         if not isinstance(machine, TableMachine):
-            raise UnavailableError(f"node {self.node.options.node_id} does not hold group {group}")
-        found = PartitionBackend(self.node, machine, lease_reads=self.lease_reads, group=group)
+            raise UnavailableError(f"node {node} does not hold group {group}")
+        return machine
+
+    def replica_of(self, group: int) -> PartitionBackend:
+        """The tables of a partition's group at this node. Raises as `shared_machine`."""
+        found = PartitionBackend(self.node, self.shared_machine(group), lease_reads=self.lease_reads, group=group)
         found.only_read = self.only_read
         return found
-
-    def _catch_up(self) -> None:
-        # Each read asks; hardly one has to wait.
-        if self._replicator is not None and self._replicator.answered > self.machine.applied_index:
-            self.node.catch_up(self.group)
 
     def confirm(self, group: int | None = None) -> None:
         """Wait until this node has applied what was committed anywhere when the call came."""
@@ -666,7 +685,7 @@ class DroppedPartition(PartitionBackend):
 
     def __init__(self, node: Node, machine: TableMachine, group: int) -> None:
         super().__init__(node, machine)  # The node stands in no such group any more: `replica` is that of group 0.
-        self.group, self._replicator = group, None
+        self.group, self._shared = group, self._shared._replace(number=group, replicator=None)
 
     def confirm(self, group: int | None = None) -> None:
         """Nothing more is committed anywhere."""

@@ -25,9 +25,10 @@ from marble.database.window import failed, nothing_done, outcome
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.fast_path._replicator import Replicator, write_own
 from marble.lsm.machine import TableMachine
+from marble.model.partitioning import FIRST_GROUP
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
-from marble.node.node import GROUP, Node
+from marble.node.node import Node
 from marble.node.pending_requests import PendingRequests
 from marble.replica.futures import then
 from marble.runtime.settling import is_completing
@@ -73,19 +74,19 @@ class LocalWriter:
         self._check_open = check_open
         self._machine = machine
         self._id = table.id
-        self._gathered = free_table(table)
+        self._gathered = free_table(table) if self._group < FIRST_GROUP else None
         """For writes that are answered when they have been applied."""
         self._known = _UNKNOWN
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         """The future of the index at which `batch` is written; None if it must go another way."""
-        if self._gathered is None or self._group != GROUP:
+        if self._gathered is None:
             return None
         gathered = self._inbox.gathered
-        if gathered is not None and (future := gathered.add(self._gathered, batch, awaited)) is not None:
+        if gathered is not None and (future := gathered.add(self._group, self._gathered, batch, awaited)) is not None:
             return future
         self._check_open()
-        return self._node.gather(self._gathered, batch, awaited)
+        return self._node.gather(self._group, self._gathered, batch, awaited)
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         """Write `batch`, of the table's columns; returns the index, or 0 if it must go another way.

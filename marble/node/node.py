@@ -397,13 +397,19 @@ class Node:
         return self._log.lacks_space or self._engine.syncing_s > STALLED_S
 
     def gather(
-        self, table: PlainTable, batch: object, awaited: bool, term: int | None = None, lane: OfferStream | None = None
+        self,
+        group: int,
+        table: PlainTable,
+        batch: object,
+        awaited: bool,
+        term: int | None = None,
+        lane: OfferStream | None = None,
     ) -> LazyFuture | None:
-        """Offer a small write to group 0, together with others. The future ends with its index, or as that of `propose`.
+        """Offer a small write to `group`, together with others. The future ends with its index, or as that of `propose`.
 
         None: it must be offered by itself. Raises UnavailableError if too much waits.
         """
-        return self._engine.gather(GROUP, table, batch, awaited, term, lane)
+        return self._engine.gather(group, table, batch, awaited, term, lane)
 
     def decides_alone(self, group: int = GROUP) -> bool:
         """Whether what this node has applied of `group` is all that was ever acknowledged: then a read needs no more than that.
@@ -493,7 +499,7 @@ class Node:
 
     def replicator(self, group: int = GROUP) -> Replicator | None:
         """What replicates `group` without Python, if anything does."""
-        return None if self.fast_path is None or group in self._alone else self.fast_path.replicator(group)
+        return None if self.fast_path is None else self.fast_path.replicator(group)
 
     def answered(self, group: int = GROUP) -> int:
         """Up to which entry this node has itself answered clients of `group`, perhaps before it applied that."""

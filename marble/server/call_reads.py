@@ -146,9 +146,7 @@ class CallReads:
 
     def _machine(self, group: int, index: int = 0) -> TableMachine:
         """When it has applied entry `index`."""
-        machine = self._node.machines.get(group)
-        if not isinstance(machine, TableMachine):
-            raise UnavailableError(f"group {group} has no tables here")
+        machine = self._backend.shared_machine(group)
         self._node.catch_up(group, index)
         return machine
 

@@ -22,7 +22,6 @@ from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
 from marble.fast_path._client_streams import REFUSED, UNKNOWN, ClientCalls, PartitionWrites
 from marble.fast_path._replicator import Replicator
-from marble.lsm.machine import TableMachine
 from marble.model.features import LEVEL_OF
 from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
@@ -108,8 +107,8 @@ class _Lines:
     @or_elsewhere
     def open_changed(self, group: int, table: int, session: int, kind: int) -> Line | None:
         node = self._node
-        machine, replicator = node.machines.get(group), node.replicator(group)
-        if not isinstance(machine, TableMachine) or replicator is None:
+        machine, replicator = self._backend.shared_machine(group), node.replicator(group)
+        if replicator is None:
             return None
         if machine.feature_level < LEVEL_OF.get(EntryKind(kind), 0):
             return None  # Whether all nodes know such entries is looked at elsewhere, until there is one.
@@ -176,8 +175,8 @@ class _Tables(_Lines, CallReads):
     def open_followed(
         self, group: int, tables: Sequence[int]
     ) -> tuple[Replicator, int, list[int], bool, int, bool] | None:
-        machine, replicator = self._node.machines.get(group), self._node.replicator(group)
-        if not isinstance(machine, TableMachine) or replicator is None or not self._node.requests(group).leading_term:
+        machine, replicator = self._backend.shared_machine(group), self._node.replicator(group)
+        if replicator is None or not self._node.requests(group).leading_term:
             return None
         known_at = machine.applied_index
         infos = [machine.table(table) for table in tables]

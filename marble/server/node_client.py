@@ -284,7 +284,7 @@ class NodeClient(RemoteBackend):
             return None
 
         def offer(batch: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
-            gathered = None if plain is None else leader.node.gather(plain, batch, awaited, term, lane)
+            gathered = None if plain is None else leader.node.gather(GROUP, plain, batch, awaited, term, lane)
             return gathered or leader.propose(
                 kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture()
             )

@@ -121,11 +121,12 @@ class ServerTables(LeaderTables):
         """Whether nobody else could change `table`, and nothing is on its way to others. A node that has stopped says so itself."""
         return table.local or (self.replica.alone and self._anywhere.is_settled) or not self.node.is_running
 
-    def writer(self, table: TableInfo) -> _Writer | None:  # type: ignore[override]  # one `TableWriter` for another
-        here, anywhere = super().writer(table), None if table.local else self._anywhere.writer(table)
-        if here is None or anywhere is None:
-            return None
-        return _Writer(functools.partial(self.changes_here, table), here, anywhere)
+    def writer(self, table: TableInfo) -> TableWriter | None:  # type: ignore[override]  # not always a `LocalWriter`
+        here = super().writer(table)
+        if here is None or table.local:
+            return here
+        anywhere = self._anywhere.writer(table)
+        return None if anywhere is None else _Writer(functools.partial(self.changes_here, table), here, anywhere)
 
     def settle_beside(self, table: TableInfo) -> None:
         if not table.local:

@@ -19,9 +19,11 @@ from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.model.partitioning import LOCAL_GROUP
 from marble.node.inbox import Inbox
 from marble.node.local import LocalBackend
 from marble.node.local_writes import LocalWriter
+from marble.node.node import GROUP
 from marble.runtime.lazy_future import LazyFuture
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("v", pa.int64())])
@@ -43,15 +45,20 @@ def backend(db: Database) -> LocalBackend:
     return db._backend
 
 
-def test_a_write_is_there_for_every_read_after_it(db: Database) -> None:
-    table = db.create_table("t", SCHEMA, ["id"])
+def answered(db: Database, replicated: bool = True) -> int:
+    return backend(db).node.answered(GROUP if replicated else LOCAL_GROUP)
+
+
+both_groups = pytest.mark.parametrize("replicated", [True, False])
+
+
+@both_groups
+def test_a_write_is_there_for_every_read_after_it(db: Database, replicated: bool) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], replicated=replicated)
     native = 0
     for i in range(200):
-        before = backend(db).node.replicator().answered  # type: ignore[union-attr]
-        index = table.write(row(i % 5, i))
-        native += backend(db).node.replicator().answered > before  # type: ignore[union-attr]
-        assert index > 0
-        match i % 5:
+        native += table.write(row(i % 5, i)) == answered(db, replicated) > 0
+        match i % 9:
             case 0:
                 assert table.get(i % 5) == {"id": i % 5, "v": i}
             case 1:
@@ -60,13 +67,22 @@ def test_a_write_is_there_for_every_read_after_it(db: Database) -> None:
                 assert table.get_many([i % 5])["v"].to_pylist() == [i]
             case 3:
                 assert i in table.scan().to_table()["v"].to_pylist()
+            case 4:
+                assert i in table.scan(consistency="local").to_table()["v"].to_pylist()
+            case 5:
+                assert db.sql("select max(v) as v from t")["v"].to_pylist() == [i]
+            case 6:
+                assert asyncio.run(found_by_task(db, i % 5)) == {"id": i % 5, "v": i}
+            case 7:
+                with table.changes() as changes:
+                    table.write(row(0, -1))
+                    assert next(changes)["v"].to_pylist() == [-1]
     assert native > 150  # It was the quick way that was tried.
 
 
-def answered(db: Database) -> int:
-    replicator = backend(db).node.replicator()
-    assert replicator is not None
-    return replicator.answered
+async def found_by_task(db: Database, key: int) -> object:
+    table = await marble.aio.Database(db).table("t")
+    return await table.get(key)
 
 
 def move(db: Database, source: Table, target: Table, rows: pa.RecordBatch) -> int:
@@ -79,12 +95,15 @@ def move(db: Database, source: Table, target: Table, rows: pa.RecordBatch) -> in
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
-def test_each_part_of_a_transaction_is_there_for_every_read_after_it(db: Database, consistency: Consistency) -> None:
-    source, target = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
+@both_groups
+def test_each_part_of_a_transaction_is_there_for_every_read_after_it(
+    db: Database, consistency: Consistency, replicated: bool
+) -> None:
+    source, target = (db.create_table(name, SCHEMA, ["id"], replicated=replicated) for name in ("one", "two"))
     native = 0
     for i in range(200):
         source, target = target, source
-        native += move(db, source, target, row(1, i)) == answered(db)
+        native += move(db, source, target, row(1, i)) == answered(db, replicated)
         # Only the first read finds the entry not applied.
         match i % 3:
             case 0:
@@ -148,18 +167,29 @@ def test_the_parts_of_a_transaction_take_effect_in_their_order_and_survive(tmp_p
             assert found == ([] if last % 3 == 2 else [last] * 10)
 
 
-def test_writes_that_nobody_waits_for_share_entries_and_keep_their_order(db: Database) -> None:
-    one, two = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
-    futures = []
+@both_groups
+def test_writes_that_nobody_waits_for_share_entries_and_keep_their_order(db: Database, replicated: bool) -> None:
+    one, two = db.create_table("one", SCHEMA, ["id"], replicated=replicated), db.create_table("two", SCHEMA, ["id"])
+    futures, others = [], []
     for i in range(3000):
         futures.append(one.write_async(row(i % 7, i)))
         if i % 10 == 0:
-            futures.append(two.write_async(row(0, i)))
-    indexes = [future.result(WAIT_S) for future in futures]
-    assert indexes == sorted(indexes)
+            (futures if replicated else others).append(two.write_async(row(0, i)))
+    for each in (others, futures):
+        indexes = [future.result(WAIT_S) for future in each]
+        assert indexes == sorted(indexes)
     assert len(set(indexes)) < len(indexes)
     assert one.scan().to_table()["v"].to_pylist() == [max(i for i in range(3000) if i % 7 == key) for key in range(7)]
     assert two.get(0) == {"id": 0, "v": 2990}
+
+
+def test_so_do_those_of_rows_that_are_stamped(db: Database) -> None:
+    schema = SCHEMA.append(pa.field("at", pa.timestamp("us")))
+    table = db.create_table("t", schema, ["id"], ttl=3600, ttl_column="at", ttl_stamped=True)
+    indexes = [each.result(WAIT_S) for each in [table.write_async({"id": i % 7, "v": i}) for i in range(700)]]
+    assert len(set(indexes)) < len(indexes)
+    found = table.scan().to_table().to_pylist()
+    assert [(each["v"], each["at"].year > 2025) for each in found] == [(i, True) for i in range(693, 700)]
 
 
 def test_a_flood_of_writes_arrives_whole(db: Database) -> None:
@@ -172,8 +202,11 @@ def test_a_flood_of_writes_arrives_whole(db: Database) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(db: Database, seed: int) -> None:
-    table = db.create_table("t", SCHEMA, ["id"])
+@both_groups
+def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(
+    db: Database, seed: int, replicated: bool
+) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], replicated=replicated)
     failures: list[BaseException] = []
 
     def work(key: int) -> None:
@@ -229,22 +262,22 @@ def test_gathered_writes_wait_within_bounds_and_nothing_passes_them() -> None:
     def write_until_full() -> None:
         while True:  # Nobody takes anything.
             gathered = inbox.gathered
-            if gathered is None or gathered.add(table, batch) is None:
-                assert inbox.gather(table, batch, taken.append) is not None
+            if gathered is None or gathered.add(0, table, batch) is None:
+                assert inbox.gather(0, table, batch, taken.append) is not None
 
     with pytest.raises(UnavailableError, match="too many"):
         write_until_full()
     for _ in range(inbox.actions.qsize()):
         inbox.actions.get()()
         assert inbox.has_offers
-        inbox.release(sum(offer.proposal.nbytes for offer in inbox.take(taken[-1], 0.0)))
+        inbox.release(sum(offer.proposal.nbytes for _, offer in inbox.take(taken[-1], 0.0)))
     assert len(taken) == 3
     assert not inbox.has_offers
 
 
 def test_a_write_waits_all_the_while_that_the_engine_takes_it() -> None:
     inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-    inbox.gather(PlainTable(1, SCHEMA, [0]), row(1, 1), lambda taken: None)
+    inbox.gather(0, PlainTable(1, SCHEMA, [0]), row(1, 1), lambda taken: None)
     gathered = inbox.gathered
     assert gathered is not None
 
@@ -303,9 +336,20 @@ def test_threads_that_wait_share_syncs_and_none_starves(db: Database) -> None:
     assert table.scan().to_table()["v"].to_pylist() == [199] * 6
 
 
-def test_what_was_written_survives(tmp_path: Path) -> None:
+@both_groups
+def test_a_copy_has_what_was_answered(db: Database, tmp_path_factory: pytest.TempPathFactory, replicated: bool) -> None:
+    table, path = db.create_table("t", SCHEMA, ["id"], replicated=replicated), tmp_path_factory.mktemp("t") / "copy"
+    for i in range(20):
+        table.write(row(i, i))
+    db.checkpoint(path)
+    with marble.open(path) as copy:
+        assert copy.table("t").count_rows() == 20
+
+
+@both_groups
+def test_what_was_written_survives(tmp_path: Path, replicated: bool) -> None:
     with marble.open(tmp_path) as db:
-        table = db.create_table("t", SCHEMA, ["id"])
+        table = db.create_table("t", SCHEMA, ["id"], replicated=replicated)
         last = None
         for i in range(100):
             table.write(row(i, i))

@@ -20,7 +20,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, refused, rows
 
 import marble
 from marble.client.call_streams import CallStreams
@@ -28,9 +28,14 @@ from marble.client.client import RemoteBackend
 from marble.client.small_reads import _Place
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
+from marble.fast_path._client_streams import REFUSED
+from marble.lsm import payload
+from marble.model.partitioning import LOCAL_GROUP
+from marble.model.requests import TableChange
 from marble.node.node import Node
 from marble.runtime.deadlines import within
 from marble.transport.stream._calls import CallTable
+from marble.transport.wire.calls import GROUP_HEADER
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind
 
@@ -570,6 +575,31 @@ def test_a_call_of_an_unknown_kind_is_told_so(shared: Cluster, kind: int, caplog
         writer.write_metadata(CALL.pack(1, 3, 4, 0, 0, kind, 64, 1) + bytes(64))
         assert b"there is no call of kind %d" % kind in reader.read_chunk().app_metadata.to_pybytes()
     assert "Traceback" not in caplog.text
+
+
+def test_no_client_reaches_the_tables_of_a_node_by_their_group(shared: Cluster) -> None:
+    node = shared.leader()
+    own = shared.servers[node].database.create_table("unseen", SCHEMA, ["id"], replicated=False)
+    own.write(rows(0, 2))
+    options = fl.FlightCallOptions(timeout=WAIT_S, headers=[(GROUP_HEADER.encode(), b"%d" % LOCAL_GROUP)])
+    with refused(UsageError, f"tables of node {node} alone"):
+        list(shared.client(node).list_flights(options=options))
+    deleted = payload.encode_rows(rows(0, 1).select(["id"]))
+    together = payload.encode_together([TableChange(EntryKind.WRITE, own.info, rows(5, 6))], [])[1]
+    bodies = {
+        128: struct.pack("<II", 1, 8) + bytes(8),
+        129: struct.pack("<QII", 0, own.info.id, own.info.id),
+        EntryKind.DELETE: deleted.to_pybytes(),
+        EntryKind.TRANSACTION: together.to_pybytes(),
+    }
+    writer, reader = shared.client(node).do_exchange(fl.FlightDescriptor.for_path(*CALLS))
+    with writer:
+        reader.read_chunk()
+        for number, (kind, body) in enumerate(bodies.items(), 1):
+            writer.write_metadata(CALL.pack(number, 0, 0, LOCAL_GROUP, own.info.id, kind, len(body), 1) + body)
+            _, index, outcome, _, _ = ANSWER.unpack_from(reader.read_chunk().app_metadata.to_pybytes())
+            assert (index, outcome) in ((0, 1), (0, 2), (REFUSED, 3)), kind
+    assert own.scan().to_table()["id"].to_pylist() == [0, 1]
 
 
 class Leaving(fl.FlightServerBase):
