@@ -79,6 +79,7 @@ WORK: Final = {
     "merge": Work("a row that is summed, counted and stamped", {1: 0, 16: 0}, beside="write"),
     "merge_float": Work("as merge, where the sum is a float and cannot be refused", {1: 0, 16: 0}, beside="write"),
     "stamped": Work("as write, of a row that is stamped with the time", {1: 0, 16: 0}, beside="write"),
+    "merge_of_8": Work("as merge, into 8 partitions", {1: 0, 64: 0}, beside="merge"),
     "write_former": Work("as write, by a Table from before an alteration", {1: 0, 16: 0}, beside="write"),
     "get_expiring": Work("as get, of rows with a time to live", {1: 0, 16: 0}, beside="get"),
     "delete_range": Work("of ten rows, which are written again in the same transaction", {1: 0, 16: 0}, beside="txn"),

@@ -129,6 +129,7 @@ class Calls:
     def __init__(self, db: marble.Database, rows: int, partitions: int | None = None) -> None:
         self.db = db
         self.rows = rows
+        self.partitions = partitions
         self.table = db.create_table(
             f"bench{partitions or ''}", SCHEMA, key=["id"], partitions=partitions, exist_ok=True
         )
@@ -250,7 +251,14 @@ class Calls:
     def merge(self, _: int, number: str = "int64") -> Step:
         schema = pa.schema([("id", pa.int64()), ("sum", number), ("count", pa.int64()), ("at", pa.timestamp("us"))])
         options = {"merge": {"sum": "sum", "count": "count"}, "ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
-        table = self.db.create_table(f"totals_{number}", schema, key=["id"], exist_ok=True, **options)
+        table = self.db.create_table(
+            f"totals_{number}{self.partitions or ''}",
+            schema,
+            key=["id"],
+            partitions=self.partitions,
+            exist_ok=True,
+            **options,
+        )
         return lambda: table.write({"id": self.next_key() % BATCH_ROWS, "sum": 3})
 
     def merge_float(self, caller: int) -> Step:

@@ -472,8 +472,7 @@ class Partitions:
         gathering = self._gatherings.get(table.id)
         if gathering is None:
             gathering = self._gather(table)
-        # A value that does not fit what is there already must not fail the writes of others.
-        return gathering.write(batch, alone=bool(table.options.merge), awaited=awaited)
+        return gathering.write(batch, alone=bool(table.options.merge) and _is_ranged(table), awaited=awaited)
 
     def _gather(self, table: TableInfo) -> WriteGathering:
         def send_now(number: int, rows: pa.RecordBatch) -> Future[int]:
@@ -524,7 +523,8 @@ class Partitions:
                 together,
                 entry_bytes_max,
                 table.group(0),
-                checked_table(table).writes_per_entry,
+                # A value that does not fit what is there already must not fail the writes of others.
+                None if table.options.merge else checked_table(table).writes_per_entry,
             )
             self._written.note(table, self._gatherings.__contains__)
             return self._gatherings.setdefault(table.id, made)

@@ -19,7 +19,7 @@ import itertools
 import os
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
@@ -82,8 +82,17 @@ class _Write(NamedTuple):
     """Whether it has a key of an awaited write before it. It has waited for its turn once."""
 
 
+class _Part(NamedTuple):
+    """Rows for partition ``number`` that are one entry. ``whose``: a number for each, by which those of one write are known."""
+
+    number: int
+    rows: pa.RecordBatch
+    writes: list[_Write]
+    whose: np.ndarray[Any, Any] | None = None
+
+
 class _Round:
-    """What goes out together: which in turn it is, and how many partitions have not answered."""
+    """What goes out together: which in turn it is, and how many of its parts have no answer."""
 
     number = owed = sender = 0
 
@@ -108,7 +117,8 @@ class WriteGathering:
     first_group
         That of partition 0.
     writes_per_entry
-        See `marble._core.plain_table.PlainTable.writes_per_entry`.
+        See `marble._core.plain_table.PlainTable.writes_per_entry`. None: no two writes share an entry. Where keys may move they must go
+        `alone` then, or a partition could refuse the first and take the second.
     """
 
     def __init__(
@@ -122,7 +132,9 @@ class WriteGathering:
         together: Callable[[Iterable[int]], AbstractContextManager[None]] = lambda numbers: nullcontext(),
         entry_bytes_max: int = USUAL_BYTES_MAX,
         first_group: int = 0,
-        writes_per_entry: Callable[[pa.RecordBatch, list[tuple[int, bool]]], list[int]] = lambda _, all_: [len(all_)],
+        writes_per_entry: Callable[[pa.RecordBatch, list[tuple[int, bool]]], list[int]] | None = lambda _, all_: [
+            len(all_)
+        ],
     ) -> None:
         self._writes_per_entry = writes_per_entry
         self._name = name
@@ -319,8 +331,10 @@ class WriteGathering:
         return writes
 
     def _join(self, writes: list[_Write]) -> pa.RecordBatch:
-        """The rows of those `writes` that may share entries. The others leave the list, and wait before all."""
+        """The rows of those `writes` that may go out together. The others leave the list, and wait before all."""
         batch = pa.concat_batches([write.batch for write in writes])
+        if self._writes_per_entry is None:
+            return batch
         counts = self._writes_per_entry(batch, [(write.batch.num_rows, write.awaited) for write in writes])
         if len(counts) == 1:
             return batch
@@ -331,51 +345,50 @@ class WriteGathering:
         del writes[counts[0] :]
         return batch.slice(0, sum(write.batch.num_rows for write in writes))
 
-    def _go(self, writes: list[_Write], round_: _Round) -> None:
-        """Send these, which go together; `_sending` says that nobody else does. If it raises, the round is to be given up."""
+    def _parts(self, writes: list[_Write]) -> list[_Part]:
+        """The entries that `writes` become, those of a partition in their order. See `_join`."""
         batch = writes[0].batch if len(writes) == 1 else self._join(writes)
         order, places = self._divide(batch)
+        rows = batch if len(places) == 1 else take_rows(batch, order)
         if len(writes) == 1:
-            owners = dict.fromkeys(places, writes)
-        else:
-            rows_of = [write.batch.num_rows for write in writes]
-            numbers = np.repeat(np.arange(len(writes)), rows_of)[order.to_numpy()]
-            owners = {
-                number: [writes[each] for each in dict.fromkeys(numbers[start:end].tolist())]
-                for number, (start, end) in places.items()
-            }
-        for concerned in owners.values():
-            for write in concerned:
+            return [_Part(number, rows.slice(start, end - start), writes) for number, (start, end) in places.items()]
+        whose = np.repeat(np.arange(len(writes)), [write.batch.num_rows for write in writes])[order.to_numpy()]
+        parts = []
+        for number, (start, end) in places.items():
+            counts = Counter(whose[start:end].tolist())
+            if self._writes_per_entry is not None:
+                owners = [writes[each] for each in counts]
+                parts.append(_Part(number, rows.slice(start, end - start), owners, whose[start:end]))
+                continue
+            firsts = itertools.accumulate(counts.values(), initial=start)
+            for (each, count), first in zip(counts.items(), firsts, strict=False):
+                own = writes[each].batch
+                parts.append(_Part(number, own if count == own.num_rows else rows.slice(first, count), [writes[each]]))
+        return parts
+
+    def _go(self, writes: list[_Write], round_: _Round) -> None:
+        """Send these, which go together; `_sending` says that nobody else does. If it raises, the round is to be given up."""
+        parts = self._parts(writes)
+        for part in parts:
+            for write in part.writes:
                 write.answer.count += 1
         for write in writes:
             # Whoever gets the rows now answers in the place of who refused them.
             write.answer.count -= write.refused
-        rows = batch if len(places) == 1 else take_rows(batch, order)
         with self._changed:
-            round_.number, round_.owed = next(self._numbers), len(places)
+            round_.number, round_.owed = next(self._numbers), len(parts)
             self._open.add(round_)
             if writes[0].nbytes:
                 self._holding[round_] = time.monotonic() + PATIENCE_S, len(writes)
-        with self._together(places):
-            for number, (start, end) in places.items():
-                part = rows.slice(start, end - start)
-                whose = None if len(writes) == 1 else numbers[start:end]
-                self._send_part(number, part, owners[number], whose, round_, sole=len(places) == 1)
+        with self._together({part.number for part in parts}):
+            for part in parts:
+                self._send_part(part, round_, sole=len(parts) == 1)
         with self._changed:
             self._sending = None
             self._changed.notify_all()
 
-    def _send_part(
-        self,
-        number: int,
-        rows: pa.RecordBatch,
-        writes: list[_Write],
-        whose: np.ndarray[Any, Any] | None,
-        round_: _Round,
-        *,
-        sole: bool,
-    ) -> None:
-        """`whose`: a number for each row, by which those of one write are known; None if all are of one."""
+    def _send_part(self, part: _Part, round_: _Round, *, sole: bool) -> None:
+        number, rows, writes, _ = part
         # On the thread of the gathering the deadline of who wrote first counts for all that goes out with it.
         remaining_s = min(write.deadline for write in writes) - time.monotonic()
         # Where nobody answers even an attempt without time takes some, and thousands may wait behind it.
@@ -394,7 +407,7 @@ class WriteGathering:
             error = ended.exception()
             self._unanswered = _is_no_answer(error)
             moved = error if self._renew is not None else None
-            kept = isinstance(moved, MovedError) and self._keep(round_, rows, writes, whose)
+            kept = isinstance(moved, MovedError) and self._keep(round_, part)
             self._part_ended(round_)
             if kept:
                 return
@@ -405,10 +418,9 @@ class WriteGathering:
 
         future.add_done_callback(done)
 
-    def _keep(
-        self, round_: _Round, rows: pa.RecordBatch, writes: list[_Write], whose: np.ndarray[Any, Any] | None
-    ) -> bool:
-        """Keep rows that were refused until they can go out again. False if that has taken too long, or they were given up."""
+    def _keep(self, round_: _Round, refused: _Part) -> bool:
+        """Keep these rows until they can go out again. False if that has taken too long, or they were given up."""
+        _, rows, writes, whose = refused
         if writes[0].deadline < time.monotonic():
             return False
         parts = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from random import Random
@@ -212,6 +212,31 @@ def test_each_partition_gets_what_a_caller_writes_in_order(seed: int) -> None:
         came.notify_all()
     thread.join(WAIT_S)
     assert dict(sent) == {number: list(range(number, key, PARTITIONS)) for number in range(PARTITIONS)}
+
+
+def test_writes_that_may_share_no_entry_go_out_together_and_fail_alone(
+    partitions: Partitions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_gathering, "PATIENCE_S", WAIT_S)
+    monkeypatch.setattr(write_gathering, "ROUNDS_MAX", 1)
+    messages: list[set[int]] = []
+
+    def together(numbers: Iterable[int]) -> contextlib.AbstractContextManager[None]:
+        messages.append({*numbers})
+        return contextlib.nullcontext()
+
+    gathering = WriteGathering("t", 1, divide, partitions.send, WAIT_S, together=together, writes_per_entry=None)
+    written = [gathering.write(rows(*keys)) for keys in ([3], [4, 8], [5, 12, 1], [4], [9])]
+    partitions.answer(0, 1)
+    partitions.wait_for(6)
+    assert messages == [{3}, {0, 1}]
+    assert [each[:2] for each in partitions.sent[1:]] == [(0, [4, 8]), (0, [12]), (0, [4]), (1, [5, 1]), (1, [9])]
+    partitions.sent[1][2].set_exception(UsageError("a sum is too large"))
+    for at in range(2, 6):
+        partitions.answer(at, 10 + at)
+    assert isinstance(written[1].exception(WAIT_S), UsageError)
+    assert [each.result(WAIT_S) for each in written[2:]] == [14, 13, 15]
+    gathering.close()
 
 
 def test_who_finds_no_room_is_told_so(

@@ -177,6 +177,18 @@ def test_small_batches_of_many_threads_are_merged_once_each(db: marble.Database)
     assert table.get_many(KEYS).to_pylist() == all_rows(40)
 
 
+@pytest.mark.parametrize("by", [None, marble.ranges], ids=["hash", "ranges"])
+def test_merges_that_nobody_waits_for_keep_their_order_and_fail_alone(db: marble.Database, by: object) -> None:
+    schema = pa.schema([("id", pa.int64()), ("sum", pa.int8()), ("order", pa.list_(pa.int64()))])
+    table = db.create_table("t", schema, ["id"], partitions=4, partition_by=by, merge={"sum": "sum", "order": "append"})
+    table.write([{"id": key, "sum": 100, "order": []} for key in range(10)])
+    written = [table.write_async({"id": at % 10, "sum": 100 * (at % 97 == 0), "order": [at]}) for at in range(600)]
+    errors = {at: type(error) for at, each in enumerate(written) if (error := each.exception(WAIT_S))}
+    assert errors == dict.fromkeys(range(0, 600, 97), UsageError)
+    found = table.scan().to_table()["order"].to_pylist()
+    assert found == [[at for at in range(key, 600, 10) if at % 97] for key in range(10)]
+
+
 def test_the_parts_of_a_small_batch_survive(tmp_path: Path, long_ways: list[str]) -> None:
     with marble.open(tmp_path / "db") as db:
         write_all(spread_table(db, long_ways), 1)
