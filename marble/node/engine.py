@@ -55,6 +55,9 @@ _messages_log = logging.getLogger("marble.transport")
 QUICK_APPLY_BYTES_MAX: Final = 256 * 1024
 """More than this is never applied on the engine's own thread."""
 
+CALLBACK_WAIT_S: Final = 0.1
+"""For how long a callback that reads waits until entries are applied. Peers are not heard meanwhile."""
+
 FEW_GROUPS: Final = 16
 """So many are looked at whenever members or leaders have changed; more than these once a tick."""
 
@@ -170,6 +173,10 @@ class Engine:
         self._syncing_ticks = 0
         """How long the present sync has lasted. A clock would also count while the process is paused."""
         self._hanging_ticks = math.ceil(1000 * options.read_timeout_s / options.tick_ms)
+        self._is_publishing = False
+        """Whether callers are being told, between two turns: no driver is in use, and their callbacks run."""
+        self._hidden_failure: BaseException | None = None
+        """One of the engine's own within a callback, whose errors are only logged."""
         self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)
@@ -517,8 +524,26 @@ class Engine:
         for requests in self._requests.values():
             requests.note_disk(hangs)
 
-    def _turn(self) -> None:
-        """Carry out everything that can be carried out now, and tell those who wait."""
+    def apply_for_callback(self, group: int, is_applied: Callable[[], bool]) -> None:
+        """Apply entries of `group` until `is_applied`, if this is a callback's thread: it cannot wait for the next turn."""
+        if not self._is_publishing or threading.current_thread() is not self._threads[0]:
+            return
+        self._is_publishing, deadline = False, time.monotonic() + CALLBACK_WAIT_S
+        try:
+            self._look(group)
+            self._carry_out()
+            while not is_applied() and self._applier.outstanding and (left_s := deadline - time.monotonic()) > 0:
+                self._applier.take_back(left_s)
+                self._look(group)
+                self._carry_out()
+        except BaseException as error:
+            self._hidden_failure = error
+            raise
+        self._is_publishing = True
+        self._inbox.put(lambda: None)  # Others may wait for the same entries.
+
+    def _carry_out(self) -> None:
+        """Send, write and apply everything that can be now."""
         busy = True
         while busy:
             busy, writes = self._groups.begin()
@@ -535,13 +560,21 @@ class Engine:
                     busy = True
                 else:
                     self._applier.put(job)
+
+    def _turn(self) -> None:
+        """Carry out everything that can be carried out now, and tell those who wait."""
+        self._carry_out()
         for file_job in self._groups.take_snapshots():
             self._filer.put(file_job)
         for compact_job in self._groups.take_compactions():
             self._compacter.put(compact_job)
         for driver in self._groups.end_turn():
             requests = self._requests[driver.group]
+            self._is_publishing = True
             outcome = requests.publish()
+            self._is_publishing = False
+            if self._hidden_failure is not None:
+                raise self._hidden_failure
             if requests.owes:
                 self._owing.add(driver.group)
             else:

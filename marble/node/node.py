@@ -520,7 +520,10 @@ class Node:
         """Wait until `is_caught_up`, or entry `index` is applied here. Raises UnavailableError if it can't in time."""
         if index is None and self.is_caught_up(group):
             return
-        if (later := self.applying(group, self.answered(group) if index is None else index)) is not None:
+        needed = self.answered(group) if index is None else index
+        if is_completing() and (machine := self.machines.get(group)) is not None and machine.applied_index < needed:
+            self._engine.apply_for_callback(group, lambda: machine.applied_index >= needed)
+        if (later := self.applying(group, needed)) is not None:
             self._engine.answer(later, left_s(2 * self.options.read_timeout_s))
 
     def applying(self, group: int, index: int) -> Future[int] | None:

@@ -4,7 +4,7 @@ Writes of one kind go out in the order in which they came. A deletion or a trans
 until the writes from before it have ended.
 
 Rule 1: who tells of outcomes does not wait for any. A callback of a client's write may make any call: that goes out by itself. On the
-engine's thread, one that would have to wait fails at once.
+engine's thread, one that would have to wait for more than entries to be applied fails at once.
 """
 
 from __future__ import annotations

@@ -69,6 +69,7 @@ class Worker(Generic[J]):
         self._others: OrderedDict[J, None] = OrderedDict()
         self._more: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """True for each job that has not begun, and False at the end."""
+        self._finished: queue.SimpleQueue[J] = queue.SimpleQueue()
         self.thread: Final = threading.Thread(target=self._loop, name=name, daemon=True)
 
     @property
@@ -100,6 +101,15 @@ class Worker(Generic[J]):
             if job in self._others:
                 self._urgent[job] = self._others.pop(job)
 
+    def take_back(self, timeout_s: float = 0.0) -> None:
+        """Have `done` called for the next job that has run, if one does within so long. Each posts a call of this."""
+        try:
+            job = self._finished.get(timeout=timeout_s)
+        except queue.Empty:
+            return
+        self.outstanding -= 1
+        self._done(job)
+
     def end(self) -> None:
         """Let the thread end once what it has is done."""
         self._more.put(False)
@@ -126,14 +136,8 @@ class Worker(Generic[J]):
             except BaseException as error:
                 self._post(_raiser(error))
                 return
-            self._post(self._back(job))
-
-    def _back(self, job: J) -> Callable[[], None]:
-        def back() -> None:
-            self.outstanding -= 1
-            self._done(job)
-
-        return back
+            self._finished.put(job)
+            self._post(self.take_back)
 
 
 def _raiser(error: BaseException) -> Callable[[], NoReturn]:

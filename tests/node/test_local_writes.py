@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import polars
@@ -20,11 +22,14 @@ from marble._core.plain_table import PlainTable
 from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.partitioning import LOCAL_GROUP
+from marble.node import engine
 from marble.node.inbox import Inbox
 from marble.node.local import LocalBackend
 from marble.node.local_writes import LocalWriter
 from marble.node.node import GROUP
 from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.settling import is_completing
+from marble.runtime.workers import Worker
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("v", pa.int64())])
 WAIT_S = 30.0
@@ -437,6 +442,58 @@ def test_a_callback_that_would_wait_for_its_own_thread_hears_so_at_once(db: Data
         assert other.result(WAIT_S) > 0
     assert table.write(row(2000, 2000)) > 0
     assert {0, *range(100), 2000} <= set(table.scan().to_table()["id"].to_pylist())
+
+
+PLACES = {"replicated": {}, "own": {"replicated": False}, "partitions": {"partitions": 2}}
+
+
+def found_in_callback(written: Table, read: Callable[[], object]) -> object:
+    """What `read` gives on the engine's thread."""
+    found: Future[object] = Future()
+
+    def call_back(_: Future[int]) -> None:
+        try:
+            found.set_result(read() if is_completing() else found)
+        except BaseException as error:
+            found.set_exception(error)
+
+    written.write_async(row(0, 0)).add_done_callback(call_back)
+    return found_in_callback(written, read) if found.result(WAIT_S) is found else found.result()
+
+
+@pytest.mark.parametrize("quick", [True, False], ids=["by the engine", "by another thread"])
+@pytest.mark.parametrize(("read", "written"), [*itertools.product(PLACES, repeat=2)])
+def test_a_callback_reads_what_was_answered_and_is_not_applied_yet(
+    db: Database, monkeypatch: pytest.MonkeyPatch, read: str, written: str, quick: bool
+) -> None:
+    table, other = (db.create_table(name, SCHEMA, ["id"], **PLACES[at]) for name, at in (("t", read), ("u", written)))
+    monkeypatch.setattr(engine, "CALLBACK_WAIT_S", WAIT_S)
+    if not quick:
+        monkeypatch.setattr(Worker, "quick", False)
+    with ThreadPoolExecutor(1) as threads:
+        beside = threads.submit(lambda: [table.write(row(1, count)) for count in range(200)])
+        for count in range(20):
+            table.write(row(2 + count % 3, count))
+            assert found_in_callback(other, partial(table.get, 2 + count % 3))["v"] == count
+        beside.result(WAIT_S)
+
+
+def test_what_fails_while_it_is_applied_for_a_callback_stops_the_node(
+    db: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, other = db.create_table("t", SCHEMA, ["id"], replicated=False), db.create_table("u", SCHEMA, ["id"])
+    node = backend(db).node
+
+    def write_and_read() -> object:
+        monkeypatch.setattr(backend(db).own, "apply", lambda _: 1 / 0)
+        own.write(row(1, 1))
+        return own.get(1)
+
+    own.write(row(1, 0))
+    with pytest.raises((ZeroDivisionError, MarbleError)):
+        found_in_callback(other, write_and_read)
+    assert node.stopped.wait(WAIT_S)
+    assert isinstance(node.failure, ZeroDivisionError)
 
 
 def test_what_waits_when_the_database_closes_has_an_answer(tmp_path: Path) -> None:
