@@ -21,10 +21,7 @@ MERGED_AHEAD_ROWS_MAX: Final = 16
 
 
 def plain_table(table: TableInfo) -> PlainTable | None:
-    """What kernels must know of `table`; None if applying its rows has more to do than to write them.
-
-    What fits is acknowledged before it is applied, so this knows every reason for which applying refuses rows.
-    """
+    """As `checked_table`; None if applying its rows has more to do than to write them."""
     return checked_table(table) if is_free(table) and is_as_given(table) else None
 
 
@@ -34,12 +31,15 @@ def is_free(table: TableInfo) -> bool:
 
 
 def free_table(table: TableInfo) -> PlainTable | None:
-    """The same for writes that are to share an entry: of rows that are in their partition, and that nobody holds. They may be stamped."""
+    """As `checked_table`, for writes that are to share an entry: of rows that are in their partition, and that nobody holds."""
     return None if table.options.merge or table.promised is not None else checked_table(table)
 
 
 def checked_table(table: TableInfo) -> PlainTable:
-    """The same, also where applying merges rows. What fits there may be refused: see `certain_rows_max`."""
+    """What kernels must know of `table`.
+
+    What fits is acknowledged before it is applied, up to `certain_rows_max`: so this knows every reason for which applying refuses rows.
+    """
     return _described(table)
 
 

@@ -127,6 +127,11 @@ class Engine:
         To be set when the node stops.
     """
 
+    _is_publishing = False
+    """Whether callers are being told, between two turns: no driver is in use, and their callbacks run."""
+    _hidden_failure: BaseException | None = None
+    """One of the engine's own within a callback, whose errors are only logged."""
+
     def __init__(
         self,
         options: NodeOptions,
@@ -173,10 +178,6 @@ class Engine:
         self._syncing_ticks = 0
         """How long the present sync has lasted. A clock would also count while the process is paused."""
         self._hanging_ticks = math.ceil(1000 * options.read_timeout_s / options.tick_ms)
-        self._is_publishing = False
-        """Whether callers are being told, between two turns: no driver is in use, and their callbacks run."""
-        self._hidden_failure: BaseException | None = None
-        """One of the engine's own within a callback, whose errors are only logged."""
         self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)

@@ -13,8 +13,8 @@ import pytest
 from marble._core.plain import MERGED_AHEAD_ROWS_MAX, certain_rows_max
 from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.errors import UsageError
-from marble.lsm.merge import merge
-from marble.model.schema import _LEAVES, TableInfo
+from marble.lsm.merge import first_places, merge
+from marble.model.schema import _KEYS, _LEAVES, TableInfo
 from marble.model.table_options import MERGE_OPERATORS, TableOptions, check_options
 
 WHOLE = [pa.int8(), pa.int64(), pa.uint8(), pa.uint64()]
@@ -82,6 +82,19 @@ def test_just_those_merges_are_certain_that_no_values_make_fail(values: pa.Array
     assert {None, "last"} <= tables.keys()
     for operator, table in tables.items():
         assert certain_rows_max(table) == (0 if is_refused(table, values) else MERGED_AHEAD_ROWS_MAX), operator
+
+
+@pytest.mark.parametrize(
+    "values",
+    [each for each in EXTREMES if any(accepts(each.type) for accepts in _KEYS)],
+    ids=lambda each: str(each.type),
+)
+def test_nor_does_any_key(values: pa.Array) -> None:
+    keys = values.take([0, len(values) - 1] * (MERGED_AHEAD_ROWS_MAX // 2))
+    written = pa.record_batch({"k": keys, "n": [0] * len(keys)})
+    table = TableInfo(1, "t", written.schema, ("k",), TableOptions(merge=(("n", "count"),)))
+    there = written.take(first_places(written.select(["k"])))
+    assert merge(table, there, written)["n"].to_pylist() == [len(keys) // 2] * 2
 
 
 @pytest.mark.parametrize("operator", [None, "last", "append"])
