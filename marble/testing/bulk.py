@@ -32,18 +32,15 @@ from marble.types import EntryKind, Role
 
 PLAIN: Final = "plain"
 SUMS: Final = "sums"
+NARROW: Final = "narrow"
 PLAIN_SCHEMA: Final = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("text", pa.string())])
 SUMS_SCHEMA: Final = pa.schema(
     [pa.field("k", pa.int64(), nullable=False), pa.field("total", pa.int64()), pa.field("at", pa.timestamp("us"))]
 )
 KEY_SCHEMA: Final = pa.schema([PLAIN_SCHEMA.field("k")])
 TTL_US: Final = 20_000_000
-_CREATE: Final = {
-    PLAIN: payload.encode_create_table(PLAIN, PLAIN_SCHEMA, ["k"], TableOptions(compression="lz4")),
-    SUMS: payload.encode_create_table(
-        SUMS, SUMS_SCHEMA, ["k"], TableOptions(None, "at", TTL_US, True, (("total", "sum"),))
-    ),
-}
+_SUMMED: Final = TableOptions(None, "at", TTL_US, True, (("total", "sum"),))
+_CREATE_PLAIN: Final = payload.encode_create_table(PLAIN, PLAIN_SCHEMA, ["k"], TableOptions(compression="lz4"))
 _CREATE_KEEPING: Final = payload.encode_create_table(PLAIN, PLAIN_SCHEMA, ["k"], TableOptions("lz4", keep_before=True))
 ALTERED: Final = 0.03
 """Chance that the plain table is altered in place of a write."""
@@ -62,7 +59,12 @@ class Bulk:
         self._tables: dict[tuple[int, str], int] = {}
         self._definitions: dict[int, list[TableInfo]] = {}
         """What the plain table of each group has been, as far as was heard."""
-        self._create = dict(_CREATE)
+        meters = context.plan.tables is not None and context.plan.tables.meters
+        totals = {SUMS: pa.float64(), NARROW: pa.int8()} if meters else {SUMS: pa.int64()}
+        self._sums = {name: SUMS_SCHEMA.set(1, pa.field("total", type_)) for name, type_ in totals.items()}
+        self._create = {PLAIN: _CREATE_PLAIN} | {
+            name: payload.encode_create_table(name, schema, ["k"], _SUMMED) for name, schema in self._sums.items()
+        }
         if seed % 2 and all(node.level == LATEST_LEVEL for node in nodes.values()):
             self._create[PLAIN] = _CREATE_KEEPING
         if context.plan.tables is not None:
@@ -80,7 +82,7 @@ class Bulk:
         if leaders:
             core: Raft = leaders[self._loop.between(0, len(leaders) - 1)]
             done: Future[Committed] = promise()
-            name = self._loop.random.choice((PLAIN, PLAIN, SUMS))
+            name = self._loop.random.choice((PLAIN, PLAIN, *self._sums))
             if (group, name) not in self._tables:
                 done.add_done_callback(partial(self._created, group, name))
                 body = self._create[name]
@@ -92,7 +94,12 @@ class Bulk:
                 proposal = Proposal(EntryKind.ALTER_TABLE, known.id, payload.encode_alter_table(change))
                 self._nodes[core.id].propose(group, proposal, done)
             else:
+                done.add_done_callback(self._written)
                 self._nodes[core.id].propose(group, self._proposal(group, name), done)
+
+    def _written(self, done: Future[Committed]) -> None:
+        if "a sum is too large" in str(done.exception()):
+            self._context.injected["sums that did not fit"] += 1
 
     def _created(self, group: int, name: str, done: Future[Committed]) -> None:
         if done.exception() is None:
@@ -152,10 +159,10 @@ class Bulk:
                 info = loop.random.choice(self._definitions[group][-2:])
                 columns = [self._values(field.type, len(chosen)) for field in info.schema if field.name != "k"]
                 return _operation(EntryKind.WRITE, info.id, info.schema, chosen, *columns)
-            values = pa.array([loop.between(-5, 5) for _ in chosen], pa.int64())
-            return _operation(
-                EntryKind.WRITE, table, SUMS_SCHEMA, chosen, values, pa.nulls(len(chosen), pa.timestamp("us"))
-            )
+            schema, most = self._sums[name], 60 if name == NARROW else 5
+            values = pa.array([loop.between(-most, most) for _ in chosen], schema.field("total").type)
+            stamps = pa.nulls(len(chosen), pa.timestamp("us"))
+            return _operation(EntryKind.WRITE, table, schema, chosen, values, stamps)
         if draw < 0.96:
             return _operation(EntryKind.DELETE, table, KEY_SCHEMA, chosen)
         bounds = pa.record_batch([pa.array([first, first + loop.between(0, keys // 6)], pa.int64())], schema=KEY_SCHEMA)

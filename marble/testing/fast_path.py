@@ -189,7 +189,7 @@ class SimulatedReplicator:
 
     def applied(self, first: int, results: Sequence[Result]) -> None:
         for index, result in enumerate(results, first):
-            if index in self._certain and self._certain[index].session:
+            if index in self._certain:
                 check(not result.index, f"entry {index} was taken for new, and repeats entry {result.index}")
                 check(result.error_code is None, f"entry {index} was taken for certain, and refused: {result.message}")
         for index in [index for index in self._unapplied if index < first + len(results)]:

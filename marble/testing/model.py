@@ -143,9 +143,9 @@ class Model:
             return
         if not self._dated_from and (kind in LEVEL_OF or (kind == EntryKind.CREATE_TABLE and table)):
             self._dated_from = self.index
+        if kind == EntryKind.WRITE and table in self._by_id and self._fits(table, data) != (result.error_code is None):
+            raise Violation(f"entry {self.index} writes in columns that table {table} had, and gave {result}")
         if result.error_code not in (None, ConditionError.code):
-            if kind == EntryKind.WRITE and table in self._by_id:
-                raise Violation(f"entry {self.index} writes in columns that table {table} had, and gave {result}")
             return
         if kind in (EntryKind.CONDITIONAL, EntryKind.ADJUSTMENT):
             self._transact_if(EntryKind(kind), data, result)
@@ -168,6 +168,21 @@ class Model:
         elif kind not in (EntryKind.WRITE, EntryKind.DELETE, EntryKind.DELETE_RANGE):
             return
         self._operate_all(operations, result)
+
+    def _fits(self, id_: int, data: pa.Buffer) -> bool:
+        """Whether the sums that this write makes fit their columns. Only those of one byte get near their end."""
+        table, definition = self._by_id[id_]
+        info = definition.info
+        for name in (name for name, _ in info.options.merge if info.schema.field(name).type == pa.int8()):
+            sums: dict[int, int] = {}
+            for row in payload.decode_rows(data, info).to_pylist():
+                key = row[info.key[0]]
+                before = table.at(key, self.index)
+                there = before[definition.number(name)] if before and table.lives(before, self._times[-1]) else 0
+                sums[key] = sums.get(key, there) + row[name]
+            if not all(-128 <= total < 128 for total in sums.values()):
+                return False
+        return True
 
     def _define(self, table: _Table, definition: _Definition) -> None:
         table.definitions.append(definition)

@@ -141,6 +141,8 @@ class TableFiles:
     """For so many entries back the past is kept, and looked at."""
     backups: float = 0.0
     """Backups that are begun, while everything goes on; see `marble.testing.backups`."""
+    meters: bool = False
+    """Sums are floats, which nothing can refuse; and another table has sums of one byte, which often do not fit. One plan has it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +195,7 @@ class Plan:
     clock_beats: bool = False
     """All nodes tell each other their clocks, and not only followers their leaders. One has it."""
     all_calls: bool = False
-    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. One has it."""
+    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. Two have it."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0
@@ -365,6 +367,21 @@ PLANS: Final[dict[str, Plan]] = {
             operations=Operations(transfers=0.2),
             load=Load(clients=8, think_us=30_000, timeout_us=500_000, keys=4, deletes=0.2, exact=0.8, purchases=8.0),
             tables=TableFiles(load=8.0, retention=8),
+            apply_us=30 * MILLISECOND,
+            lending=0.9,
+            older=0.0,
+            row_reads=True,
+            all_calls=True,
+        ),
+        # The same with merges: those that are answered when they are committed, and those that must wait since they may be refused.
+        replace(
+            _CALM,
+            name="merges",
+            network=NetworkFaults(500, cuts=0.2, cut_us=2_000_000),
+            process=ProcessFaults(0.15, 0.05, 500_000, elections=0.2),
+            operations=Operations(transfers=0.2),
+            load=Load(clients=2, leases=0.0),
+            tables=TableFiles(load=40.0, keys=20, retention=8, meters=True),
             apply_us=30 * MILLISECOND,
             lending=0.9,
             older=0.0,

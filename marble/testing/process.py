@@ -256,8 +256,11 @@ class SimulatedProcess:
         info = machine.catalog.by_id.get(proposal.table)
         if info is None or proposal.kind not in (EntryKind.WRITE, EntryKind.DELETE):
             return False
-        if proposal.kind is EntryKind.WRITE and certain_rows_max(info) is not None:
-            return False
+        if proposal.kind is EntryKind.WRITE and (rows_max := certain_rows_max(info)) is not None:
+            assert proposal.payload is not None
+            if payload.decode_rows(proposal.payload, info).num_rows > rows_max:
+                return False
+            self._context.injected["merges that nothing can refuse"] += 1
         if not proposal.session:
             return True
         if machine.session_used_us(proposal.session) is None:

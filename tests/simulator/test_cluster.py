@@ -68,6 +68,12 @@ def test_each_kind_of_change_comes_as_a_call() -> None:
     assert [kind for kind in kinds if injected.get(f"certain calls of kind {kind}")] == ["WRITE", "DELETE"]
 
 
+def test_merges_are_answered_at_their_commit_beside_those_that_are_refused() -> None:
+    injected = simulate("merges", 1, STEPS).injected
+    assert injected["merges that nothing can refuse"] > 0
+    assert injected["sums that did not fit"] > 0
+
+
 def test_a_refused_write_keeps_no_files() -> None:
     """In this history one is applied together with the entry behind which a snapshot is taken."""
     assert simulate(SWARM_FILES, 2514048142, 10_000).injected["conditions that did not hold"] > 0
