@@ -144,8 +144,13 @@ def start_etcd(root: Path, ports: Sequence[int], client: Sequence[str]) -> Syste
     return System(nodes, root, [*client, ",".join(f"127.0.0.1:{port}" for port in ports[3:])])
 
 
-def start_marble(root: Path, ports: Sequence[int], python: str = sys.executable, secure: bool = False) -> System:
-    """Nodes at these 3 `ports`, of the marble that `python` has; `secure`: with TLS, and a token for the client."""
+def start_marble(
+    root: Path, ports: Sequence[int], python: str = sys.executable, secure: bool = False, grpc: bool = False
+) -> System:
+    """Nodes at these 3 `ports`, of the marble that `python` has; `secure`: with TLS, and a token for the client.
+
+    `grpc`: without plain sockets.
+    """
     root.mkdir()
     endpoints = [f"127.0.0.1:{port}" for port in ports]
     marble = [python, "-P", "-m", "marble.commands.cli"]
@@ -161,6 +166,8 @@ def start_marble(root: Path, ports: Sequence[int], python: str = sys.executable,
         )
         own += f'tls.certificate = "{certs}/127.0.0.1.pem"\ntls.key = "{certs}/127.0.0.1.key"\n'
         every = "enable_ssl = true\n"
+    if grpc:
+        every += 'transport.sockets = "off"\n'
     nodes = []
     for node in (1, 2, 3):
         config = root / f"{node}.toml"
@@ -211,10 +218,10 @@ def running(options: argparse.Namespace) -> Iterator[dict[str, System]]:
         try:
             systems["etcd"] = start_etcd(root / "etcd", ports[:6], client)
             if options.before:
-                systems["before"] = start_marble(root / "before", ports[6:9], options.before)
-            systems["marble"] = start_marble(root / "marble", ports[9:12])
+                systems["before"] = start_marble(root / "before", ports[6:9], options.before, grpc=options.grpc)
+            systems["marble"] = start_marble(root / "marble", ports[9:12], grpc=options.grpc)
             if options.secure:
-                systems["secure"] = start_marble(root / "secure", ports[12:], secure=True)
+                systems["secure"] = start_marble(root / "secure", ports[12:], secure=True, grpc=options.grpc)
             for name, system in systems.items():
                 with client_of(system, "fill", 1, options) as filling:
                     if filling.wait():
@@ -350,6 +357,7 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=100_000, help="that are there before; thousands")
     parser.add_argument("--client", choices=("go", "python"), default="go", help="etcd's")
     parser.add_argument("--secure", action="store_true", help="also marble with TLS and tokens, beside it without")
+    parser.add_argument("--grpc", action="store_true", help="marble without plain sockets, as behind a proxy")
     parser.add_argument("--before", metavar="PYTHON", help="also the marble of this Python, such as an earlier version")
     parser.add_argument("--check", action="store_true", help="fail where a ratio is less than is to be reached")
     options = parser.parse_args()
