@@ -30,7 +30,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble.transport.http2 import _client
+from marble.transport.dialer import _client
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
 

@@ -15,7 +15,7 @@ ROOMS = (
     "_core",
     "sql",
     "raft logstore lsm database config",
-    "transport/http2",
+    "transport/dialer",
     "transport/security",
     "transport/wire",
     "transport/link transport/stream",

@@ -31,7 +31,7 @@ from marble.model.refusals import is_dropped
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
-from marble.transport.http2._client import Beginning
+from marble.transport.dialer._client import Beginning
 from marble.transport.link.pool import GroupClients
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S

@@ -28,7 +28,7 @@ LOOK_AGAIN_S: Final = 0.02
 """The kernel tells nobody when there is room for one."""
 
 LACKING: Final = "can't start new thread"
-"""Python's words, and those of `marble/transport/http2/flight_client.hpp`."""
+"""Python's words, and those of `marble/transport/dialer/flight_client.hpp`."""
 
 GRPC_BEGINS_WITH: Final = 10
 """Those of gRPC itself, and of a channel or a server."""

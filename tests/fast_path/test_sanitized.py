@@ -13,7 +13,6 @@ from machine import machine_lacks
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = {
-    "a call and its threads": "tests/transport/threads.cc",
     "a call on a socket, or over UCX": "tests/transport/socket_threads.cc",
     "a memtable and its readers": "tests/core/threads.cc",
     "a replicator and its callers": "tests/fast_path/threads.cc",
@@ -36,7 +35,7 @@ def test_no_sanitizer_finds_anything(tmp_path: Path, program: str, sanitizer: st
     command = [compiler, "-std=c++20", "-g1", "-w", OPTIMIZATION[sanitizer], *KEEP_GARBAGE]
     command += [f"-fsanitize={sanitizer}", "-fno-sanitize-recover=all"]
     command += [
-        f"-I{ROOT / 'marble' / folder}" for folder in ("_core", "fast_path", "transport/http2", "transport/sockets")
+        f"-I{ROOT / 'marble' / folder}" for folder in ("_core", "fast_path", "transport/dialer", "transport/sockets")
     ]
     command += ["-isystem", pa.get_include(), "-isystem", sysconfig.get_paths()["include"], str(ROOT / program)]
     command += [str(Path(__file__).with_name("stalls.cc")), "-Wl,--wrap=pthread_mutex_unlock"]

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
-import queue
-import socket
 import struct
-import threading
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.flight as fl
 from fuzz.target import Finding, Target, batch_of, join, split, stream_of
 from fuzz.wire_targets import ONE, TWO, _messages
 
@@ -21,15 +16,13 @@ from marble._core.checksum import xxh3_64
 from marble._core.entry_batch import encode_payload
 from marble._core.packing import MESSAGE_SCHEMA, unpack
 from marble.config import HttpConfig
-from marble.errors import MarbleError, ProtocolError, UnavailableError, UsageError
+from marble.errors import ProtocolError, UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
-from marble.transport.http2._client import SCHEME
 from marble.transport.link.message_codec import PIECE_BYTES_MAX, MessageCodec
 from marble.transport.link.reassembly import Assemblies
 from marble.transport.security.proof import CalleeProof, CallerProof, Secret
 from marble.transport.security.tokens import parse_tokens
 from marble.transport.wire.compression import unwrap
-from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
 from marble.transport.wire.parts import PART_BYTES, Kind, Notice, PartsCodec
 from marble.web.http import HttpServer, _Handler
 
@@ -192,89 +185,6 @@ def _parse_compressed(data: bytes) -> None:
     TWO.decode(1, packet.metadata, packet.batch)
 
 
-# -- answers of a server to a stream -------------------------------------------------------------------------------------
-
-
-def frame(kind: int, flags: int, body: bytes, stream: int = 1) -> bytes:
-    """One of HTTP/2."""
-    return struct.pack(">I", len(body))[1:] + bytes([kind, flags]) + struct.pack(">I", stream) + body
-
-
-def header(name: bytes, value: bytes) -> bytes:
-    """In a frame of headers."""
-    return bytes([0x40, len(name)]) + name + bytes([len(value)]) + value
-
-
-def _answers() -> list[bytes]:
-    settings = frame(4, 0, struct.pack(">HIHI", 4, 1 << 20, 5, 1 << 15), 0)
-    chunk = b"\x1a\x05hello"
-    message = b"\0" + struct.pack(">I", len(chunk)) + chunk
-    begin = settings + frame(1, 4, b"\x88" + header(b"content-type", b"application/grpc"))
-    end = frame(1, 5, header(b"grpc-status", b"0"))
-    refusal = header(b"grpc-status", b"14") + header(b"grpc-message", b"no%20room") + header(b"x-arrow-status", b"5")
-    refusal += header(b"x-arrow-status-message-bin", b"\0no room") + header(b"grpc-status-details-bin", b"\0{}")
-    in_huffmans_code = bytes.fromhex("208840889acac8b21234da8f820b5f40899acac8b5254207317f87a8ea88161cf4ff")
-    return [
-        begin + frame(0, 0, message * 3) + frame(6, 0, b"12345678", 0) + frame(8, 0, b"\0\1\0\0", 0) + end,
-        begin + frame(0, 8, b"\2" + message[:7] + b"\0\0") + frame(0, 0, message[7:] + message) + end,
-        settings + frame(1, 1, b"\x88" + refusal[:20]) + frame(9, 4, refusal[20:]),
-        settings + frame(1, 5, in_huffmans_code),
-    ]
-
-
-_COMMAND = b"answer me"
-
-
-@cache
-def _exchange_server() -> tuple[fl.FlightClient, queue.SimpleQueue[bytes]]:
-    """A client, and what whoever it calls next answers, whatever it is told."""
-    answers: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-    listener = socket.create_server(("127.0.0.1", 0))
-
-    def serve() -> None:
-        while True:
-            connection, _ = listener.accept()
-            with connection:
-                asked = b""
-                while _COMMAND not in asked and b"DoAction" not in asked:
-                    asked += connection.recv(1 << 16)
-                if _COMMAND not in asked:
-                    continue  # It asked for plain sockets first.
-                connection.sendall(answers.get())
-                connection.shutdown(socket.SHUT_WR)
-                while connection.recv(1 << 16):
-                    pass
-
-    threading.Thread(target=serve, name="fuzz-exchange", daemon=True).start()
-    return fl.FlightClient(f"{SCHEME}://127.0.0.1:{listener.getsockname()[1]}"), answers
-
-
-def take_answers(client: fl.FlightClient, command: bytes, size_max: int) -> None:
-    """Read all that a server answers to `command`, who has sent `size_max` bytes. Raises a MarbleError unless the call ends well."""
-    size = 0
-    writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(command))
-    try:
-        while True:
-            size += len(reader.read_chunk().app_metadata or b"")
-    except StopIteration:
-        pass
-    except STREAM_ERRORS as error:
-        known = from_flight_error(error)
-        if str(known).startswith("no room"):
-            return  # A refusal that was understood.
-        raise known from None
-    finally:
-        with contextlib.suppress(*STREAM_ERRORS):
-            writer.close()
-    assert size <= size_max
-
-
-def _parse_answers(data: bytes) -> None:
-    client, answers = _exchange_server()
-    answers.put(data)
-    take_answers(client, _COMMAND, len(data))
-
-
 # -- HTTP ----------------------------------------------------------------------------------------------------------------
 
 
@@ -327,7 +237,6 @@ PORT_TARGETS: Sequence[Target] = (
     Target("proof", _proofs, _parse_proof, (ProtocolError,)),
     Target("messages", _user_messages, _parse_user_messages, (ProtocolError,), _mend_user_messages),
     Target("compressed", _compressed, _parse_compressed, (ProtocolError,)),
-    Target("answers", _answers, _parse_answers, (MarbleError,)),
     Target(
         "request",
         lambda: [

@@ -13,13 +13,13 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
-from fuzz.port_targets import take_answers
 from fuzz.target import Finding, Target
 
 from marble.errors import MarbleError, ProtocolError
-from marble.transport.http2._client import SCHEME
+from marble.transport.dialer._client import SCHEME
 from marble.transport.port.connections import sockets
 from marble.transport.port.limits import ServerLimits
+from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
 
 
 def frame(kind: int, body: bytes) -> bytes:
@@ -82,9 +82,25 @@ def _exchange_server() -> tuple[fl.FlightClient, queue.SimpleQueue[bytes], _Offe
 
 
 def _parse_answers(data: bytes) -> None:
+    """Raises a MarbleError unless the call ends well."""
     client, answers, _ = _exchange_server()
     answers.put(data)
-    take_answers(client, _COMMAND, len(data))
+    size = 0
+    writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(_COMMAND))
+    try:
+        while True:
+            size += len(reader.read_chunk().app_metadata or b"")
+    except StopIteration:
+        pass
+    except STREAM_ERRORS as error:
+        known = from_flight_error(error)
+        if str(known).startswith("no room"):
+            return  # A refusal that was understood.
+        raise known from None
+    finally:
+        with contextlib.suppress(*STREAM_ERRORS):
+            writer.close()
+    assert size <= len(data)
 
 
 class _Echo(fl.FlightServerBase):  # type: ignore[misc]

@@ -72,15 +72,23 @@ def test_the_manual_s_configuration_lets_everything_pass(shared: Cluster, nginx:
         assert table.get(0) is None
 
 
-def test_a_limit_for_requests_is_named(make_cluster: Callable[..., Cluster], nginx: Nginx) -> None:
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_limit_for_requests_is_named(
+    make_cluster: Callable[..., Cluster], nginx: Nginx, tmp_path: Path, tls: bool
+) -> None:
+    """At once: the client has more patience than the test."""
     (node,), (place,) = make_cluster(1).config.endpoints.values(), free_endpoints(1)
-    nginx(f"server {{ listen {place} http2; location / {{ grpc_pass grpc://{node}; }} }}")
-    with marble.connect(f"grpc://{place}") as db:
+    files = Files(tmp_path)
+    certificate, key = files.pair("n1", issue(authority(), LOCAL, serves=True))
+    listen = f"listen {place} {'ssl' * tls} http2; ssl_certificate {certificate}; ssl_certificate_key {key};"
+    nginx(f"server {{ {listen} location / {{ grpc_pass grpc://{node}; }} }}")
+    ca = files.put("ca.pem", authority()[0]) if tls else None
+    with marble.connect(f"grpc{'+tls' * tls}://{place}", tls_ca=ca, timeout_s=3600) as db:
         table = db.create_table("limited", SCHEMA, ["id"])
         # More than the limit in all.
         for first in range(0, 40_000, 4_000):
             table.write(large(4_000).slice(first % 4_000))
-        with pytest.raises(ForbiddenError, match="a proxy on the way takes no request as long as this"):
+        with pytest.raises((ForbiddenError, OutcomeUnknownError), match="takes no request as long as this"):
             table.write(large())
         with pytest.raises(OutcomeUnknownError, match="takes no request as long as this"), db.transaction() as t:
             t.write(table, large())
@@ -90,6 +98,8 @@ def test_a_limit_for_requests_is_named(make_cluster: Callable[..., Cluster], ngi
                 t.write(table, {"id": key, "name": "y" * 40_000})
         table.write(rows(0, 1))
         assert table.count_rows() == 4_000
+    if tls:
+        return
     (problem,) = [each for each in examine([place], others=False).findings if each.level.value == "problem"]
     assert problem.check == "proxy"
     assert "client_max_body_size 0" in str(problem)

@@ -21,7 +21,7 @@ from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
-from marble.transport.http2._client import own_way
+from marble.transport.dialer._client import own_way
 from marble.transport.link.detours import slowest_way
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials
@@ -136,10 +136,19 @@ def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it
     with program_at(("127.0.0.1", port), lambda connection: connection.recv(4096)):
         with pytest.raises(fl.FlightUnavailableError):
             carrier(endpoint, PLAIN)
-    _, is_tried_again = own_way()
+    assert own_way() == ("", False), "a stream has begun"
     with node_at(endpoint, "tcp", False):
         assert carrier(endpoint, PLAIN)[0] == "tcp"
-    assert is_tried_again
+
+
+def test_a_stream_is_moved_later_if_the_question_for_sockets_broke() -> None:
+    class Stopping(Echo):
+        def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
+            raise fl.FlightCancelledError("it stops")
+
+    with Stopping("grpc://127.0.0.1:0") as node:
+        assert carrier(node.endpoint, PLAIN) == ("grpc", "the node gave no answer")
+        assert own_way() == ("grpc", True)
 
 
 def test_a_socket_that_was_not_reached_says_nothing_of_the_next_node_at_that_place() -> None:

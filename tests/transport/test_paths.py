@@ -107,8 +107,7 @@ def pair(stack: contextlib.ExitStack) -> Pair:
 
 def test_both_ways_stand_before_anything_is_sent(pair: Pair) -> None:
     assert pair.one.connected(2)
-    # Each has asked for plain sockets on a connection of its own before.
-    assert [relay.counts()["accepted"] for relay in pair.relays] == [2, 2]
+    assert [relay.counts()["accepted"] for relay in pair.relays] == [1, 1]
     pair.beat_through(1)
 
 

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import queue
 import socket
-import struct
-import termios
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from fuzz.port_targets import frame, header
 from machine import need_ucx
 
-from marble.transport.http2._client import SCHEME, way_to
+from marble.transport.dialer._client import SCHEME, way_to
 from marble.transport.link.options import SOCKETS
 from marble.transport.port.limits import ServerLimits
 from marble.transport.wire.errors import STREAM_ERRORS
@@ -33,6 +28,7 @@ ROWS = pa.record_batch([[1, None, 3], [b"x", b"", b"\0" * 100], pa.array(["u", "
 LARGE = pa.record_batch(
     [range(50_000), [b"%d" % n for n in range(50_000)], pa.array(["u", "v"] * 25_000).dictionary_encode()], SCHEMA
 )
+LAST_WORDS = [b"%04d" % number + b"." * 1000 for number in range(5)]
 
 
 class Server(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hints
@@ -52,6 +48,10 @@ class Server(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type 
         if descriptor.command == b"thread":
             name = Path(f"/proc/self/task/{threading.get_native_id()}/comm").read_bytes().strip()
             writer.write_metadata(name + b" of " + context.peer().encode().partition(b":")[0])
+            return
+        if descriptor.command == b"last words":
+            for words in LAST_WORDS:
+                writer.write_metadata(words)
             return
         if descriptor.command == b"refuses":
             raise fl.FlightUnavailableError("kein Platz: 100 %, \u00fcberall", b"\0extra")
@@ -160,42 +160,6 @@ def test_one_thread_writes_more_than_fits_under_way(client: fl.FlightClient) -> 
     writer.close()
 
 
-@pytest.mark.parametrize("scheme", ["grpc", SCHEME])
-def test_who_waits_for_room_goes_on_when_the_server_changes_its_settings(scheme: str) -> None:
-    """That may be all that it says: it counts on our answer, and has room from there on."""
-    size, full = 300_000, threading.Event()
-
-    def serve() -> None:
-        connection, _ = listener.accept()
-        begin = connection.recv(1 << 16)
-        if b"DoAction" in begin:
-            # Marble's client asks for plain sockets first.
-            connection.close()
-            connection, _ = listener.accept()
-            begin = b""
-        with connection:
-            connection.sendall(frame(4, 0, b"", 0) + frame(8, 0, struct.pack(">I", 1 << 20), 0))
-            came = len(begin)
-            while came < size:
-                if came > 65535 and not full.is_set():
-                    connection.sendall(frame(4, 0, struct.pack(">HI", 4, 1 << 20), 0))
-                    full.set()
-                came += len(connection.recv(1 << 16))
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        server = threading.Thread(target=serve, daemon=True)
-        server.start()
-        with fl.FlightClient(f"{scheme}://127.0.0.1:{listener.getsockname()[1]}") as client:
-            writer, reader = call(client)
-            alarm = threading.Timer(DEADLINE_S, reader.cancel)
-            alarm.start()
-            writer.write_metadata(b"x" * size)
-            server.join(DEADLINE_S)
-            alarm.cancel()
-            assert full.is_set()
-            assert not server.is_alive()
-
-
 @pytest.mark.parametrize(("count", "size"), [(5000, 1000), (400, 1_000_000)])
 def test_two_threads_write_and_read(client: fl.FlightClient, count: int, size: int) -> None:
     """With large ones the server finds out how much the connection holds, and changes its mind about the room that it gives."""
@@ -231,6 +195,20 @@ def test_who_writes_hears_of_the_end(client: fl.FlightClient) -> None:
 
     with pytest.raises(fl.FlightServerError, match="broken"):
         write_on()
+
+
+def test_who_writes_after_the_end_still_reads_what_came_before_it(way: str, client: fl.FlightClient) -> None:
+    writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b"last words"))
+
+    def write_on() -> None:
+        writer.begin(SCHEMA)
+        while True:
+            writer.write_batch(ROWS)
+
+    with pytest.raises(STREAM_ERRORS):
+        write_on()
+    # Arrow's own client drops them.
+    assert [bytes(chunk.app_metadata) for chunk in reader] == ([] if way == "grpc" else LAST_WORDS)
 
 
 def test_cancelling_ends_who_waits(client: fl.FlightClient, server: Server) -> None:
@@ -292,150 +270,6 @@ def test_nobody_is_there(scheme: str, host: str, why: str) -> None:
             call(client)
 
 
-def told(scheme: str, port: int) -> tuple[type[BaseException], str]:
-    """What becomes of a call."""
-    client = fl.FlightClient(f"{scheme}://127.0.0.1:{port}")
-    with pytest.raises(STREAM_ERRORS) as ended:
-        client.do_exchange(fl.FlightDescriptor.for_command(b""))[1].read_chunk()
-    text, _, _ = str(ended.value).partition(" gRPC client debug context")
-    return ended.type, text.partition("message: ")[2].partition(" Client context")[0]
-
-
-@contextlib.contextmanager
-def answering(
-    answers: Callable[[], bytes], closed: queue.SimpleQueue[None] | None = None, *, arrived: bool = True
-) -> Iterator[int]:
-    """The port of a server that ends each call with these frames, and then, with `closed`, the connection.
-
-    `arrived`: when all of them have arrived.
-    """
-
-    def serve(connection: socket.socket) -> None:
-        with connection:
-            connection.sendall(frame(4, 0, b"", 0))
-            asked = b""
-            while b"DoExchange" not in asked:
-                asked += connection.recv(1 << 16)
-                if b"DoAction" in asked:
-                    # It has no plain sockets.
-                    return
-            connection.sendall(frame(4, 1, b"", 0) + answers())
-            while closed is None and connection.recv(1 << 16):
-                pass
-            if not arrived:
-                # Else the system would say at once that nobody listens here.
-                connection.setblocking(False)
-                with contextlib.suppress(BlockingIOError):
-                    while connection.recv(1 << 16):
-                        pass
-            # Who still writes destroys what has not.
-            while closed is not None and arrived and fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) != bytes(4):
-                threading.Event().wait(0.001)
-        if closed is not None:
-            closed.put(None)
-
-    def accept() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                threading.Thread(target=serve, args=listener.accept()[:1], daemon=True).start()
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=accept, daemon=True).start()
-        yield listener.getsockname()[1]
-        listener.shutdown(socket.SHUT_RDWR)
-
-
-def test_codes_of_grpc_mean_the_same() -> None:
-    """Those that servers give who are no marble nodes, a proxy say."""
-    code = 0
-
-    def answers() -> bytes:
-        said = header(b"content-type", b"application/grpc") + header(b"grpc-message", b"that%20is%20why.")
-        return frame(1, 5, b"\x88" + said + header(b"grpc-status", b"%d" % code))
-
-    with answering(answers) as port:
-        for code in range(1, 18):
-            assert told(SCHEME, port) == told("grpc", port), f"status {code}"
-
-
-def test_a_proxy_may_write_headers_its_own_way() -> None:
-    """This is what another program, the package hpack, makes of an error: in Huffman's code, and binary values in base64."""
-    block = bytes.fromhex(
-        "20885f8b1d75d0620d263d4c4d656440889acac8b21234da8f820b5f40899acac8b5254207317fa2ea5354a881ae81a7ddc54400800a880a89bfa53ffbfffbfe"
-        "7ffbfff3feffff87ff9f408af2b0ecb0fe1642469b51816f4093f2b0ecb0fe1642469b50b525420731568cd57fa018b8d719aeec8f161017a1e6d1be1f192f70"
-        "464c6dbb2e303dae8f25c9a353df4092f2b0ecb0fe1642469b50b48548cd42d19aaf8ce3c9b9e4a70d71e2c268f17040909acac8b21234da85a42a466a10b466"
-        "ab8c2facbd2316da32743cda3f01"
-    )
-    with answering(lambda: frame(1, 5, block)) as port:
-        client = fl.FlightClient(f"{SCHEME}://127.0.0.1:{port}")
-        with pytest.raises(fl.FlightUnavailableError) as ended:
-            client.do_exchange(fl.FlightDescriptor.for_command(b""))[1].read_chunk()
-    assert str(ended.value).startswith("kein Platz: 100 %, ~{|}<>\\^ \u00fc. ")
-    assert ended.value.extra_info == b'{"code": 1}'
-
-
-def last_words(count: int) -> tuple[list[bytes], bytes]:
-    """Messages, and the frames that bring them, with the end of the call and of all others."""
-    sent = [b"%04d" % number + b"." * 1000 for number in range(count)]
-    messages = b"".join(b"\0" + struct.pack(">I", 1007) + b"\x1a\xec\x07" + metadata for metadata in sent)
-    answer = frame(1, 4, b"\x88" + header(b"content-type", b"application/grpc"))
-    answer += b"".join(frame(0, 0, messages[at : at + (1 << 14)]) for at in range(0, len(messages), 1 << 14))
-    return sent, answer + frame(1, 5, header(b"grpc-status", b"0")) + frame(7, 0, struct.pack(">II", 1, 0), 0)
-
-
-@pytest.mark.parametrize("count", [3, 300, 3000])
-def test_a_server_closes_behind_its_last_words(count: int) -> None:
-    """Nothing may be said to it that has to wait until all is read, or what is still under way is lost."""
-    sent, answer = last_words(count)
-    with answering(lambda: answer, queue.SimpleQueue(), arrived=False) as port:
-        _, reader = fl.FlightClient(f"{SCHEME}://127.0.0.1:{port}").do_exchange(fl.FlightDescriptor.for_command(b""))
-        assert [said(reader) for _ in sent] == sent
-        with pytest.raises(StopIteration):
-            reader.read_chunk()
-
-
-def test_who_writes_after_the_end_still_reads_what_came_before_it() -> None:
-    sent, answer = last_words(5)
-    with answering(lambda: answer) as port:
-        client = fl.FlightClient(f"{SCHEME}://127.0.0.1:{port}")
-        writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
-        said_all = said(reader)
-        with pytest.raises(STREAM_ERRORS, match="server disconnect"):
-            writer.begin(SCHEMA)
-        assert [said_all, *(said(reader) for _ in sent[1:])] == sent
-        with pytest.raises(StopIteration):
-            reader.read_chunk()
-
-
-def test_half_a_message_is_no_good_end() -> None:
-    answer = frame(1, 4, b"\x88") + frame(0, 0, b"\0\0\0\0\x09half") + frame(1, 5, header(b"grpc-status", b"0"))
-    with answering(lambda: answer) as port:
-        assert told(SCHEME, port) == (fl.FlightUnavailableError, "the answer ended in the middle of a message.")
-
-
-def test_what_came_before_the_connection_was_closed_is_read() -> None:
-    """A server may send so many messages to somebody who does not read yet, and who writes in vain then. Arrow's client loses them."""
-    sent, answer = last_words(40)
-    closed: queue.SimpleQueue[None] = queue.SimpleQueue()
-    written = threading.Event()
-    with answering(lambda: answer if written.wait(DEADLINE_S) else b"", closed) as port:
-        client = fl.FlightClient(f"{SCHEME}://127.0.0.1:{port}")
-        writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
-        writer.done_writing()
-        written.set()
-        closed.get(timeout=DEADLINE_S)
-        assert [said(reader) for _ in sent] == sent
-        with pytest.raises(StopIteration):
-            reader.read_chunk()
-
-
-@pytest.mark.parametrize("scheme", ["grpc", SCHEME])
-def test_a_call_that_was_not_taken_ends(scheme: str) -> None:
-    """A server that is about to stop says which calls it still answers, and may keep the connection for them."""
-    with answering(lambda: frame(7, 0, struct.pack(">II", 0, 0), 0)) as port:
-        assert told(scheme, port)[0] is fl.FlightUnavailableError
-
-
 def test_who_takes_no_connection_is_given_up() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -445,5 +279,5 @@ def test_who_takes_no_connection_is_given_up() -> None:
             client = fl.FlightClient(
                 f"{SCHEME}://{place[0]}:{place[1]}", generic_options=[("grpc.min_reconnect_backoff_ms", 200)]
             )
-            with pytest.raises(fl.FlightUnavailableError, match="timed out"):
+            with pytest.raises(fl.FlightUnavailableError, match=r"timed out|handshaker shutdown"):
                 client.do_exchange(fl.FlightDescriptor.for_command(b""))

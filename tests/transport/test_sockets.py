@@ -19,7 +19,7 @@ from machine import need_ucx
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
 from marble.testing.relay import RelayProcess
-from marble.transport.http2._client import way_to
+from marble.transport.dialer._client import way_to
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN

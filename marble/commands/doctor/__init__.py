@@ -22,7 +22,7 @@ from marble.commands.doctor.tls import ClientCredentials, check_tls, speaks_tls
 from marble.config import addresses_of, canonical_endpoint, format_endpoint, parse_endpoint
 from marble.errors import MarbleError, ProtocolError, UsageError
 from marble.runtime import forks
-from marble.transport.http2._client import SCHEME, way_to
+from marble.transport.dialer._client import SCHEME, way_to
 from marble.transport.security.files import DIRECT
 from marble.transport.wire.errors import cause_of, from_flight_error, is_of_proxy, is_refusal
 

@@ -12,7 +12,7 @@ from typing import Final
 from marble.config.endpoints import parse_endpoint
 from marble.errors import MarbleError
 from marble.runtime.threads import Event, Thread
-from marble.transport.http2._client import open_ways, own_way
+from marble.transport.dialer._client import open_ways, own_way
 from marble.transport.wire.errors import STREAM_ERRORS
 
 TRY_MIN_S: Final = 60.0

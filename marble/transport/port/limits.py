@@ -16,7 +16,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.transport.http2 import _client
+from marble.transport.dialer import _client
 from marble.transport.port import _gate
 
 TRIED: Final = ("26.0.",)

@@ -1,5 +1,6 @@
 // One call that takes no way over gRPC, for its client: `server.hpp` is at the other end.
 //
+// Thread safety: one thread sends, one receives, or the same, and any may cancel.
 // Invariant: what the server has said reaches who receives, also if somebody sends meanwhile, who takes it in while nobody receives.
 #pragma once
 
@@ -15,13 +16,12 @@
 #include <vector>
 
 #include "ending.hpp"
-#include "exchange.hpp"
 #include "message_link.hpp"
 #include "texts.hpp"
 
 namespace marble {
 
-class SocketCall final : public Exchange {
+class SocketCall {
  public:
   static constexpr const char* kExchange = "DoExchange";
   static constexpr const char* kGet = "DoGet";
@@ -39,16 +39,18 @@ class SocketCall final : public Exchange {
 
   explicit SocketCall(std::shared_ptr<MessageLink> link) : link_(std::move(link)) {}
 
-  bool Send(const std::vector<iovec>& parts) override {
+  // Sends one message, which consists of `parts`. False: the call has ended.
+  bool Send(const std::vector<iovec>& parts) {
     if (IsElsewhere()) return false;
     TakeIn();
     if (over_) return false;
     return link_->Send(MessageLink::kMessage, parts, parts.size() > 1 ? parts[0].iov_len : 0);
   }
-  void FinishSending() override {
+  void FinishSending() {
     if (!IsElsewhere() && !finished_.exchange(true) && !over_) link_->Send(MessageLink::kEnd, "");
   }
-  std::shared_ptr<arrow::Buffer> Receive() override {
+  // Waits for the next message. Null: the call has ended.
+  std::shared_ptr<arrow::Buffer> Receive() {
     if (IsElsewhere()) return nullptr;
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] { return !receives_; });
@@ -59,12 +61,14 @@ class SocketCall final : public Exchange {
     waiting_bytes_ -= message->size();
     return message;
   }
-  arrow::Status Outcome() const override {
+  // For who receives, after the last message: what the server's handler has ended with.
+  arrow::Status Outcome() const {
     if (said_) return DecodeEnding(std::string_view(*said_));
     const auto code = link_->late() ? fl::TransportStatusCode::kTimedOut : fl::TransportStatusCode::kUnavailable;
     return fl::internal::TransportStatus{code, link_->trouble()}.ToStatus();
   }
-  bool Cancel() override {
+  // Ends the call at once, whoever waits in it. False: it was over.
+  bool Cancel() {
     if (IsElsewhere()) return true;
     const bool was_over = over_.exchange(true);
     link_->Break();

@@ -399,7 +399,7 @@ class WriteStream:
         # A new stream may be short enough, unless it ends at the same place again.
         cut, self._cut = self._cut, (owed[0].session, owed[0].sequence) if too_long and owed else None
         lasting = forbidden or (cut is not None and cut == self._cut)
-        if lasting and too_long and len(owed) == 1:
+        if lasting and too_long and len(owed) == 1 and isinstance(told, ForbiddenError):
             owed[0].open = False  # A whole stream was too short for it: no attempt has passed.
         now = time.monotonic()
         kept = [each for each in (*again, *(() if lasting else owed)) if each.deadline > now]

@@ -105,7 +105,8 @@ _CAUSES: Final = tuple(
 """What gRPC says of common causes, by a part of it, and what a user can do with."""
 
 _REFUSED_ON_THE_WAY: Final = re.compile("http2 header with status: 4(?!08|25|29)")
-_TOO_LONG: Final = re.compile("http2 header with status: 413")
+_TOO_LONG: Final = re.compile("http2 header with status: 413|Data frame with END_STREAM flag received")
+"""While a write is under way, gRPC does not tell which status a proxy has answered with."""
 
 _FLIGHT_CLASSES: Final[dict[type[MarbleError], type[fl.FlightError]]] = {
     UsageError: fl.FlightServerError,
@@ -249,7 +250,7 @@ def is_of_proxy(error: BaseException) -> bool:
 
 
 def is_too_long(error: BaseException) -> bool:
-    """Whether a proxy has cut the call off, because more was sent in it than the proxy takes: what came before that may have passed."""
+    """Whether a proxy may have cut the call off because more was sent in it than the proxy takes: what came before that may have passed."""
     return isinstance(error, STREAM_ERRORS) and _TOO_LONG.search(str(error)) is not None
 
 

@@ -1,10 +1,9 @@
-// A transport for Arrow's Flight client in which the answers of a stream come at once: over plain sockets where the server has
-// them, else over gRPC, to whose servers it is a client like any other.
+// A transport for Arrow's Flight client whose streams take plain sockets where the server has them. All else is left to Arrow's own.
 //
 // Ownership and thread safety: as Arrow's registry of transports has them (arrow/flight/transport.h).
 #pragma once
 
-#include <deque>
+#include <atomic>
 #include <memory>
 #include <mutex>
 #include <set>
@@ -20,23 +19,22 @@
 #include "arrow/flight/client_middleware.h"
 #include "arrow/flight/transport.h"
 #include "arrow/util/uri.h"
+#include "asking.hpp"
 #include "beginning.hpp"
-#include "call.hpp"
-#include "grpc_exchange.hpp"
 #include "socket_places.hpp"
 
 namespace marble {
 
 namespace fl = arrow::flight;
 
-class ExchangeStream final : public fl::internal::ClientDataStream {
+class SocketStream final : public fl::internal::ClientDataStream {
  public:
-  explicit ExchangeStream(std::unique_ptr<Exchange> call) : call_(std::move(call)) {}
-  ~ExchangeStream() override { call_->Cancel(); }
+  explicit SocketStream(std::unique_ptr<SocketCall> call) : call_(std::move(call)) {}
+  ~SocketStream() override { call_->Cancel(); }
 
   bool ReadData(fl::internal::FlightData* data) override {
     const std::lock_guard lock(reading_);
-    auto message = Next();
+    auto message = garbled_ ? nullptr : call_->Receive();
     if (message == nullptr) return false;
     garbled_ = !ReadFlightData(std::move(message), data);
     if (garbled_) call_->Cancel();
@@ -60,11 +58,7 @@ class ExchangeStream final : public fl::internal::ClientDataStream {
   arrow::Status DoFinish() override {
     call_->FinishSending();
     const std::lock_guard lock(reading_);
-    // Arrow asks for the end after a write that came too late, too: who reads still wants what had come before.
-    while (auto message = call_->Receive()) {
-      kept_bytes_ += message->size();
-      if (kept_bytes_ <= kKeptMax) kept_.push_back(std::move(message));
-    }
+    while (call_->Receive() != nullptr) continue;
     if (garbled_) return arrow::Status::IOError("the other end sent a message that cannot be read");
     const std::lock_guard cancelling(cancelling_);
     if (cancelled_) return fl::internal::TransportStatus{fl::TransportStatusCode::kCancelled, "the call was cancelled"}.ToStatus();
@@ -72,26 +66,11 @@ class ExchangeStream final : public fl::internal::ClientDataStream {
   }
 
  private:
-  static constexpr int64_t kKeptMax = 64 << 20;
-
-  // The next message, also of those that came before `DoFinish`. Null: there is none, or it was too much to keep.
-  std::shared_ptr<arrow::Buffer> Next() {
-    if (kept_.empty()) {
-      garbled_ |= kept_bytes_ > kKeptMax;
-      return garbled_ ? nullptr : call_->Receive();
-    }
-    auto message = std::move(kept_.front());
-    kept_.pop_front();
-    return message;
-  }
-
-  const std::unique_ptr<Exchange> call_;
+  const std::unique_ptr<SocketCall> call_;
   std::mutex cancelling_;   // Who reads is woken before `Cancel` says whether it has ended the call.
   bool cancelled_ = false;  // by its caller
   std::mutex reading_;
   bool garbled_ = false;
-  std::deque<std::shared_ptr<arrow::Buffer>> kept_;  // They came before the end, and nobody has read them.
-  int64_t kept_bytes_ = 0;
 };
 
 // Arrow's own client, but for streams.
@@ -100,7 +79,7 @@ class PromptClient final : public fl::internal::ClientTransport {
   PromptClient(std::string scheme, std::unique_ptr<fl::internal::ClientTransport> others) : scheme_(std::move(scheme)), others_(std::move(others)) {}
 
   arrow::Status Init(const fl::FlightClientOptions& options, const fl::Location&, const arrow::util::Uri& uri) override {
-    place_ = {uri.host(), uri.port_text(), "/arrow.flight.protocol.FlightService/DoExchange"};
+    place_ = {uri.host(), uri.port_text()};
     place_.keep = [this](std::shared_ptr<void> used) {
       const std::lock_guard lock(keeping_);
       kept_.insert(std::move(used));
@@ -126,7 +105,7 @@ class PromptClient final : public fl::internal::ClientTransport {
     } catch (const std::system_error&) {
       // Arrow starts a thread for each client, and pyarrow lets this end the process. So would closing what is left of that client.
       (void)others_.release();
-      return Unavailable(arrow::Status::IOError("can't start new thread"));
+      return fl::internal::TransportStatus{fl::TransportStatusCode::kUnavailable, "can't start new thread"}.ToStatus();
     }
   }
   arrow::Status Close() override {
@@ -136,18 +115,14 @@ class PromptClient final : public fl::internal::ClientTransport {
   }
 
   arrow::Status DoExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
-    ARROW_RETURN_NOT_OK(BeginExchange(options, stream));
+    ARROW_ASSIGN_OR_RAISE(*stream, OverSocket(options, {SocketCall::kExchange, "", HeadersOf(options, fl::FlightMethod::DoExchange)}));
+    if (*stream == nullptr) ARROW_RETURN_NOT_OK(others_->DoExchange(options, stream));
     *stream = std::make_unique<ListedStream>(std::move(*stream), place_.host, place_.port, SocketPlaces::Own());
     return arrow::Status::OK();
   }
   arrow::Status DoGet(const fl::FlightCallOptions& options, const fl::Ticket& ticket, std::unique_ptr<fl::internal::ClientDataStream>* stream) override {
-    const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoGet);
-    ARROW_ASSIGN_OR_RAISE(auto call, OverSocket(options, {SocketCall::kGet, ticket.ticket, headers}));
-    if (call == nullptr) {
-      ARROW_RETURN_NOT_OK(others_->DoGet(options, ticket, stream));
-    } else {
-      *stream = std::make_unique<ExchangeStream>(std::move(call));
-    }
+    ARROW_ASSIGN_OR_RAISE(*stream, OverSocket(options, {SocketCall::kGet, ticket.ticket, HeadersOf(options, fl::FlightMethod::DoGet)}));
+    if (*stream == nullptr) ARROW_RETURN_NOT_OK(others_->DoGet(options, ticket, stream));
     *stream = Beginning::Adopt(std::move(*stream));
     return arrow::Status::OK();
   }
@@ -189,6 +164,7 @@ class PromptClient final : public fl::internal::ClientTransport {
   arrow::Status CheckAsyncSupport() const override { return others_->CheckAsyncSupport(); }
 
  private:
+  using CallHeaders = std::vector<std::pair<std::string, std::string>>;
   struct Added final : fl::AddCallHeaders {
     void AddHeader(const std::string& name, const std::string& value) override { headers.emplace_back(name, value); }
     CallHeaders headers;
@@ -204,30 +180,19 @@ class PromptClient final : public fl::internal::ClientTransport {
     }
     return added.headers;
   }
-  arrow::Status BeginExchange(const fl::FlightCallOptions& options, std::unique_ptr<fl::internal::ClientDataStream>* stream) {
-    const CallHeaders headers = HeadersOf(options, fl::FlightMethod::DoExchange);
-    ARROW_ASSIGN_OR_RAISE(auto call, OverSocket(options, {SocketCall::kExchange, "", headers}));
-    if (call == nullptr && (tls_ || options.timeout.count() > 0)) return others_->DoExchange(options, stream);
-    if (call == nullptr) {
-      auto over_grpc = GrpcCall::Open(place_, ForGrpc(headers));
-      if (!over_grpc.ok()) return Unavailable(over_grpc.status());
-      call = std::make_unique<GrpcExchange>(std::move(*over_grpc));
-    }
-    *stream = std::make_unique<ExchangeStream>(std::move(call));
-    return arrow::Status::OK();
-  }
   // Null: gRPC is to carry it.
-  arrow::Result<std::unique_ptr<Exchange>> OverSocket(const fl::FlightCallOptions& options, const SocketCall::Request& request) const {
-    const auto through = [&](const CallPlace& place, const CallHeaders&, std::chrono::milliseconds time, bool* says) {
-      return AskThrough(others_.get(), options, place.port, time, says);
+  arrow::Result<std::unique_ptr<fl::internal::ClientDataStream>> OverSocket(const fl::FlightCallOptions& options, const SocketCall::Request& request) {
+    const auto ask = [&](std::chrono::milliseconds time) {
+      fl::FlightCallOptions question;
+      question.headers = options.headers;
+      // The first one may have to wait for the connection, which has a time of its own.
+      question.timeout = asked_.exchange(true) || options.timeout.count() > 0 ? time : time + std::chrono::milliseconds(place_.connect_ms);
+      return AskForSockets(others_.get(), question, place_.port, tls_);
     };
-    const Ask ask = tls_ ? Ask(through) : Ask(AskPlainly);
-    auto call = SocketPlaces::Get().Open(place_, ask, request, std::chrono::duration_cast<std::chrono::milliseconds>(options.timeout));
-    if (!call.ok()) return Unavailable(call.status());
-    return call;
-  }
-  static arrow::Status Unavailable(const arrow::Status& why) {
-    return fl::internal::TransportStatus{fl::TransportStatusCode::kUnavailable, why.message()}.ToStatus();
+    const auto timeout = std::chrono::duration_cast<std::chrono::milliseconds>(options.timeout);
+    ARROW_ASSIGN_OR_RAISE(auto call, SocketPlaces::Get().Open(place_, ask, request, timeout));
+    if (call == nullptr) return nullptr;
+    return std::make_unique<SocketStream>(std::move(call));
   }
 
   const std::string scheme_;
@@ -236,6 +201,7 @@ class PromptClient final : public fl::internal::ClientTransport {
   std::mutex keeping_;  // guards the next
   std::set<std::shared_ptr<void>> kept_;
   bool tls_ = false;
+  std::atomic<bool> asked_ = false;
   std::vector<std::shared_ptr<fl::ClientMiddlewareFactory>> middleware_;
 };
 

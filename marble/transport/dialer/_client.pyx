@@ -1,5 +1,5 @@
 # distutils: language = c++
-"""Flight's client with streams that need none of gRPC's threads: see ``flight_client.hpp`` and ``call.hpp``."""
+"""Flight's client with streams over plain sockets: see ``flight_client.hpp``."""
 cimport cython
 from libc.stdint cimport int64_t
 from libcpp.memory cimport make_shared, shared_ptr

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "arrow/flight/transport.h"
+#include "last_words.hpp"
 
 namespace marble {
 
@@ -24,10 +24,10 @@ struct Way {
 };
 
 // An exchange whose way is known for as long as it is open.
-class ListedStream final : public arrow::flight::internal::ClientDataStream {
+class ListedStream final : public KeepingStream {
  public:
   ListedStream(std::unique_ptr<ClientDataStream> stream, const std::string& host, const std::string& port, Way way)
-      : stream_(std::move(stream)) {
+      : KeepingStream(std::move(stream)) {
     const std::lock_guard lock(List().mutex);
     entry_ = List().ways.emplace(Node{host, port}, std::move(way));
   }
@@ -40,12 +40,9 @@ class ListedStream final : public arrow::flight::internal::ClientDataStream {
     return found;
   }
 
-  bool ReadData(arrow::flight::internal::FlightData* data) override { return stream_->ReadData(data); }
-  arrow::Result<bool> WriteData(const arrow::flight::FlightPayload& payload) override { return stream_->WriteData(payload); }
-  arrow::Status WritesDone() override { return stream_->WritesDone(); }
   void TryCancel() override {
     Unlist();
-    stream_->TryCancel();
+    KeepingStream::TryCancel();
   }
 
  private:
@@ -61,11 +58,7 @@ class ListedStream final : public arrow::flight::internal::ClientDataStream {
 
   arrow::Status DoFinish() override {
     Unlist();
-    // Not by `Finish`, which adds its own words to an error each time.
-    struct Exposed : ClientDataStream {
-      using ClientDataStream::DoFinish;
-    };
-    return ((*stream_).*&Exposed::DoFinish)();
+    return KeepingStream::DoFinish();
   }
   void Unlist() {
     // In a forked child the lock may be held by a thread that is not there.
@@ -74,7 +67,6 @@ class ListedStream final : public arrow::flight::internal::ClientDataStream {
     List().ways.erase(entry_);
   }
 
-  const std::unique_ptr<ClientDataStream> stream_;
   const pid_t process_ = getpid();
   std::multimap<Node, Way>::iterator entry_;
   std::atomic<bool> listed_ = true;

@@ -12,15 +12,12 @@
 #include <cerrno>
 #include <chrono>
 #include <condition_variable>
-#include <cstring>
 #include <memory>
 #include <mutex>
 #include <string>
 #include <system_error>
 #include <thread>
 #include <vector>
-
-#include "arrow/result.h"
 
 namespace marble {
 
@@ -29,7 +26,8 @@ class Lookup {
  public:
   using Clock = std::chrono::steady_clock;
 
-  static arrow::Result<std::shared_ptr<Lookup>> Find(const std::string& host, const std::string& port, Clock::time_point end) {
+  // Null: nobody, or no name server answers.
+  static std::shared_ptr<Lookup> Find(const std::string& host, const std::string& port, Clock::time_point end) {
     const auto lookup = std::make_shared<Lookup>();
     lookup->Ask(host, port, AI_NUMERICHOST);
     if (lookup->error_ != 0) {
@@ -42,10 +40,7 @@ class Lookup {
         lookup->Ask(host, port, 0);  // There are no more threads.
       }
       std::unique_lock lock(lookup->mutex_);
-      if (!lookup->answered_.wait_until(lock, end, [&] { return lookup->done_; })) {
-        return arrow::Status::IOError("hostname lookup of ", host, " failed: no name server answers");
-      }
-      if (lookup->error_ != 0) return arrow::Status::IOError("hostname lookup of ", host, " failed: ", gai_strerror(lookup->error_));
+      if (!lookup->answered_.wait_until(lock, end, [&] { return lookup->done_; }) || lookup->error_ != 0) return nullptr;
     }
     return lookup;
   }
@@ -78,45 +73,40 @@ class Lookup {
   addrinfo* found_ = nullptr;
 };
 
-// Connects `socket` until then: 0, or why that was not possible.
-inline int TryAddress(int socket, const addrinfo& address, Lookup::Clock::time_point end) {
-  if (connect(socket, address.ai_addr, address.ai_addrlen) == 0) return 0;
-  if (errno != EINPROGRESS) return errno;
+// Connects `socket` until then. False: that was not possible.
+inline bool TryAddress(int socket, const addrinfo& address, Lookup::Clock::time_point end) {
+  if (connect(socket, address.ai_addr, address.ai_addrlen) == 0) return true;
+  if (errno != EINPROGRESS) return false;
   pollfd state{socket, POLLOUT, 0};
   while (true) {
     const auto left = std::chrono::ceil<std::chrono::milliseconds>(end - Lookup::Clock::now()).count();
     // It looks also when the time is up: that may have passed while this thread stood still, and the connection is long there.
     const int ready = poll(&state, 1, static_cast<int>(std::max<int64_t>(left, 0)));
-    if (ready == 0) return ETIMEDOUT;
     if (ready > 0) break;
-    if (errno != EINTR) return errno;
+    if (ready == 0 || errno != EINTR) return false;
   }
   int error = 0;
   socklen_t size = sizeof(error);
-  return getsockopt(socket, SOL_SOCKET, SO_ERROR, &error, &size) == 0 ? error : errno;
+  return getsockopt(socket, SOL_SOCKET, SO_ERROR, &error, &size) == 0 && error == 0;
 }
 
-// A connected socket. Each address of the host has its share of the time.
-inline arrow::Result<int> Connect(const std::string& host, const std::string& port, std::chrono::milliseconds time) {
+// A connected socket, or -1. Each address of the host has its share of the time.
+inline int Connect(const std::string& host, const std::string& port, std::chrono::milliseconds time) {
   const auto end = Lookup::Clock::now() + time;
-  ARROW_ASSIGN_OR_RAISE(const auto lookup, Lookup::Find(host, port, end));
+  const auto lookup = Lookup::Find(host, port, end);
+  if (lookup == nullptr) return -1;
   const auto addresses = lookup->addresses();
-  int error = EADDRNOTAVAIL;
   for (size_t i = 0; i < addresses.size(); ++i) {
     const int made = socket(addresses[i]->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, addresses[i]->ai_protocol);
-    if (made < 0) {
-      error = errno;
-      continue;
-    }
+    if (made < 0) continue;
     const auto now = Lookup::Clock::now();
-    error = TryAddress(made, *addresses[i], now + (end - now) / static_cast<int64_t>(addresses.size() - i));
-    if (error == 0) {
+    if (TryAddress(made, *addresses[i], now + (end - now) / static_cast<int64_t>(addresses.size() - i))) {
       fcntl(made, F_SETFL, fcntl(made, F_GETFL) & ~O_NONBLOCK);
       return made;
     }
     close(made);
   }
-  return arrow::Status::IOError("no connection to ", host, ":", port, ": ", std::strerror(error));
+  return -1;
 }
 
 }  // namespace marble

@@ -8,6 +8,7 @@
 #pragma once
 
 #include <fcntl.h>
+#include <netinet/tcp.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -16,33 +17,46 @@
 #include <cerrno>
 #include <chrono>
 #include <cstddef>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <utility>
 
 #include "../sockets/addresses.hpp"
 #include "../sockets/message_socket.hpp"
+#include "../sockets/offer.hpp"
 #include "../sockets/socket_call.hpp"
 #include "../ucx/link.hpp"
-#include "asking.hpp"
 #include "connecting.hpp"
 #include "ways.hpp"
 
 namespace marble {
 
+// Where a call goes, and how long it may take to get there, and to have acknowledged what was sent.
+struct CallPlace {
+  std::string host, port;
+  std::string identity{};  // by which certificates the two ends know each other
+  int connect_ms = 2000, unacknowledged_ms = 2000;
+  std::function<void(std::shared_ptr<void>)> keep{};  // has its client hold what would else begin anew for each call
+};
+
 class SocketPlaces {
  public:
+  // As `AskForSockets`, within that time.
+  using Ask = std::function<arrow::Result<std::optional<SocketOffer>>(std::chrono::milliseconds time)>;
+
   static SocketPlaces& Get() {
     static auto* places = new SocketPlaces;  // Threads may still call when the program ends.
     return *places;
   }
 
   // Null: gRPC is to carry the call. An error: nobody is there. `timeout`: of the whole call, if it is not negative.
-  arrow::Result<std::unique_ptr<Exchange>> Open(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
-                                                std::chrono::milliseconds timeout) {
+  arrow::Result<std::unique_ptr<SocketCall>> Open(const CallPlace& place, const Ask& ask, const SocketCall::Request& request,
+                                                  std::chrono::milliseconds timeout) {
     Known known = Find(place);
     own_ = {};
     ARROW_ASSIGN_OR_RAISE(auto socket, Connect(place, ask, request, timeout, known));
@@ -68,7 +82,7 @@ class SocketPlaces {
  private:
   using Clock = std::chrono::steady_clock;
   static constexpr std::chrono::milliseconds kConnectMin{50}, kPauseMin{500}, kPauseMax{60'000};
-  static constexpr size_t kKnownMax = 4096;
+  static constexpr size_t kKnownMax = 4096, kKeyMax = 4096;
 
   struct Known {
     SocketOffer offer{};
@@ -97,8 +111,9 @@ class SocketPlaces {
     }
     // It may have been started anew.
     const auto asked = Clock::now();
-    bool says = false;
-    ARROW_ASSIGN_OR_RAISE(known.offer, ask(place, request.headers, Left(end), &says));
+    ARROW_ASSIGN_OR_RAISE(const auto answer, ask(Left(end)));
+    const bool says = answer.has_value();
+    known.offer = answer.value_or(SocketOffer::None("the node gave no answer"));
     if (pauses && !known.unreached.empty() && known.offer.port == known.unreached) return nullptr;
     known.way = {"grpc", known.offer.why, !says};
     const auto took = Clock::now() - asked;
@@ -140,7 +155,7 @@ class SocketPlaces {
     bool is_here = false;
     for (const bool local : {true, false}) {
       if ((local ? offer.unix_name : offer.port).empty()) continue;
-      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, Left(connect_end)).ValueOr(-1);
+      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, Left(connect_end));
       if (made < 0) continue;
       if (!local) setsockopt(made, IPPROTO_TCP, TCP_USER_TIMEOUT, &place.unacknowledged_ms, sizeof(place.unacknowledged_ms));
       auto socket = std::make_shared<MessageSocket>(made, INT32_MAX);
@@ -148,7 +163,7 @@ class SocketPlaces {
       std::string answer;
       if (offer.tls) {
         if (!socket->EncryptAs(offer.name, offer.key)) continue;
-      } else if (!socket->Send(MessageSocket::kWords, offer.name) || !socket->Hear(&answer, kOfferMax) || answer != offer.key) {
+      } else if (!socket->Send(MessageSocket::kWords, offer.name) || !socket->Hear(&answer, kKeyMax) || answer != offer.key) {
         continue;
       }
       std::shared_ptr<MessageLink> link = socket;

@@ -1,0 +1,77 @@
+// The question to a node for its plain sockets (`offer.hpp`), over gRPC.
+//
+// Only who reaches a node directly is told of them: what stands in between was put there to be passed. So the question names the client's
+// own end of the connection, which the node compares with the one that it sees.
+#pragma once
+
+#include <dirent.h>
+
+#include <chrono>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <utility>
+
+#include "../sockets/addresses.hpp"
+#include "../sockets/offer.hpp"
+#include "../sockets/tls.hpp"
+#include "arrow/flight/client.h"
+#include "arrow/flight/transport.h"
+
+namespace marble {
+
+namespace fl = arrow::flight;
+
+// This process's ends of connections to `port` of whatever host: gRPC does not say which one is a client's.
+inline std::string OwnEnds(const std::string& port) {
+  std::string ends;
+  DIR* open = opendir("/proc/self/fd");
+  if (open == nullptr) return ends;
+  for (const dirent* each = readdir(open); each != nullptr; each = readdir(open)) {
+    const int descriptor = std::atoi(each->d_name);
+    if (!NameOfPeer(descriptor).ends_with(":" + port)) continue;
+    ends += (ends.empty() ? "" : " ") + NameOfOwn(descriptor);
+  }
+  closedir(open);
+  return ends;
+}
+
+// What it means that the question has failed with `why`; as `AskForSockets`.
+inline arrow::Result<std::optional<SocketOffer>> Unanswered(const arrow::Status& why) {
+  using Code = fl::FlightStatusCode;
+  const auto detail = fl::FlightStatusDetail::UnwrapStatus(why);
+  const Code code = detail == nullptr ? Code::Failed : detail->code();
+  if (code == Code::Unavailable) return why;
+  if (code == Code::TimedOut) return fl::internal::TransportStatus{fl::TransportStatusCode::kUnavailable, "Deadline Exceeded"}.ToStatus();
+  const bool refused = why.IsNotImplemented() || code == Code::Unauthenticated || code == Code::Unauthorized ||
+                       (detail != nullptr && !detail->extra_info().empty());
+  if (!refused) return std::nullopt;
+  return SocketOffer::None("the node is of an earlier version");
+}
+
+// On the connection of `client`, which adds its own headers to those of `options`.
+//
+// Nothing: the call broke, and the next may not. An error: nobody is there, or whoever is does not answer in time.
+inline arrow::Result<std::optional<SocketOffer>> AskForSockets(fl::internal::ClientTransport* client, const fl::FlightCallOptions& options,
+                                                               const std::string& port, bool tls) {
+  SocketOffer offer;
+  std::string named;
+  // The first question may be what makes the connection.
+  for (int i = 0; i < 2 && offer.empty(); ++i) {
+    const std::string ends = OwnEnds(port);
+    if (i > 0 && ends == named) break;
+    named = ends;
+    std::unique_ptr<fl::ResultStream> results;
+    const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(ends)}, &results);
+    const auto next = asked.ok() ? results->Next() : arrow::Result<std::unique_ptr<fl::Result>>(asked);
+    if (!next.ok()) return Unanswered(next.status());
+    if (*next == nullptr || (*next)->body == nullptr) return SocketOffer::None("the node is of an earlier version");
+    offer = SocketOffer::Decode(std::string_view(*(*next)->body));
+  }
+  if (offer.empty() || !tls) return offer;
+  if (!offer.tls) return SocketOffer::None("its plain sockets are not encrypted: a proxy ends TLS before it");
+  return OpenSsl::Get() == nullptr ? SocketOffer::None("TLS is on, and this program finds no OpenSSL") : offer;
+}
+
+}  // namespace marble

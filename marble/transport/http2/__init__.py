@@ -1,1 +1,0 @@
-"""Calls of gRPC without gRPC's threads."""
