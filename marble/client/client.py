@@ -82,7 +82,7 @@ from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import Division
-from marble.model.refusals import TABLE_DROPPED, is_dropped, table_dropped
+from marble.model.refusals import TABLE_DROPPED, is_dropped, is_of_stranger, table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -1222,6 +1222,8 @@ class RemoteBackend:
             error: MarbleError = UnavailableError("no node answers")
             refused: dict[str, None] = {}
             damage: CorruptionError | None = None
+            stranger: MarbleError | None = None
+            hope = False
             tracker = self._tracker
             candidates = tracker.candidates() if only is None else tracker.willing_first(only)
             for number, endpoint in enumerate(candidates):
@@ -1240,14 +1242,20 @@ class RemoteBackend:
                     tracker.leader = error.leader
                 elif isinstance(error, CorruptionError):
                     damage = error  # That of one replica, which may be fetching the file.
-                elif not isinstance(error, UnavailableError | OutcomeUnknownError):
-                    raise error
-                else:
+                elif isinstance(error, UnavailableError | OutcomeUnknownError) or is_of_stranger(error):
                     tracker.refused(endpoint)
                     refused[str(error)] = None
+                else:
+                    raise error
+                if is_of_stranger(error):
+                    stranger = error
+                else:
+                    hope |= is_refusal(error)
             if damage is not None:
                 raise damage
-            if refused and isinstance(error, UnavailableError | NotLeaderError):
+            if stranger is not None and not hope:
+                raise stranger
+            if refused and not isinstance(error, OutcomeUnknownError):
                 error = UnavailableError(f"{'; '.join(refused)}; see `marble doctor {','.join(candidates)}`")
             if only is None:
                 self._look_around()

@@ -28,6 +28,7 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
+from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.uninterrupted import acquired
@@ -159,6 +160,10 @@ class LeaderClient:
                     raise
                 # The last attempt may only have lacked the time for the same answer.
                 raise OutcomeUnknownError(f"{error}; the attempt before: {why}") from None
+            except MarbleError as error:
+                if why is not None or not is_of_stranger(error):
+                    raise
+                why = error
             backoff.wait(why)
 
     def change(self, name: str, body: bytes, timeout_s: float | None = None) -> bytes:
@@ -223,7 +228,9 @@ class LeaderClient:
                     raise OutcomeUnknownError(
                         f"{name} was sent, has no answer, and cannot be repeated: {error}"
                     ) from error
-                raise
+                if failed or client is None or not is_of_stranger(error):
+                    raise
+                why = error  # Nobody has asked yet whether it still leads.
             if unresolved:
                 self._keep_answer(stamp)
             failed, attempt_s = True, ATTEMPT_TIMEOUT_S

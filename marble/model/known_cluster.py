@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from marble.errors import UnavailableError, UsageError
+from marble.model.refusals import NOT_THE_CLUSTER
 from marble.types import RESTORE_GAP
 
 NODES_KNOWN_MAX: Final = 128
@@ -58,8 +59,6 @@ def check_meant(text: str, cluster: str, node: int, incarnation: str, applied: i
     if known.get(str(node), incarnation) != incarnation:
         if not applied:
             raise UnavailableError(f"the data directory of node {node} was replaced by an empty one: ask another node")
-        raise UsageError(
-            f"node {node} has begun anew with another directory, in another cluster than this connection was made to: connect again"
-        )
+        raise UsageError(f"node {node} has begun anew with another directory, {NOT_THE_CLUSTER}")
     if known.get("cluster", cluster) != cluster:
-        raise UnavailableError(f"node {node} is in another cluster than this connection was made to: connect again")
+        raise UnavailableError(f"node {node} is {NOT_THE_CLUSTER}")

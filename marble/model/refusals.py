@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from marble.errors import UsageError
+from marble.errors import UnauthenticatedError, UsageError
 
 TABLE_DROPPED: Final = "that was meant has been dropped"
 
 ANOTHER_CLUSTER: Final = "begins another cluster than the node that refuses it"
+
+NOT_THE_CLUSTER: Final = "in another cluster than this connection was made to: connect again"
 
 DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
 
@@ -19,6 +21,11 @@ DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
 def is_dropped(error: BaseException) -> bool:
     """Whether `error` is what `table_dropped` makes, here or at a node."""
     return isinstance(error, UsageError) and TABLE_DROPPED in str(error)
+
+
+def is_of_stranger(error: BaseException) -> bool:
+    """Whether `error` may only mean that one address has gone to another cluster. It counts if all who answer say so."""
+    return isinstance(error, UnauthenticatedError) or (isinstance(error, UsageError) and NOT_THE_CLUSTER in str(error))
 
 
 def table_dropped(name: str | None = None) -> UsageError:

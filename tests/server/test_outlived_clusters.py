@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from server.cluster import eventually, free_endpoints
+from server.cluster import Cluster, eventually, free_endpoints
+from transport.pki import Files
 
 import marble
 from marble.commands.backup import backup, restore
+from marble.config import SecurityConfig
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 
 PRICES = pa.schema([("k", pa.int64()), ("price", pa.int64())])
@@ -20,8 +23,10 @@ PAID = [{"user": user, "salary": user + 0.5} for user in range(8)]
 
 
 @contextlib.contextmanager
-def running(place: Path, endpoint: str, name: str = "first", node: int = 1) -> Iterator[None]:
-    server = marble.create_raft_server(data_dir=place, node_id=node)
+def running(
+    place: Path, endpoint: str, name: str = "first", node: int = 1, security: SecurityConfig | None = None
+) -> Iterator[None]:
+    server = marble.create_raft_server(data_dir=place, node_id=node, security=security)
     server.initialize(marble.RaftClusterConfig(name, {node: endpoint}))
     server.start()
     with server:
@@ -138,3 +143,53 @@ def test_an_alteration_that_a_restore_took_back_is_made_again(tmp_path: Path) ->
                 unused.get(1)
             prices.alter(add={"more": pa.int8()}, exist_ok=True)
             assert other.table("t").schema.names == ["k", "price", "more"]
+
+
+def more_uses(db: marble.Database, prices: marble.Table) -> list[Callable[[], object]]:
+    def lease() -> None:
+        with db.lease("mine", ttl_s=5):
+            pass
+
+    return [
+        *uses(db, prices),
+        lambda: prices.get(5, consistency="local"),
+        lambda: prices.write({"k": secrets.randbits(60), "price": 7}, if_absent=True),
+        lambda: list(prices.changes(timeout_s=0)),
+        lambda: db.sql("select count(*) from t"),
+        lambda: db.create_table(f"t{secrets.token_hex(4)}", PRICES, ["k"]),
+        prices.count_rows,
+        db.tables,
+        db.status,
+        lease,
+    ]
+
+
+@pytest.mark.parametrize("partitions", [None, 4])
+@pytest.mark.parametrize("name", ["test", "other", "locked"])
+def test_a_stranger_at_one_address_does_not_keep_it_from_its_own_cluster(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, name: str, partitions: int | None
+) -> None:
+    """Addresses of containers are given out again, and most clusters have a node 1. Each use has a client that has not noticed yet."""
+    cluster, files = make_cluster(3), Files(tmp_path)
+    tokens = files.tokens('[tokens.ops]\ntoken = "a-token-of-somebody-else"\naccess = "admin"\n')
+    security = SecurityConfig(tokens=tokens, secret_file=files.secret()) if name == "locked" else None
+    url = "grpc://" + ",".join(cluster.config.endpoints.values())
+    with contextlib.ExitStack() as clients:
+        first = clients.enter_context(marble.connect(url))
+        ready = []
+        for number in range(len(more_uses(first, first.create_table("t", PRICES, ["k"], partitions=partitions)))):
+            db = clients.enter_context(marble.connect(url))
+            ready.append(more_uses(db, db.table("t"))[number])
+        for use in ready:
+            use()
+        gone = cluster.leader()
+        cluster.stop_node(gone)
+        with running(tmp_path / "stranger", cluster.config.endpoints[gone], name, gone, security):
+            failures = {}
+            for number, use in enumerate(ready):
+                try:
+                    use()
+                except MarbleError as error:
+                    failures[number] = repr(error)
+            assert failures == {}
+            assert first.table("t").get_many([2, 3]).column("price").to_pylist() == [7, 7]

@@ -47,7 +47,7 @@ from marble.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from marble.model.refusals import TABLE_DROPPED
+from marble.model.refusals import TABLE_DROPPED, is_of_stranger
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
 from marble.runtime.threads import Thread, alarm, check_real, has_begun
@@ -321,7 +321,7 @@ class WriteStream:
                 failed, pause_s = True, patience.longer(pause_s)
                 told = from_flight_error(failure)
                 mends = isinstance(told, UnavailableError | NotLeaderError | OutcomeUnknownError)
-                if not mends:
+                if not mends and not is_of_stranger(told):
                     self._fail_waiting(told)
                 elif time.monotonic() >= deadline:
                     self._fail_waiting(UnavailableError(f"no node took the write in time: {told}"), deadline)
@@ -398,7 +398,7 @@ class WriteStream:
             message.open |= not (self._pipeline.refused or forbidden)
         # A new stream may be short enough, unless it ends at the same place again.
         cut, self._cut = self._cut, (owed[0].session, owed[0].sequence) if too_long and owed else None
-        lasting = forbidden or (cut is not None and cut == self._cut)
+        lasting = (forbidden and not is_of_stranger(told)) or (cut is not None and cut == self._cut)
         if lasting and too_long and len(owed) == 1 and isinstance(told, ForbiddenError):
             owed[0].open = False  # A whole stream was too short for it: no attempt has passed.
         now = time.monotonic()
