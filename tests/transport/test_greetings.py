@@ -21,12 +21,13 @@ from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
+from marble.errors import UsageError
 from marble.transport.dialer._client import own_way
 from marble.transport.link.detours import slowest_way
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.channel import CONNECT_MS
-from marble.transport.wire.errors import STREAM_ERRORS
+from marble.transport.wire.errors import STREAM_ERRORS, to_flight_error
 
 TOKEN = "a-token-for-the-node-alone"
 BEGINNINGS = {False: struct.pack("<IBBH", 256, 2, 0, 0), True: b"\x16\x03\x03\x10\x00"}
@@ -141,14 +142,25 @@ def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it
         assert carrier(endpoint, PLAIN)[0] == "tcp"
 
 
-def test_a_stream_is_moved_later_if_the_question_for_sockets_broke() -> None:
-    class Stopping(Echo):
+@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize(
+    ("error", "why", "is_moved"),
+    [
+        (fl.FlightCancelledError("it stops"), "the node gave no answer", True),
+        (to_flight_error(UsageError("there is no action")), "the node is of an earlier version", False),
+    ],
+    ids=["broke", "refused"],
+)
+def test_a_stream_is_moved_later_only_if_the_question_for_sockets_broke(
+    error: Exception, why: str, is_moved: bool, tls: bool
+) -> None:
+    class Failing(Echo):
         def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
-            raise fl.FlightCancelledError("it stops")
+            raise error
 
-    with Stopping("grpc://127.0.0.1:0") as node:
-        assert carrier(node.endpoint, PLAIN) == ("grpc", "the node gave no answer")
-        assert own_way() == ("grpc", True)
+    with Failing(f"grpc{'+tls' * tls}://127.0.0.1:0") as node:
+        assert carrier(node.endpoint, client() if tls else PLAIN) == ("grpc", why)
+        assert own_way() == ("grpc", is_moved)
 
 
 def test_a_socket_that_was_not_reached_says_nothing_of_the_next_node_at_that_place() -> None:
