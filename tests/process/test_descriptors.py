@@ -20,8 +20,8 @@ from marble.config import parse_endpoint
 from marble.runtime import descriptors
 
 LIMIT = 256
-CLIENTS = 140
-"""Each has two connections to its leader."""
+CLIENTS = 240
+"""Each has a connection to its leader, and the first ones a plain socket besides."""
 
 SCHEMA = pa.schema([("id", pa.int64()), ("value", pa.binary())])
 
