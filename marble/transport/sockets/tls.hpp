@@ -66,14 +66,17 @@ struct OpenSsl {
 
   // Null if there is none, or one that is too old.
   static const OpenSsl* Get() {
-    static const OpenSsl* found = Find();
+    static const OpenSsl* found = [] {
+      const OpenSsl* pythons = Find(RTLD_NOLOAD);
+      return pythons != nullptr ? pythons : Find(0);
+    }();
     return found;
   }
 
  private:
-  static const OpenSsl* Find() {
-    for (const char* version : {"3", "1.1"}) {
-      void* library = dlopen(("libssl.so." + std::string(version)).c_str(), RTLD_NOW | RTLD_LOCAL);
+  static const OpenSsl* Find(int flags) {
+    for (const char* version : {"4", "3", "1.1"}) {
+      void* library = dlopen(("libssl.so." + std::string(version)).c_str(), RTLD_NOW | RTLD_LOCAL | flags);
       if (library == nullptr) continue;
       auto* made = new OpenSsl{};
       bool whole = true;
