@@ -22,6 +22,7 @@ from marble.aio.calls import THREADS, Calls
 from marble.client import client
 from marble.errors import ConditionError, OutcomeUnknownError
 from marble.testing.relay import Line, Relay
+from marble.transport.security.files import Credentials
 
 SCHEMA = pa.schema([("id", pa.int64()), ("count", pa.int64())])
 TASKS = 100
@@ -84,8 +85,18 @@ def partitions(request: pytest.FixtureRequest) -> int | None:
 
 @pytest.fixture
 def relay(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Relay]:
+    """Who connects to it has no other way to the node, whose own address he hears of, too."""
+    connect, outside = Credentials.client, list[Credentials]()
+
+    def through(credentials: Credentials, endpoint: str, options: Any) -> Any:
+        if endpoint == made.endpoint:
+            outside.append(credentials)
+        return connect(
+            credentials, made.endpoint if any(each is credentials for each in outside) else endpoint, options
+        )
+
     with Relay(cluster.config.endpoints[1]) as made:
-        monkeypatch.setattr(client.RemoteBackend, "_nodes", lambda _: {"1": made.endpoint})  # of partitions, too
+        monkeypatch.setattr(Credentials, "client", through)
         yield made
 
 
