@@ -224,6 +224,21 @@ class Plan:
 
 _CALM = Plan().healed()
 
+_CALLS: Final = replace(
+    _CALM,
+    name="calls",
+    network=NetworkFaults(500, cuts=0.2, cut_us=2_000_000),
+    process=ProcessFaults(0.15, 0.05, 500_000, elections=0.2),
+    operations=Operations(transfers=0.2),
+    load=Load(clients=8, think_us=30_000, timeout_us=500_000, keys=4, deletes=0.2, exact=0.8, purchases=8.0),
+    tables=TableFiles(load=8.0, retention=8),
+    apply_us=30 * MILLISECOND,
+    lending=0.9,
+    older=0.0,
+    row_reads=True,
+    all_calls=True,
+)
+
 PLANS: Final[dict[str, Plan]] = {
     plan.name: plan
     for plan in (
@@ -359,34 +374,13 @@ PLANS: Final[dict[str, Plan]] = {
             snapshot_distance=20,
         ),
         # All kinds of changes come as calls, most with sessions, and their leaders crash between commit and answer.
-        replace(
-            _CALM,
-            name="calls",
-            network=NetworkFaults(500, cuts=0.2, cut_us=2_000_000),
-            process=ProcessFaults(0.15, 0.05, 500_000, elections=0.2),
-            operations=Operations(transfers=0.2),
-            load=Load(clients=8, think_us=30_000, timeout_us=500_000, keys=4, deletes=0.2, exact=0.8, purchases=8.0),
-            tables=TableFiles(load=8.0, retention=8),
-            apply_us=30 * MILLISECOND,
-            lending=0.9,
-            older=0.0,
-            row_reads=True,
-            all_calls=True,
-        ),
+        _CALLS,
         # The same with merges: those that are answered when they are committed, and those that must wait since they may be refused.
         replace(
-            _CALM,
+            _CALLS,
             name="merges",
-            network=NetworkFaults(500, cuts=0.2, cut_us=2_000_000),
-            process=ProcessFaults(0.15, 0.05, 500_000, elections=0.2),
-            operations=Operations(transfers=0.2),
             load=Load(clients=2, leases=0.0),
             tables=TableFiles(load=40.0, keys=20, retention=8, meters=True),
-            apply_us=30 * MILLISECOND,
-            lending=0.9,
-            older=0.0,
-            row_reads=True,
-            all_calls=True,
         ),
         # Files that are damaged or gone, at one node at a time: found before they are believed, and fetched from a peer that has them.
         replace(
