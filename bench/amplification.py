@@ -20,10 +20,12 @@ from typing import Any, Final
 from peers import Lmdb, Marble, Rocks, installed
 from work import Layout, Shape, Store
 
+from marble.logstore.preallocation import PAUSE_S
+
 OVERWRITES: Final = 10
 PROBES: Final = 2000
-QUIET_S: Final = 5.0
-"""Nothing has been written for so long: merges are over, and what they have replaced is gone."""
+QUIET_S: Final = PAUSE_S + 5.0
+"""Nothing has been written for so long: merges are over, what they have replaced is gone, and so are spare segments of the log."""
 QUIET_WAIT_S: Final = 300.0
 NO_CACHE: Final = Layout("no cache", 0, 1e-9, counted=True)
 

@@ -52,6 +52,9 @@ _READ_BYTES_MAX = 1024 * 1024 * 1024
 REST_SHARE = 4
 """While little is written, a segment ends when it has this part of what it may have: it would take long to be full, and keep all of it."""
 
+PAUSE_FREE_SEGMENTS = 16
+"""With less free space on the disk, spares go as soon as little is written: writes may wait for that space."""
+
 LATE_WRITE_S = 30.0
 """After so long a thread that was to write entries has not been held up: it never will."""
 
@@ -126,7 +129,11 @@ class Log:
 
         Returns whether little has been written since the last look, and `purge` has something to tidy up because of that.
         """
-        return self.room.rests(now) or (self.room.resting and self._writer.tail.end > self._rest_segment_bytes)
+        rests = self.room.rests(now, self._is_pause)
+        return rests or (self.room.resting and self._writer.tail.end > self._rest_segment_bytes)
+
+    def _is_pause(self, seconds: float) -> bool:
+        return seconds < self._options.pause_s and self.has_space(PAUSE_FREE_SEGMENTS * self._options.segment_bytes_max)
 
     @property
     def report(self) -> RecoveryReport:

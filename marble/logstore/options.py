@@ -7,7 +7,7 @@ from typing import Final
 
 from marble._core import frame
 from marble.errors import UsageError
-from marble.logstore.preallocation import REST_BYTES
+from marble.logstore.preallocation import PAUSE_S, REST_BYTES
 from marble.logstore.segment import FRAME_BYTES_LIMIT
 
 _MIB: Final = 1024 * 1024
@@ -22,6 +22,7 @@ class LogOptions:
     - ``frame_bytes_max``: no frame that is written is longer, so no entry either.
     - ``rest_bytes``: a log to which less is written in `marble.logstore.preallocation.REST_S` keeps no spare segments.
     - ``purge_bytes``: freed between two syncs. The kernel takes half a second for a gigabyte.
+    - ``pause_s``: after more was written it keeps them for so long, unless the disk is nearly full.
     """
 
     segment_bytes_max: int = 64 * _MIB
@@ -29,6 +30,7 @@ class LogOptions:
     frame_bytes_max: int = 64 * _MIB
     rest_bytes: int = REST_BYTES
     purge_bytes: int = 128 * _MIB
+    pause_s: float = PAUSE_S
 
     def __post_init__(self) -> None:
         if not _MIB <= self.frame_bytes_max <= FRAME_BYTES_LIMIT:

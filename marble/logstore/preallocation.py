@@ -15,7 +15,9 @@ Rule 5: room is a convenience: where the disk is full, or there is no spare, the
 
 from __future__ import annotations
 
+import math
 import threading
+from collections.abc import Callable
 from typing import Final
 
 from marble.logstore.frame_appender import zeros_behind as zeros_behind
@@ -32,6 +34,9 @@ REST_S: Final = 1.0
 REST_BYTES: Final = 1024 * 1024
 """Who writes less than this in `REST_S` does well without spares, unless somebody says otherwise."""
 
+PAUSE_S: Final = 15.0
+"""Workers write in bursts. Without spares the next one writes everything twice: zeros first."""
+
 
 class SegmentPreallocator:
     """How much is written ahead, and the spares: files that were segments and may be written over. Thread-safe.
@@ -46,7 +51,7 @@ class SegmentPreallocator:
     segment_bytes_max
         Files that are much smaller, or larger, are not kept.
     rest_bytes
-        The log rests when less than this was written in `REST_S`.
+        The log rests when less than this was written in `REST_S`, and that is no mere pause.
     """
 
     def __init__(self, files: Files, segment_bytes_max: int, rest_bytes: int = REST_BYTES) -> None:
@@ -58,6 +63,7 @@ class SegmentPreallocator:
         self._written = 0
         self._looked_at = 0.0
         self._written_then = 0
+        self._busy_at = -math.inf
         self._resting = False
         self._has_retired = False
 
@@ -70,8 +76,8 @@ class SegmentPreallocator:
         """Note that a frame was written by somebody else. By one thread at a time."""
         self._written += nbytes
 
-    def rests(self, now: float) -> bool:
-        """Say what time it is, in seconds. Always the same thread.
+    def rests(self, now: float, is_pause: Callable[[float], bool] = lambda seconds: False) -> bool:
+        """Say what time it is, in seconds. Always the same thread. `is_pause`: whether so long without much to write is no rest yet.
 
         Returns whether little has been written since the last look, so that the spares are to go: with the next `tidy`.
         """
@@ -79,8 +85,11 @@ class SegmentPreallocator:
             return False
         written = self._written - self._written_then
         self._looked_at, self._written_then = now, self._written_then + written
+        if written >= self._rest_bytes:
+            self._busy_at = now
+        resting = self._busy_at < now and not is_pause(now - self._busy_at)
         with self._lock:
-            self._resting = written < self._rest_bytes
+            self._resting = resting
             return self._resting and bool(self._paths)
 
     @property

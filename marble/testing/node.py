@@ -40,7 +40,9 @@ SEGMENT_BYTES_MAX: Final = 32 * 1024
 HELD_UP: Final = 0.05
 """Chance that a call waits in its stream, perhaps until its repeat has passed it."""
 
-_LOG_OPTIONS: Final = LogOptions(segment_bytes_max=SEGMENT_BYTES_MAX, cache_bytes_max=1 << 20, rest_bytes=12 * 1024)
+_LOG_OPTIONS: Final = LogOptions(
+    segment_bytes_max=SEGMENT_BYTES_MAX, cache_bytes_max=1 << 20, rest_bytes=12 * 1024, pause_s=0
+)
 """Logs rest often, and not always: what they keep to be written over comes and goes."""
 
 

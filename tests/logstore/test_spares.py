@@ -162,6 +162,25 @@ def test_spares_go_when_little_is_written() -> None:
     assert [row["index"] for row in reopened(files, OPTIONS)[1][1]] == list(range(following - 2, following + 5))
 
 
+@pytest.mark.parametrize(("free_segments", "rests_after_s"), [(16, 15), (15, 1)])
+def test_spares_outlast_a_pause_unless_the_disk_is_nearly_full(
+    free_segments: int, rests_after_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SystemFiles, "free_bytes", free_segments << 20)
+    files = SystemFiles(tmp_path)
+    with contextlib.closing(Log.open(files, LogOptions(segment_bytes_max=1 << 20))) as log:
+        write_segments(log, 1, 3, size=400 * KIB)
+        log.start_after(1, 4, 1)
+        log.sync()
+        for second in range(rests_after_s):
+            assert not log.rests(100.0 + second)
+            log.purge()
+            assert len(spares(files)) == 2
+        assert log.rests(100.0 + rests_after_s)
+        log.purge()
+        assert spares(files) == []
+
+
 def test_a_spare_that_cannot_be_removed_stops_the_node() -> None:
     files = disk()
     log = Log.open(files, OPTIONS)
