@@ -314,7 +314,7 @@ class RemoteBackend:
 
     def settle_beside(self, table: TableInfo) -> None:
         """See `marble.database.backend.QueueingBackend`."""
-        for id_ in self._written.beside(table):
+        for id_ in self._written.beside(table) if any_pending() else ():
             if (stream := self._puts.get((id_, UPSERT))) is not None:
                 stream.settle(self._options.timeout_s)
 

@@ -353,10 +353,10 @@ class Table:
             return self._write_stream(data, if_absent)
         self._keep_order()
         info, plain = self.plain
-        if isinstance(data, dict | list):
+        if type(data) is not pa.RecordBatch and isinstance(data, dict | list):
             data = rows_for(info, data, plain)
         try:
-            if not isinstance(data, pa.RecordBatch):
+            if type(data) is not pa.RecordBatch:
                 data = rows_for(info, data)
             index = None if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
         except MarbleError as error:

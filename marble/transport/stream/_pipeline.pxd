@@ -101,12 +101,13 @@ cdef class Pipeline:
     cdef object shared  # The stream that it is a line of, if it is one.
     cdef uint64_t line
     cdef object _at_end
-    cdef object _wake
+    cdef object _start
+    cdef double _timeout_s
     cdef readonly bint sleeps
     cdef bint _has_sender
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0
-    cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s)
+    cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s)
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1
     cdef int end_line(self, cbool refused) except -1
     cdef int _send(self) except -1

@@ -38,32 +38,27 @@ class Message:
 class Pipeline:
     """Writes of many callers on one stream at a time. `next` and all below it belong to the stream's own thread.
 
-    `at_end` is called, on any thread, when a stream of others takes its writes no more; `wake`, when a write comes while it `sleeps`.
-    `table`: as of `marble.transport.stream.writes.WriteStream`.
+    `at_end` is called, on any thread, when a stream of others takes its writes no more; `start`, when a write needs that thread.
+    `timeout_s` and `table`: as of `marble.transport.stream.writes.WriteStream`.
     """
 
     def __new__(
-        cls,
-        at_end: Callable[[], None] | None = None,
-        wake: Callable[[], None] | None = None,
-        table: PlainTable | None = None,
+        cls, timeout_s: float, at_end: Callable[[], None], start: Callable[[], None], table: PlainTable | None = None
     ) -> Self: ...
-    def write(self, batch: pa.RecordBatch, timeout_s: float, patience_s: float) -> int:
-        """Write `batch` and return its index.
+    def write(self, batch: pa.RecordBatch, patience_s: float) -> int:
+        """Write `batch` and return its index. Waits while too much is in flight.
 
-        Raises what it ended with, UnavailableError if there is no room for `timeout_s` seconds, UsageError after `close`, or
+        Raises what it ended with, UnavailableError if there is no room in time, UsageError after `close`, or
         OutcomeUnknownError after `patience_s` seconds.
         """
 
-    def write_async(self, batch: pa.RecordBatch, timeout_s: float, awaited: bool = True) -> Future[int]:
+    def write_async(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         """Write `batch`; the future gets its index. Raises as `write` does if there is no room."""
 
-    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, timeout_s: float, patience_s: float) -> int:
+    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
         """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
 
-    def write_plain_async(
-        self, table: PlainTable, batch: object, awaited: bool, timeout_s: float
-    ) -> Future[int] | None:
+    def write_plain_async(self, table: PlainTable, batch: object, awaited: bool) -> Future[int] | None:
         """As `write_async`, with None where `write_plain` returns 0."""
 
     def pending(self) -> list[Future[int]]:

@@ -26,8 +26,10 @@ import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.runtime.deadlines import left_s
 from marble.runtime.lazy_future import ClientFuture
 from marble.runtime.settling import is_calling_back
+from marble.transport.stream import limits
 
 
 cdef extern from "pthread.h" nogil:
@@ -176,20 +178,23 @@ cdef list messages_of(vector[CMessage]& values):
 cdef class Pipeline:
     """Writes of many callers on one stream at a time."""
 
-    def __cinit__(self, at_end=None, wake=None, PlainTable table=None):
+    def __cinit__(self, double timeout_s, at_end, start, PlainTable table=None):
         self.core = make_shared[CPipeline]()
         if table is not None:
             self.core.get().codec = table.core.codec
         self._futures = {}
         self._errors = {}
         self._at_end = at_end
-        self._wake = wake
+        self._start = start
+        self._timeout_s = timeout_s
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0:
         cdef int64_t nbytes = BytesOf(rows.get()[0])
         cdef double deadline = monotonic() + timeout_s
         cdef int room = self.core.get().WaitForRoom(nbytes, 0)
         cdef uint64_t ticket
+        if not self.core.get().rests():
+            self._start()
         while room == 0 and not is_calling_back():
             if monotonic() >= deadline:
                 raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
@@ -204,7 +209,7 @@ cdef class Pipeline:
             _keep_future(self._futures, ticket, future)
         if self.sleeps:
             self.sleeps = False
-            self._wake()
+            self._start()
         if future is None:
             with nogil:
                 self.core.get().Send()
@@ -232,16 +237,18 @@ cdef class Pipeline:
         with nogil:
             self.core.get().Send()
 
-    def write(self, batch not None, double timeout_s, double patience_s):
+    def write(self, batch not None, double patience_s):
         """Write `batch` and return its index; raises what it ended with, or OutcomeUnknownError after `patience_s` seconds."""
-        return self._write(unwrap_batch(batch).ValueOrDie(), timeout_s, patience_s)
+        return self._write(unwrap_batch(batch).ValueOrDie(), patience_s)
 
-    def write_plain(self, PlainTable table not None, batch, double timeout_s, double patience_s):
+    def write_plain(self, PlainTable table not None, batch, double patience_s):
         """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
-        return 0 if rows.get() == NULL else self._write(rows, timeout_s, patience_s)
+        return 0 if rows.get() == NULL else self._write(rows, patience_s)
 
-    cdef object _write(self, shared_ptr[CRecordBatch] rows, double timeout_s, double patience_s):
+    cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s):
+        cdef double timeout_s = left_s(self._timeout_s)
+        patience_s = min(patience_s, timeout_s + <double>limits.LATE_MAX_S)
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
         cdef uint64_t ticket = self._add(rows, timeout_s, caller, None, True)
         try:
@@ -256,19 +263,19 @@ cdef class Pipeline:
             self._send()
         return caller.get().index
 
-    def write_async(self, batch not None, double timeout_s, bint awaited=True):
+    def write_async(self, batch not None, bint awaited=True):
         """Write `batch`; the future gets its index."""
         future = ClientFuture()
-        self._add(unwrap_batch(batch).ValueOrDie(), timeout_s, shared_ptr[CCaller](), future, awaited)
+        self._add(unwrap_batch(batch).ValueOrDie(), left_s(self._timeout_s), shared_ptr[CCaller](), future, awaited)
         return future
 
-    def write_plain_async(self, PlainTable table not None, batch, bint awaited, double timeout_s):
+    def write_plain_async(self, PlainTable table not None, batch, bint awaited):
         """As `write_async`, with None where `write_plain` returns 0."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
         if rows.get() == NULL:
             return None
         future = ClientFuture()
-        self._add(rows, timeout_s, shared_ptr[CCaller](), future, awaited)
+        self._add(rows, left_s(self._timeout_s), shared_ptr[CCaller](), future, awaited)
         return future
 
     def pending(self):

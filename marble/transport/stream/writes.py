@@ -31,7 +31,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -112,7 +111,9 @@ class WriteStream:
         self._open_session = open_session
         self._gather_bytes_max = gather_bytes_max
         self._options = call_options(None, definition=definition)
-        self._pipeline = Pipeline(self._line_ended, self._begin, table)
+        self._pipeline = pipeline = Pipeline(timeout_s, self._line_ended, self._start, table)
+        self.write, self.write_plain = pipeline.write, pipeline.write_plain
+        self.write_async, self.write_plain_async = pipeline.write_async, pipeline.write_plain_async
         self._session = 0
         self._sequence = 0
         self._client: fl.FlightClient | None = None
@@ -132,31 +133,6 @@ class WriteStream:
         """The session under which it numbers what it sends; 0 if it has none now."""
         return self._session
 
-    def write(self, batch: pa.RecordBatch, patience_s: float) -> int:
-        """Write `batch` and return its index; raises what it ended with, or OutcomeUnknownError after `patience_s` seconds.
-
-        Waits while too much is in flight; raises UnavailableError if there is no room in time, UsageError after `close`.
-        """
-        self._start()
-        timeout_s = left_s(self._timeout_s)
-        return self._pipeline.write(batch, timeout_s, min(patience_s, timeout_s + patience.LATE_MAX_S))
-
-    def write_async(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
-        """Send `batch`; the future ends with its index, or an error. Raises as `write` does when there is no room."""
-        self._start()
-        return self._pipeline.write_async(batch, left_s(self._timeout_s), awaited)
-
-    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
-        """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
-        self._start()
-        timeout_s = left_s(self._timeout_s)
-        return self._pipeline.write_plain(table, batch, timeout_s, min(patience_s, timeout_s + patience.LATE_MAX_S))
-
-    def write_plain_async(self, table: PlainTable, batch: object, awaited: bool) -> Future[int] | None:
-        """As `write_async`, with None where `write_plain` returns 0."""
-        self._start()
-        return self._pipeline.write_plain_async(table, batch, awaited, left_s(self._timeout_s))
-
     @property
     def is_settled(self) -> bool:
         """Whether all writes have ended."""
@@ -168,7 +144,7 @@ class WriteStream:
             settle(pending, left_s(timeout_s))
 
     def _start(self) -> None:
-        if not has_begun(self._thread) and not self._pipeline.rests:
+        if not has_begun(self._thread):
             self._begin()
 
     def _begin(self, start: Callable[[Thread], None] = Thread.start) -> None:
