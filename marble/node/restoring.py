@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from marble.errors import UsageError
 from marble.lsm import payload
@@ -26,6 +27,9 @@ from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
 
 HAS_ROWS: Final = "has rows already"
+
+COUNT_MAX: Final = 2**62
+"""No table has counted so far. A merge is acknowledged before it is applied, since its count cannot overflow (`marble._core.plain`)."""
 
 
 def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
@@ -45,7 +49,13 @@ def fill(
     backend: LocalBackend, table: int, rows: pa.Buffer, stamp: Stamp | None = None, *, local: bool = False
 ) -> Future[Any]:
     """Store `rows`, the payload of a WRITE under this id: the table may have been altered since. Raises UsageError if they are not."""
-    payload.decode_rows(rows, _table(backend, table, local).as_of(table))
+    info = _table(backend, table, local).as_of(table)
+    batch = payload.decode_rows(rows, info)
+    for name, operator in info.options.merge:
+        if operator == "count" and (highest := pc.max(batch[name]).as_py() or 0) > COUNT_MAX:
+            raise UsageError(
+                f"table {info.name!r}, column {name!r}: {highest:,} is above {COUNT_MAX:,}, and no count of a backup"
+            )
     return backend.propose(EntryKind.FILL_SPAN, table, rows, stamp=stamp, local=local)
 
 

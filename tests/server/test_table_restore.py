@@ -23,6 +23,7 @@ from marble.commands import table_restore
 from marble.commands.backup import backup
 from marble.commands.cli import main
 from marble.errors import UsageError
+from marble.lsm import payload
 from marble.node import restoring
 
 ROWS = 3000
@@ -237,6 +238,29 @@ def test_an_altered_table_comes_back_with_its_partitions_out_of_a_nodes_director
     assert main(["restore", str(cluster.directory / "1"), str(tmp_path / "db"), "--table", name]) == 0
     with marble.open(tmp_path / "db") as db:
         assert (db.table(name).partitions, db.table(name).get(1)) == (KINDS[name]["partitions"], {"k": 1, "n": 2.0})
+
+
+@pytest.mark.parametrize("type_", [pa.int64(), pa.uint64()], ids=str)
+def test_no_count_comes_back_that_a_merge_could_let_overflow(tmp_path: Path, type_: pa.DataType) -> None:
+    schema = pa.schema([("k", pa.int64()), ("seen", type_)])
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", schema, ["k"], merge={"seen": "count"})
+
+        def fill(*counts: int | None) -> None:
+            rows = pa.record_batch([[*range(len(counts))], [*counts]], table.schema)
+            restoring.fill(db._backend, table.info.id, payload.encode_rows(rows)).result(WAIT_S)
+
+        restoring.begin(db._backend, table.info.id).result(WAIT_S)
+        fill(None)
+        fill(restoring.COUNT_MAX)
+        with pytest.raises(UsageError, match=r"column 'seen': 9,223,372,036,854,775,807 is above"):
+            fill(1, 2**63 - 1)
+        restoring.end(db._backend, table.info.id).result(WAIT_S)
+        table.write([{"k": 0}, {"k": 1}])
+        assert table.scan().to_table()["seen"].to_pylist() == [restoring.COUNT_MAX + 1, 1]
+        with pytest.raises(UsageError, match="merge"):
+            with db.transaction() as t:
+                t.add(table, 0, {"seen": restoring.COUNT_MAX - 2})
 
 
 def test_a_backup_that_is_not_there_is_not_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
