@@ -96,6 +96,7 @@ WORK: Final = {
     "txn_kept": Work("as txn, with an index and keep_before", {1: 0, 16: 0}, beside="txn"),
     "txn_refused": Work("a write if_absent of a row that is there", {1: 0, 16: 0}, beside="txn"),
     "order": Work("ten items leave their stock for an order, a tenth of them with one from elsewhere", {1: 0, 16: 0}),
+    "transfer_of_8": Work("an amount goes from one row to another, in 8 partitions", {1: 0, 16: 0}, beside="transfer"),
     "lease": Work("taken and given back", {1: 1, 16: 2}),
     "lock": Work("as lease, but all want the same one", {4: 0, 16: 0, 64: 0}),
     "live": Work("a write, then its change at a client that follows", {1: 1.5}),

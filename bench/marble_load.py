@@ -322,6 +322,23 @@ class Calls:
 
         return step
 
+    def transfer(self, caller: int) -> Step:
+        schema = pa.schema([("id", pa.int64()), ("amount", pa.int64())])
+        table = self.db.create_table(
+            f"accounts{self.partitions or ''}", schema, key=["id"], partitions=self.partitions, exist_ok=True
+        )
+        own = range(caller * ITEMS, (caller + 1) * ITEMS)
+        table.write([{"id": account, "amount": 10**9} for account in own])
+
+        def step() -> None:
+            payer, payee = random.sample(own, 2)
+            with self.db.transaction() as t:
+                t.require(table, payer, at_least={"amount": 1})
+                t.add(table, payer, {"amount": -1})
+                t.add(table, payee, {"amount": 1})
+
+        return step
+
     def lease(self, caller: int) -> Step:
         name = f"lease{os.getpid()}-{caller}"
 
