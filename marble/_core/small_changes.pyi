@@ -21,6 +21,22 @@ def encode_parts(
         number: then all of the batch from there on are meant.
     """
 
+def encode_step_row(
+    kind: int, transaction: int, group: int, times: Sequence[int], numbers: Sequence[int], sender: int
+) -> pa.Buffer:
+    """The payload of a row of `marble.lsm.payload.STEP_SCHEMA`."""
+
+def read_step(payload: pa.Buffer) -> tuple[int, int, int, list[int], list[int], int] | None:
+    """Those values, of the payload of a JOINT. None: others are to look at it."""
+
+def have_same_operations(one: pa.Buffer, other: pa.Buffer) -> bool:
+    """Of the payloads of two JOINTs. False: others are to look at them."""
+
+def keys_of_parts(
+    kind: int, table: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]
+) -> list[tuple[int, list[bytes]]] | None:
+    """The keys that such an entry is about, part by part, each with its table. None: others are to look at it."""
+
 @final
 class ChangedTable:
     """A table that changes: its memtable, those on their way to files, newest first, what reads its files, if there are any, and the keys

@@ -49,6 +49,19 @@ cdef extern from "change_parts.hpp" namespace "marble" nogil:
     CResult[shared_ptr[CBuffer]] EncodeParts(const vector[CChangePart]& parts, cbool conditional)
 
 
+cdef extern from "joint_steps.hpp" namespace "marble" nogil:
+    cdef cppclass CJointStep "marble::JointStep":
+        uint8_t kind
+        uint64_t transaction
+        uint32_t group, sender
+        vector[uint64_t] times, numbers
+
+    CResult[shared_ptr[CBuffer]] EncodeStepRow(const CJointStep& step) except +
+    cbool ReadStep(const shared_ptr[CBuffer]& payload, CJointStep* step) except +
+    cbool HaveSameOperations(const shared_ptr[CBuffer]& one, const shared_ptr[CBuffer]& other) except +
+    cbool AddKeys(const CChangePart& part, const CPlainTable& table, vector[string]* keys) except +
+
+
 cdef extern from "small_changes.hpp" namespace "marble" nogil:
     cdef cppclass CChangedTable "marble::ChangedTable":
         CPlainTable table
@@ -140,6 +153,42 @@ def encode_parts(parts, cbool conditional):
     take_gil(released)
     raise_status(encoded.status())
     return wrap_buffer(encoded.ValueOrDie())
+
+
+def encode_step_row(uint8_t kind, uint64_t transaction, uint32_t group, times, numbers, uint32_t sender):
+    cdef CJointStep step
+    step.kind, step.transaction, step.group, step.times, step.numbers, step.sender = kind, transaction, group, times, numbers, sender
+    cdef CResult[shared_ptr[CBuffer]] encoded = EncodeStepRow(step)
+    raise_status(encoded.status())
+    return wrap_buffer(encoded.ValueOrDie())
+
+
+def read_step(payload):
+    cdef CJointStep step
+    if not ReadStep(unwrap_buffer(payload).ValueOrDie(), &step):
+        return None
+    return step.kind, step.transaction, step.group, step.times, step.numbers, step.sender
+
+
+def have_same_operations(one, other):
+    return HaveSameOperations(unwrap_buffer(one).ValueOrDie(), unwrap_buffer(other).ValueOrDie())
+
+
+def keys_of_parts(uint8_t kind, uint32_t table, payload, find):
+    cdef CResult[vector[CChangePart]] parts = PartsOf(kind, table, unwrap_buffer(payload).ValueOrDie())
+    cdef vector[string] keys
+    cdef PlainTable plain
+    if not parts.ok():
+        return None
+    cdef vector[CChangePart] wanted = parts.ValueOrDie()
+    found = []
+    for part in wanted:
+        keys.clear()
+        plain = find(part.table)
+        if plain is None or not AddKeys(part, plain.core, &keys):
+            return None
+        found.append((part.table, keys))
+    return found
 
 
 @cython.final

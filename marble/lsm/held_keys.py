@@ -9,6 +9,8 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
+from marble._core.plain_table import PlainTable
+from marble._core.small_changes import keys_of_parts
 from marble.errors import UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
@@ -24,14 +26,18 @@ def check_free(part: payload.Condition | payload.Operation, info: TableInfo) -> 
         raise held(info.name)
 
 
-def wanted_by(kind: int, table: int, data: pa.Buffer | None, catalog: Catalog) -> dict[int, Keys]:
+def wanted_by(
+    kind: int, table: int, data: pa.Buffer | None, catalog: Catalog, checked: Callable[[int], PlainTable | None]
+) -> dict[int, Keys]:
     """The keys that nobody else may hold when an entry is applied, by the first ids of their tables.
 
-    None at all if it is wrong, which is for apply to say.
+    None at all if it is wrong, which is for apply to say. `checked` gives what kernels know of a table.
     """
     try:
         if kind == EntryKind.JOINT and payload.decode_step(data).kind not in (StepKind.HOLD, StepKind.DECIDE):
             return {}
+        if data is not None and (found := keys_of_parts(kind, table, data, checked)) is not None:
+            return by_origin(found, catalog.get)
         if kind in payload.TOGETHER:
             conditions, operations = payload.decode_together(kind, data)
             return keys_by_table([*conditions, *operations], catalog.get)
@@ -40,6 +46,15 @@ def wanted_by(kind: int, table: int, data: pa.Buffer | None, catalog: Catalog) -
         return {catalog.get(table).origin: ALL_KEYS} if table and catalog.has(table) else {}
     except UsageError:
         return {}
+
+
+def by_origin(found: Iterable[tuple[int, Iterable[bytes]]], table: Callable[[int], TableInfo]) -> dict[int, Keys]:
+    """Keys that kernels have `found`, each with its table, by the first ids of these."""
+    keys: dict[int, Keys] = {}
+    for id_, each in found:
+        origin = table(id_).origin
+        keys[origin] = keys.get(origin, Keys()) | Keys(frozenset(each))
+    return keys
 
 
 def keys_by_table(

@@ -134,7 +134,7 @@ class JointChanges:
         self.held = held
         for table in {table for each in changed for table in each.keys} - {LEASES.id}:
             parts = tuple(each for each in held.values() if table in each.keys)
-            self.show(replace(self.tree(table).info, held=parts))
+            self.show(self.tree(table).info.holding(parts))
 
     def _decide(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
         known = self.decided.get(step.transaction)
@@ -160,14 +160,15 @@ class JointChanges:
             raise UsageError("this part of a transaction has been made, or was given up")
         [decided] = step.times
         _check_time(time_us, decided)
-        _, operations = payload.decode_together(EntryKind.JOINT, data)
-        if operations != payload.decode_together(EntryKind.JOINT, part.part)[1]:
+        if not payload.same_operations(data, part.part):
             raise UsageError("a transaction has held something else than it is to make")
         held = self.held
         self._release(step.transaction, decided)
         try:
             done = self.do_at_once(data, index)
-            return self.do(operations, index) if done is None and operations else done or 0
+            if done is None and (operations := payload.decode_together(EntryKind.JOINT, data)[1]):
+                return self.do(operations, index)
+            return done or 0
         except CorruptionError:
             self._keep(held)  # It will be done again when the file is healed.
             raise

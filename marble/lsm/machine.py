@@ -26,6 +26,7 @@ import pyarrow as pa
 
 from marble._core import entry_batch
 from marble._core.memtable import Snapshot
+from marble._core.plain_table import PlainTable
 from marble._core.small_changes import ChangedTable, TableOutcome, apply_step
 from marble.errors import (
     ConditionError,
@@ -42,7 +43,7 @@ from marble.lsm.catalog import Catalog
 from marble.lsm.conditions import check_conditions
 from marble.lsm.damage import Damage
 from marble.lsm.files import TableFiles
-from marble.lsm.held_keys import check_whole_free
+from marble.lsm.held_keys import by_origin, check_whole_free
 from marble.lsm.history import PublishedState, StateHistory
 from marble.lsm.joint_changes import JointChanges, with_parts
 from marble.lsm.keyrange import KeyRange
@@ -755,6 +756,11 @@ class TableMachine:
         except (UsageError, ConditionError, MovedError, UnavailableError) as error:
             return Result(error_code=error.code, message=str(error))
 
+    def checked(self, table: int) -> PlainTable | None:
+        """What kernels know of a table that has its rows here. Any thread."""
+        tree = self._trees.get(table)
+        return None if tree is None or tree.info.partitioning is not None else tree.checked
+
     def _changed(self, table: int) -> ChangedTable | None:
         tree = self._trees.get(table)
         return None if tree is None or tree.info.partitioning is not None else tree.changed()
@@ -776,13 +782,7 @@ class TableMachine:
     def _look(self, data: pa.Buffer) -> dict[int, Keys] | None:
         """See `marble.lsm.joint_changes.JointChanges`."""
         found = apply_step(data, 0, self._dated_from, self._time_us, self._changed)
-        if found is None:
-            return None
-        keys: dict[int, Keys] = {}
-        for table, each in found:
-            origin = self._trees[table].info.origin
-            keys[origin] = keys.get(origin, Keys()) | Keys(frozenset(each))
-        return keys
+        return None if found is None else by_origin(found, self._catalog.get)
 
     def _do_at_once(self, data: pa.Buffer, index: int) -> int | None:
         """See `marble.lsm.joint_changes.JointChanges`."""

@@ -23,9 +23,8 @@ Rule 2: bytes that are not such a payload are the proposer's mistake, the same o
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -34,7 +33,7 @@ import pyarrow as pa
 from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.key_codec import KeyCodec
 from marble._core.small_batches import batch_of, first_row
-from marble._core.small_changes import encode_parts
+from marble._core.small_changes import encode_parts, encode_step_row, have_same_operations, read_step
 from marble._core.validity import fault_of
 from marble.errors import ProtocolError, UsageError
 from marble.model.additions import addend_field
@@ -595,8 +594,8 @@ def encode_end(held: pa.Buffer, decided_us: int) -> pa.Buffer:
 
 
 def _step_part(step: JointStep) -> _Part:
-    row = [[value if isinstance(value, tuple) else int(value)] for value in dataclasses.astuple(step)]
-    return EntryKind.STEP, 0, batch_of(row, STEP_SCHEMA), (), 0
+    row = encode_step_row(step.kind, step.transaction, step.group, step.times, step.numbers, step.sender)
+    return EntryKind.STEP, 0, row, (), 0
 
 
 def check_entry_size(payload: pa.Buffer, entry_bytes_max: int, what: str) -> None:
@@ -675,19 +674,28 @@ def decode_conditional(
 def decode_step(payload: pa.Buffer) -> JointStep:
     """Which step a JOINT is."""
     what = "a step of a transaction"
+    kind, transaction, group, times, numbers, sender = read_step(payload) or _decode_step_row(payload, what)
+    if kind == StepKind.DECIDE and (len(times) != 2 or max(numbers, default=0) >= 2**32):
+        raise UsageError(f"{what}: to decide takes two times, and the numbers of groups")
+    if kind == StepKind.MAKE and len(times) != 1:
+        raise UsageError(f"{what}: to make a part takes one time, that of the decision")
+    try:
+        return JointStep(StepKind(kind), transaction, group, tuple(times), tuple(numbers), sender)
+    except ValueError:
+        raise UsageError(f"{what}: there is none of kind {kind}") from None
+
+
+def _decode_step_row(payload: pa.Buffer, what: str) -> Iterable[Any]:
     kind, _, data = next(_decode_parts(_decode(payload, CONDITIONAL_SCHEMA, what), what))
     if kind != EntryKind.STEP:
         raise UsageError(f"{what}: it does not say which")
-    row = _decode_row(data, STEP_SCHEMA, what)
-    times, numbers = tuple(row["times"]), tuple(row["numbers"])
-    if row["kind"] == StepKind.DECIDE and (len(times) != 2 or max(numbers, default=0) >= 2**32):
-        raise UsageError(f"{what}: to decide takes two times, and the numbers of groups")
-    if row["kind"] == StepKind.MAKE and len(times) != 1:
-        raise UsageError(f"{what}: to make a part takes one time, that of the decision")
-    try:
-        return JointStep(StepKind(row["kind"]), row["transaction"], row["group"], times, numbers, row["sender"])
-    except ValueError:
-        raise UsageError(f"{what}: there is none of kind {row['kind']}") from None
+    return _decode_row(data, STEP_SCHEMA, what).values()
+
+
+def same_operations(one: pa.Buffer, other: pa.Buffer) -> bool:
+    """Whether two JOINTs have them."""
+    kind = EntryKind.JOINT
+    return have_same_operations(one, other) or decode_together(kind, one)[1] == decode_together(kind, other)[1]
 
 
 def operations_done(kind: int, payload: pa.Buffer) -> list[Operation]:

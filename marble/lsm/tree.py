@@ -231,8 +231,8 @@ class Tree:
 
     Attributes
     ----------
-    plain
-        What kernels must know to take several small writes at once; None if they can't.
+    checked, plain
+        What kernels must know to change it, and to take several small writes at once; None if they can't.
     below
         What lies below the memtable; assigned under the machine's lock, by `edit`, `freeze` and `settle`.
     memory_bytes
@@ -259,8 +259,8 @@ class Tree:
     def _take(self, info: TableInfo) -> None:
         """Be the table `info`."""
         self.info = info
-        self._checked = checked_table(info) if info.promised is None else None
-        self.plain = self._checked if is_as_given(info) and not info.held else None
+        self.checked = checked_table(info) if info.promised is None else None
+        self.plain = self.checked if is_as_given(info) and not info.held else None
 
     def _new_memtable(self) -> Memtable:
         info = self.info
@@ -295,7 +295,7 @@ class Tree:
 
     def changed(self) -> ChangedTable | None:
         """This for kernels that change it, until something else does; None if there is more to changes than they know."""
-        plain, memtable, below = self._checked, self._memtable, self._below_now()
+        plain, memtable, below = self.checked, self._memtable, self._below_now()
         if plain is None:
             return None
         held = [part.keys[self.info.origin] for part in self.info.held]

@@ -190,6 +190,13 @@ class TableInfo:
         """The id that numbers the groups of its partitions: its first one, or that of the table with which it was made to lie."""
         return (self.partitioning and self.partitioning.home) or self.origin
 
+    def holding(self, held: tuple[HeldPart, ...]) -> TableInfo:
+        """As `dataclasses.replace`, which would make its schemas anew at each step of a transaction."""
+        other = object.__new__(TableInfo)
+        for name in self.__slots__:
+            object.__setattr__(other, name, held if name == "held" else getattr(self, name))
+        return other
+
     def is_same_table(self, other: TableInfo) -> bool:
         """Whether both are definitions of one table of a database. Local ones count ids by themselves."""
         return (self.origin, self.local) == (other.origin, other.local)

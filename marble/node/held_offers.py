@@ -112,7 +112,7 @@ class HeldOffers:
             is_step = entry.kind == EntryKind.JOINT
             waits = not is_step and ((seen is not None and seen[2]) or entry.session in stopped)
             if not waits and not wish.keys:
-                wish.keys = wanted_by(entry.kind, entry.table, entry.payload, machine.catalog)
+                wish.keys = wanted_by(entry.kind, entry.table, entry.payload, machine.catalog, machine.checked)
             part = HeldPart(holder or 0, 0, 0, entry.payload, {} if waits else wish.keys)
             if not (waits or _meets(part, held) or (holder is not None and _meets(part, awaited))):
                 free.append(offer)

@@ -257,6 +257,8 @@ def test_changes_do_the_same_whoever_makes_them(
     # Python's way, one by one.
     monkeypatch.setattr(machine, "SMALL_KINDS", frozenset())
     monkeypatch.setattr(machine, "apply_step", lambda *_: None)
+    monkeypatch.setattr(payload, "read_step", lambda _: None)
+    monkeypatch.setattr(payload, "have_same_operations", lambda *_: False)
     alone = History(seed, kind, stored, together=False)
     assert together.results == alone.results
     assert together.state() == alone.state()

@@ -1,0 +1,103 @@
+"""Kernels read the steps of transactions over several groups as Python does, also those that are nearly right."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from lsm.test_small_changes import OPTIONS, SCHEMA, proposal, step
+from reference.entry_batch import aligned_payload
+
+from marble._core.entry_batch import Proposal, build
+from marble._core.small_changes import encode_step_row, have_same_operations, keys_of_parts, read_step
+from marble.errors import UsageError
+from marble.lsm import payload
+from marble.lsm.held_keys import wanted_by
+from marble.lsm.machine import TableMachine
+from marble.model.alteration import Alteration
+from marble.model.joint_changes import JointStep, StepKind
+from marble.types import EntryKind
+
+SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
+
+
+@pytest.fixture
+def rng() -> random.Random:
+    print(f"MARBLE_TEST_SEED={SEED}")
+    return random.Random(SEED)
+
+
+def any_step(rng: random.Random) -> JointStep:
+    def numbers() -> tuple[int, ...]:
+        return tuple(rng.choice([0, 7, 2**32, 2**64 - 1]) for _ in range(rng.choice([0, 1, 2, 50])))
+
+    kind = rng.choice([*StepKind])
+    return JointStep(kind, rng.getrandbits(64), rng.getrandbits(32), numbers(), numbers(), rng.getrandbits(32))
+
+
+def damaged(rng: random.Random, data: pa.Buffer) -> pa.Buffer:
+    changed = bytearray(data)
+    for _ in range(rng.choice([0, 1, 1, 3])):
+        changed[rng.randrange(len(changed))] = rng.choice([0, 1, 2, 8, 64, 255])
+    made = pa.allocate_buffer(len(changed))
+    memoryview(made).cast("B")[:] = changed
+    return made
+
+
+def outcome(function: Callable[..., Any], *arguments: object) -> Any:
+    try:
+        return function(*arguments)
+    except UsageError as error:
+        return str(error)
+
+
+def test_a_step_has_the_bytes_that_arrow_would_write(rng: random.Random) -> None:
+    for _ in range(200):
+        asked = any_step(rng)
+        row = pa.RecordBatch.from_pylist([dataclasses.asdict(asked)], payload.STEP_SCHEMA)
+        assert encode_step_row(*dataclasses.astuple(asked)).to_pybytes() == aligned_payload(row)
+
+
+def test_a_step_is_the_same_whoever_reads_it(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
+    given = [damaged(rng, payload.encode_step(any_step(rng))) for _ in range(5000)]
+    given += [damaged(rng, step(rng, index)) for index in range(2000)]
+    assert 2000 < sum(read_step(each) is not None for each in given) < 6000
+    found = [outcome(payload.decode_step, each) for each in given]
+    monkeypatch.setattr(payload, "read_step", lambda _: None)
+    assert found == [outcome(payload.decode_step, each) for each in given]
+
+
+def test_operations_are_the_same_only_if_python_finds_them_so(rng: random.Random) -> None:
+    same = 0
+    for _ in range(3000):
+        one, other = damaged(rng, step(rng, 0)), step(rng, 0)
+        if have_same_operations(one, other):
+            same += 1
+            ones, others = (payload.decode_together(EntryKind.JOINT, each)[1] for each in (one, other))
+            assert ones == others
+    assert 100 < same < 2000
+
+
+@pytest.mark.parametrize("kind", ["plain", "merged and stamped", "altered"])
+def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Random) -> None:
+    machine, options = TableMachine(), OPTIONS.get(kind, OPTIONS["plain"])
+    begin = [
+        Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table(name, SCHEMA, ["id"], options)) for name in "ab"
+    ]
+    if kind == "altered":
+        begin.append(Proposal(EntryKind.ALTER_TABLE, 1, payload.encode_alter_table(Alteration(drop=("n",)))))
+    assert not any(result.error_code for result in machine.apply(build(0, 1, 1, begin, 1)))
+    known = 0
+    for index in range(1, 2000):
+        entry = proposal(rng, index)
+        asked = entry.kind, entry.table, entry.payload
+        known += keys_of_parts(*asked, machine.checked) is not None
+        # What Python finds wrong is refused when it is applied, whether it has waited or not.
+        if wanted := wanted_by(*asked, machine.catalog, lambda _: None):
+            assert wanted_by(*asked, machine.catalog, machine.checked) == wanted
+    assert 200 < known < 1900
