@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -151,6 +151,27 @@ def test_every_write_has_its_number_in_the_session(server: Server, stream: Write
     assert stamps(server, 5) == [(100, key + 1, key) for key in range(5)]
     assert sessions.opened == 1
     assert stream.session == 100
+
+
+def test_a_write_goes_out_that_comes_while_the_thread_of_its_stream_ends(
+    server: Server, stream: WriteStream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written: queue.Queue[Future[int]] = queue.Queue()
+
+    def assign(self: WriteStream, name: str, value: object) -> None:
+        if self is stream and (name, value) == ("_thread", None):
+            monkeypatch.undo()
+            written.put(late := callers.submit(stream.write, batch(1), DEADLINE_S))
+            wait([late], 0.2)
+        object.__setattr__(self, name, value)
+
+    for index in (1, 2):
+        server.answers.put(Ack(index, 1, 1))
+    assert stream.write(batch(0), DEADLINE_S) == 1
+    with ThreadPoolExecutor(1) as callers:
+        monkeypatch.setattr(WriteStream, "__setattr__", assign)
+        stream._pipeline.renew()
+        assert written.get(timeout=DEADLINE_S).result() == 2
 
 
 def test_a_lost_answer_is_asked_for_again_under_the_same_numbers_and_in_order(

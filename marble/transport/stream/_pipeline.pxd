@@ -102,6 +102,7 @@ cdef class Pipeline:
     cdef uint64_t line
     cdef object _at_end
     cdef object _start
+    cdef object _wake
     cdef double _timeout_s
     cdef readonly bint sleeps
     cdef bint _has_sender

@@ -38,12 +38,18 @@ class Message:
 class Pipeline:
     """Writes of many callers on one stream at a time. `next` and all below it belong to the stream's own thread.
 
-    `at_end` is called, on any thread, when a stream of others takes its writes no more; `start`, when a write needs that thread.
-    `timeout_s` and `table`: as of `marble.transport.stream.writes.WriteStream`.
+    `at_end` is called, on any thread, when a stream of others takes its writes no more; `start`, before a write that needs that
+    thread; `wake`, after one that has come while it `sleeps`, when the thread may be about to end. `timeout_s` and `table`: as of
+    `marble.transport.stream.writes.WriteStream`.
     """
 
     def __new__(
-        cls, timeout_s: float, at_end: Callable[[], None], start: Callable[[], None], table: PlainTable | None = None
+        cls,
+        timeout_s: float,
+        at_end: Callable[[], None],
+        start: Callable[[], None],
+        wake: Callable[[], None],
+        table: PlainTable | None = None,
     ) -> Self: ...
     def write(self, batch: pa.RecordBatch, patience_s: float) -> int:
         """Write `batch` and return its index. Waits while too much is in flight.

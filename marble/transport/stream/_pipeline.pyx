@@ -178,7 +178,7 @@ cdef list messages_of(vector[CMessage]& values):
 cdef class Pipeline:
     """Writes of many callers on one stream at a time."""
 
-    def __cinit__(self, double timeout_s, at_end, start, PlainTable table=None):
+    def __cinit__(self, double timeout_s, at_end, start, wake, PlainTable table=None):
         self.core = make_shared[CPipeline]()
         if table is not None:
             self.core.get().codec = table.core.codec
@@ -186,6 +186,7 @@ cdef class Pipeline:
         self._errors = {}
         self._at_end = at_end
         self._start = start
+        self._wake = wake
         self._timeout_s = timeout_s
 
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0:
@@ -209,7 +210,7 @@ cdef class Pipeline:
             _keep_future(self._futures, ticket, future)
         if self.sleeps:
             self.sleeps = False
-            self._start()
+            self._wake()
         if future is None:
             with nogil:
                 self.core.get().Send()

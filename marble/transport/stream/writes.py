@@ -111,7 +111,7 @@ class WriteStream:
         self._open_session = open_session
         self._gather_bytes_max = gather_bytes_max
         self._options = call_options(None, definition=definition)
-        self._pipeline = pipeline = Pipeline(timeout_s, self._line_ended, self._start, table)
+        self._pipeline = pipeline = Pipeline(timeout_s, self._line_ended, self._start, self._begin, table)
         self.write, self.write_plain = pipeline.write, pipeline.write_plain
         self.write_async, self.write_plain_async = pipeline.write_async, pipeline.write_plain_async
         self._session = 0
