@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <memory>
+#include <numeric>
 #include <span>
 #include <string>
 #include <string_view>
@@ -192,6 +193,15 @@ inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const Pl
   }
   return arrow::schema(std::move(fields));
 }
+
+// Where the key's columns are among those of `SchemaOf`.
+inline std::vector<int> KeyPlaces(const ChangePart& part, const PlainTable& table) {
+  std::vector<int> places = table.key;
+  if (part.kind != kWrite) std::iota(places.begin(), places.end(), 0);
+  return places;
+}
+
+inline std::string KeyAt(const KeyColumn& keys, int64_t row) { return {reinterpret_cast<const char*>(keys.data(row)), static_cast<size_t>(keys.size(row))}; }
 
 // What `part` and its others have in their payloads.
 inline Result<std::shared_ptr<RecordBatch>> RowsOf(const ChangePart& part, const PlainTable& table) {

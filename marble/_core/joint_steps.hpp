@@ -7,7 +7,6 @@
 #include <algorithm>
 #include <cstdint>
 #include <memory>
-#include <numeric>
 #include <string>
 #include <vector>
 
@@ -72,16 +71,12 @@ inline bool HaveSameOperations(const std::shared_ptr<Buffer>& one, const std::sh
   });
 }
 
-// Adds the encoded keys that `part` is about. False: it is not right for `table`, or has a range.
-inline bool AddKeys(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys) {
+// Whether `part` is right for `table`, and has no range. Then `keys`, unless null, gets the encoded ones that it is about.
+inline bool CheckPart(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys) {
   const auto rows = part.table == table.id ? RowsOf(part, table) : Status::Invalid("a part in former columns");
-  if (!rows.ok()) return false;
-  std::vector<int> places = table.key;
-  if (part.kind != kWrite) std::iota(places.begin(), places.end(), 0);
-  const auto encoded = table.EncodeKeys(**rows, places);
-  for (int64_t row = 0; encoded != nullptr && row < encoded->rows; ++row) {
-    keys->emplace_back(reinterpret_cast<const char*>(encoded->data(row)), static_cast<size_t>(encoded->size(row)));
-  }
+  if (!rows.ok() || keys == nullptr) return rows.ok();
+  const auto encoded = table.EncodeKeys(**rows, KeyPlaces(part, table));
+  for (int64_t row = 0; encoded != nullptr && row < encoded->rows; ++row) keys->push_back(KeyAt(*encoded, row));
   return encoded != nullptr;
 }
 

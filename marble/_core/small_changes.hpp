@@ -202,7 +202,6 @@ class ChangeRun {
   static Result<std::shared_ptr<const KeyColumn>> EncodeKeysOf(const ChangedTable& table, const arrow::ArrayDataVector& columns, int64_t rows) {
     return table.memtable->layout().codec->EncodeColumns(columns, rows);
   }
-  static std::string KeyAt(const KeyColumn& keys, int64_t row) { return {reinterpret_cast<const char*>(keys.data(row)), static_cast<size_t>(keys.size(row))}; }
 
   // Lets `latest` know of all writes.
   static Status LearnWrites(Changes* changes) {
@@ -287,24 +286,17 @@ class ChangeRun {
     return KeyDecoder::DecodeBatch(*table.table.codec, keys, &step->rows);
   }
 
-  // The key's columns of what `step` is about.
-  static std::vector<int> KeyPlaces(const Step& step, const ChangedTable& table) {
-    std::vector<int> places = table.table.key;
-    if (step.part.kind != kWrite) std::iota(places.begin(), places.end(), 0);
-    return places;
-  }
-
   // 0.0 and -0.0 are one key. The row that others find for it has the sign that was asked for; the one found here, that which was written.
   static bool HasZeroKey(const Step& step, const ChangedTable& table) {
     const auto is_zero = [](double each) { return each == 0; };
-    return std::ranges::any_of(KeyPlaces(step, table), [&](int place) { return HasFloat(*step.rows->column_data(place), is_zero); });
+    return std::ranges::any_of(KeyPlaces(step.part, table.table), [&](int place) { return HasFloat(*step.rows->column_data(place), is_zero); });
   }
 
   // Sets `keys`, if they are not known. False: others are to look at them, since somebody holds one.
   static bool FindKeys(Step* step, const ChangedTable& table) {
     if (!step->keys.empty()) return true;
     arrow::ArrayDataVector columns;
-    for (const int place : KeyPlaces(*step, table)) columns.push_back(step->rows->column_data(place));
+    for (const int place : KeyPlaces(step->part, table.table)) columns.push_back(step->rows->column_data(place));
     const auto encoded = EncodeKeysOf(table, columns, step->rows->num_rows());
     if (!encoded.ok()) return false;
     for (int64_t row = 0; row < step->rows->num_rows(); ++row) step->keys.push_back(KeyAt(**encoded, row));
@@ -391,7 +383,7 @@ class ChangeRun {
       columns.resize(width);
       std::iota(columns.begin(), columns.end(), 0);
     }
-    const auto keys = step->rows->SelectColumns(KeyPlaces(*step, table));
+    const auto keys = step->rows->SelectColumns(KeyPlaces(step->part, table.table));
     std::shared_ptr<RecordBatch> rows;
     std::shared_ptr<arrow::Array> there;
     if (!keys.ok() || !table.files->GetMany(**keys, columns, &rows, &there).ok()) return false;

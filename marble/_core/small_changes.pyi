@@ -37,6 +37,9 @@ def keys_of_parts(
 ) -> list[tuple[int, list[bytes]]] | None:
     """The keys that such an entry is about, part by part, each with its table. None: others are to look at it."""
 
+def tables_of_parts(kind: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> set[int] | None:
+    """The tables of a transaction whose parts are right for them. None: others are to look at it."""
+
 @final
 class ChangedTable:
     """A table that changes: its memtable, those on their way to files, newest first, what reads its files, if there are any, and the keys

@@ -59,7 +59,7 @@ cdef extern from "joint_steps.hpp" namespace "marble" nogil:
     CResult[shared_ptr[CBuffer]] EncodeStepRow(const CJointStep& step) except +
     cbool ReadStep(const shared_ptr[CBuffer]& payload, CJointStep* step) except +
     cbool HaveSameOperations(const shared_ptr[CBuffer]& one, const shared_ptr[CBuffer]& other) except +
-    cbool AddKeys(const CChangePart& part, const CPlainTable& table, vector[string]* keys) except +
+    cbool CheckPart(const CChangePart& part, const CPlainTable& table, vector[string]* keys) except +
 
 
 cdef extern from "small_changes.hpp" namespace "marble" nogil:
@@ -171,13 +171,31 @@ def read_step(payload):
 
 
 def have_same_operations(one, other):
-    return HaveSameOperations(unwrap_buffer(one).ValueOrDie(), unwrap_buffer(other).ValueOrDie())
+    cdef shared_ptr[CBuffer] first = unwrap_buffer(one).ValueOrDie(), second = unwrap_buffer(other).ValueOrDie()
+    cdef cbool same
+    if first.get().size() <= LOCKED_BYTES_MAX:
+        return HaveSameOperations(first, second)
+    with nogil:
+        same = HaveSameOperations(first, second)
+    return same
 
 
 def keys_of_parts(uint8_t kind, uint32_t table, payload, find):
-    cdef CResult[vector[CChangePart]] parts = PartsOf(kind, table, unwrap_buffer(payload).ValueOrDie())
+    return checked_parts(kind, table, payload, find, True)
+
+
+def tables_of_parts(uint8_t kind, payload, find):
+    found = checked_parts(kind, 0, payload, find, False)
+    return None if found is None else {table for table, _ in found}
+
+
+cdef list checked_parts(uint8_t kind, uint32_t table, payload, find, cbool with_keys):
+    cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
+    cdef CResult[vector[CChangePart]] parts = PartsOf(kind, table, data)
     cdef vector[string] keys
+    cdef vector[string]* wanted_keys = &keys if with_keys else NULL
     cdef PlainTable plain
+    cdef cbool right
     if not parts.ok():
         return None
     cdef vector[CChangePart] wanted = parts.ValueOrDie()
@@ -185,7 +203,14 @@ def keys_of_parts(uint8_t kind, uint32_t table, payload, find):
     for part in wanted:
         keys.clear()
         plain = find(part.table)
-        if plain is None or not AddKeys(part, plain.core, &keys):
+        if plain is None:
+            return None
+        if data.get().size() > LOCKED_BYTES_MAX:
+            with nogil:
+                right = CheckPart(part, plain.core, wanted_keys)
+        else:
+            right = CheckPart(part, plain.core, wanted_keys)
+        if not right:
             return None
         found.append((part.table, keys))
     return found

@@ -22,7 +22,7 @@ class LogOptions:
     - ``frame_bytes_max``: no frame that is written is longer, so no entry either.
     - ``rest_bytes``: a log to which less is written in `marble.logstore.preallocation.REST_S` keeps no spare segments.
     - ``purge_bytes``: freed between two syncs. The kernel takes half a second for a gigabyte.
-    - ``pause_s``: after more was written it keeps them for so long, unless the disk is nearly full.
+    - ``pause_s``: spare segments stay for so long after a burst of writes, unless the disk is nearly full.
     """
 
     segment_bytes_max: int = 64 * _MIB

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.small_changes import keys_of_parts
+from marble._core.small_changes import tables_of_parts
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.fast_path._client_streams import AWAIT_LEASE, ClientCalls
 from marble.lsm import payload
@@ -126,8 +126,8 @@ def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Bu
     if kind is EntryKind.JOINT and payload.decode_step(data).kind not in CALLERS_STEPS:
         raise UsageError("this step of a transaction is one that leaders take")
     machine = backend.machine
-    right = keys_of_parts(kind, 0, data, machine.checked)
-    if right is not None and all(may(context, Access.WRITE, machine.table(table).name) for table, _ in right):
+    tables = tables_of_parts(kind, data, machine.checked)
+    if tables is not None and all(may(context, Access.WRITE, machine.table(table).name) for table in tables):
         return data
     conditions, operations = payload.decode_together(kind, data)
     try:

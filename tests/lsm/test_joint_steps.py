@@ -14,7 +14,7 @@ from lsm.test_small_changes import OPTIONS, SCHEMA, proposal, step
 from reference.entry_batch import aligned_payload
 
 from marble._core.entry_batch import Proposal, build
-from marble._core.small_changes import encode_step_row, have_same_operations, keys_of_parts, read_step
+from marble._core.small_changes import encode_step_row, have_same_operations, keys_of_parts, read_step, tables_of_parts
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import wanted_by
@@ -96,8 +96,27 @@ def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Rando
     for index in range(1, 2000):
         entry = proposal(rng, index)
         asked = entry.kind, entry.table, entry.payload
-        known += keys_of_parts(*asked, machine.checked) is not None
+        found = keys_of_parts(*asked, machine.checked)
+        known += found is not None
+        if found is not None and entry.kind in payload.TOGETHER:
+            assert tables_of_parts(entry.kind, entry.payload, machine.checked) == {table for table, _ in found}
         # What Python finds wrong is refused when it is applied, whether it has waited or not.
         if wanted := wanted_by(*asked, machine.catalog, lambda _: None):
             assert wanted_by(*asked, machine.catalog, machine.checked) == wanted
     assert 200 < known < 1900
+
+
+def test_steps_that_are_read_without_the_lock_of_python() -> None:
+    machine, rows = TableMachine(), pa.record_batch({"id": pa.array(range(100_000), pa.int64())})
+    create = payload.encode_create_table("a", rows.schema, ["id"])
+    machine.apply(build(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, create)], 1))
+    one, other = (
+        payload.encode_step(
+            JointStep(StepKind.HOLD, 1), [payload.Operation(EntryKind.WRITE, 1, payload.encode_rows(each))]
+        )
+        for each in (rows, rows.slice(1))
+    )
+    assert (have_same_operations(one, one), have_same_operations(one, other)) == (True, False)
+    assert tables_of_parts(EntryKind.JOINT, one, machine.checked) == {1}
+    asked = EntryKind.JOINT, 0, one, machine.catalog
+    assert wanted_by(*asked, machine.checked) == wanted_by(*asked, lambda _: None) != {}
