@@ -512,10 +512,15 @@ class LocalBackend:
         local = request.tables[0].local
         group = LOCAL_GROUP if local else self.group
         machine = self._machine_of(local)
-        if not local and self.node.dropped_machine(group) is None:
-            self.await_definition(max(table.id for table in request.tables))
         confirm, check_end = partial(self.confirm, group), partial(self._check_end, request.tables[0].name)
-        return LocalChanges(self.node, group, machine, request, confirm, beat_s=beat_s, check_end=check_end)
+        try:
+            if not local and self.node.dropped_machine(group) is None:
+                self.await_definition(max(table.id for table in request.tables))
+            return LocalChanges(self.node, group, machine, request, confirm, beat_s=beat_s, check_end=check_end)
+        except UnavailableError:
+            if machine.outcomes.ended:  # The group may have gone since it was looked up.
+                check_end()
+            raise
 
     def _check_end(self, table: str) -> None:
         """A group has ended. A node without peers gives no partition away: unless it stops, the table was dropped."""

@@ -12,7 +12,10 @@ from server.cluster import PATIENT, SCHEMA, Cluster, eventually, rows
 
 import marble
 from marble.errors import UsageError
+from marble.model.changes import ChangesRequest
 from marble.node import partition_groups
+from marble.node.changes import LocalChanges
+from marble.node.local import PartitionBackend
 from marble.node.node import Node
 
 PARTITIONS = 3
@@ -93,6 +96,31 @@ def test_so_does_one_without_a_cluster_until_the_time_is_over_or_the_space_is_as
             return True
 
         eventually(is_refused, "the end of what was kept")
+
+
+@pytest.mark.parametrize("found", ["running", "ended"])
+def test_one_who_begins_while_the_last_changes_go_is_told_of_the_drop_and_not_to_ask_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: str
+) -> None:
+    with marble.open(tmp_path) as db:
+        node = db._backend.node
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1)
+        with table.changes() as first:
+            position = first.index
+        if found == "ended":
+            write_and_drop(table, db, [node])
+
+        def begin_late(backend: PartitionBackend, request: ChangesRequest) -> LocalChanges:
+            monkeypatch.delattr(PartitionBackend, "changes")
+            if found == "running":
+                write_and_drop(table, db, [node])
+            node._engine.partitions._dropped_ticks = 0
+            eventually(lambda: node.dropped_machine(backend.group) is None, "the end of what was kept")
+            return backend.changes(request)
+
+        monkeypatch.setattr(PartitionBackend, "changes", begin_late, raising=False)
+        with pytest.raises(UsageError, match="dropped"):
+            table.changes(since=position)
 
 
 def test_so_does_one_of_tables_that_lie_together(tmp_path: Path) -> None:
