@@ -40,6 +40,9 @@ def keys_of_parts(
 def tables_of_parts(kind: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> set[int] | None:
     """The tables of a transaction whose parts are right for them. None: others are to look at it."""
 
+def is_certain(kind: int, table: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> bool:
+    """Whether applying such an entry cannot fail, as the fast path judges it: for the simulator."""
+
 @final
 class ChangedTable:
     """A table that changes: its memtable, those on their way to files, newest first, what reads its files, if there are any, and the keys

@@ -45,6 +45,7 @@ cdef extern from "change_parts.hpp" namespace "marble" nogil:
 
     const uint8_t kJoint
     CResult[vector[CChangePart]] PartsOf(uint8_t kind, uint32_t table, shared_ptr[CBuffer] payload) except +
+    cbool IsCertain(const CChangePart& part, const CPlainTable& table) except +
     CResult[shared_ptr[CBuffer]] EncodePayload(const CRecordBatch& batch)
     CResult[shared_ptr[CBuffer]] EncodeParts(const vector[CChangePart]& parts, cbool conditional)
 
@@ -187,6 +188,19 @@ def keys_of_parts(uint8_t kind, uint32_t table, payload, find):
 def tables_of_parts(uint8_t kind, payload, find):
     found = checked_parts(kind, 0, payload, find, False)
     return None if found is None else {table for table, _ in found}
+
+
+def is_certain(uint8_t kind, uint32_t table, payload, find):
+    cdef CResult[vector[CChangePart]] parts = PartsOf(kind, table, unwrap_buffer(payload).ValueOrDie())
+    cdef PlainTable plain
+    if not parts.ok():
+        return False
+    cdef vector[CChangePart] wanted = parts.ValueOrDie()
+    for part in wanted:
+        plain = find(part.table)
+        if plain is None or not IsCertain(part, plain.core):
+            return False
+    return True
 
 
 cdef list checked_parts(uint8_t kind, uint32_t table, payload, find, cbool with_keys):

@@ -95,13 +95,6 @@ class CalledChanges {
   };
   using Place = std::tuple<uint32_t, uint32_t, uint64_t, uint32_t>;  // group, table, session, and the kind of what changes it
 
-  // Whether applying `part` cannot fail.
-  static bool IsCertain(const ChangePart& part, const PlainTable& table) {
-    if (table.schema == nullptr || (part.kind != kWrite && part.kind != kDelete)) return false;
-    const auto rows = RowsOf(part, table);
-    return rows.ok() && (part.kind == kDelete || table.IsCertain(**rows));
-  }
-
   Replicator* TakeCarried(const Call& call, const std::shared_ptr<Buffer>& payload) {
     const auto carried = CarriedParts(static_cast<uint8_t>(call.kind), payload, [&](uint32_t id) {
       const ClientTable* found = Find({call.group, id, call.session, call.kind});

@@ -138,7 +138,7 @@ class Bulk:
 
     def _proposal(self, group: int, name: str) -> Proposal:
         if self._loop.chance(0.15):
-            known = [each for each in (PLAIN, SUMS) if (group, each) in self._tables]
+            known = [each for each in (PLAIN, *self._sums) if (group, each) in self._tables]
             operations = [self._operation(group, self._loop.random.choice(known)) for _ in range(3)]
             return Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction(operations))
         operation = self._operation(group, name)

@@ -230,6 +230,10 @@ class Client:
         if operation.kind == "cas":
             body = payload.encode_conditional([self._condition(operation, table)], [write])
             return Proposal(EntryKind.CONDITIONAL, 0, body, *operation.stamp)
+        if self._context.plan.all_calls and operation.number % 2:
+            # Its first part is about another key, which nobody reads.
+            other = payload.Operation(EntryKind.DELETE, table, payload.encode_rows(self._key(-1)))
+            return Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction([other, write]), *operation.stamp)
         return Proposal(write.kind, table, write.payload, *operation.stamp)
 
     def _condition(self, operation: Operation, table: int) -> payload.Condition:

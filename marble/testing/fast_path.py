@@ -16,8 +16,12 @@ import pyarrow as pa
 from marble._core import entry_batch
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import FastPathFollower, FastPathLeader
+from marble._core.plain import checked_table, is_free
+from marble._core.plain_table import PlainTable
+from marble._core.small_changes import is_certain
 from marble._core.term_index import EntrySpan
 from marble.errors import UnavailableError, check
+from marble.lsm.catalog import Catalog
 from marble.model.machine import Result
 from marble.raft.messages import Message, MessageKind
 from marble.replica.futures import Committed
@@ -45,6 +49,17 @@ class SyncedLog(ContinuedLog, Protocol):
     def reclaim(self, group: int, given: int, last: int = INDEX_MAX) -> None: ...
 
     def sync(self) -> None: ...
+
+
+def cannot_fail(proposal: Proposal, catalog: Catalog) -> bool:
+    """Whether a borrower may answer `proposal` when it is committed, unless it is a repeat."""
+
+    def find(table: int) -> PlainTable | None:
+        info = catalog.by_id.get(table)
+        # Rows in former columns are brought into the present ones first, which is not played.
+        return checked_table(info) if info is not None and is_free(info) else None
+
+    return proposal.payload is not None and is_certain(proposal.kind, proposal.table, proposal.payload, find)
 
 
 def refuse_word(envelope: Envelope, post: Callable[[Envelope], None]) -> bool:

@@ -12,12 +12,9 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
-from marble._core.plain import plain_table
 from marble.errors import UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
-from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.model.partition_tables import id_there
@@ -39,7 +36,7 @@ from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.testing.disk import DiskCrash, SimulatedFiles
-from marble.testing.fast_path import SimulatedReplicator, refuse_word
+from marble.testing.fast_path import SimulatedReplicator, cannot_fail, refuse_word
 from marble.testing.invariants import sleeps_on_what_is_committed
 from marble.testing.ledger import Violation
 from marble.testing.loop import SECOND, Loop
@@ -214,14 +211,12 @@ class PlacedProcess:
     def write(self, group: int, proposal: Proposal, future: Future[Committed]) -> None:
         """Take a client's write."""
         borrower, machine = self.borrowers.get(group), self.hosted.machines.get(group)
-        plain = (
-            proposal.table != 0  # It is no transaction.
-            and isinstance(machine, TableMachine)
-            and is_plain(machine.table(proposal.table), proposal)
-        )
+        plain = isinstance(machine, TableMachine) and cannot_fail(proposal, machine.catalog)
         known_at = machine.applied_index if plain and machine is not None else -1
         if borrower is None or self.node.cluster.loop.chance(0.5) or not borrower.write(proposal, future, known_at):
             self.offer(group, Offer(proposal, future, None))
+        else:
+            self.node.cluster.injected[f"certain calls of kind {proposal.kind.name}"] += 1
         self.turn()
 
     def offer(self, group: int, offer: Offer) -> None:
@@ -345,13 +340,3 @@ class PlacedNode:
         if process is self.process:
             self.cluster.loop.after(TICK_US + self.cluster.loop.between(-2000, 2000), self._tick, process)
             self.act(process.tick)
-
-
-def is_plain(table: TableInfo, write: Proposal) -> bool:
-    """Whether a borrower may answer `write`, since nothing can go wrong when it is applied."""
-    if plain_table(table) is None or write.table != table.id:
-        return False  # Rows in former columns may be refused.
-    if table.span is None or write.payload is None:
-        return True
-    keys = payload.decode_rows(write.payload, table.as_of(write.table)).select(list(table.key))
-    return KeyCodec(table.key_schema).encode(keys).within(*table.span.writable)

@@ -6,7 +6,7 @@ Rule 1: a sync and an apply job are events of their own, as they are threads of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Final
@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import slots_of_change
-from marble._core.plain import certain_rows_max, checked_table, plain_keys, plain_table
+from marble._core.plain import checked_table, plain_keys, plain_table
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -23,6 +23,7 @@ from marble.logstore.snapshots import SnapshotStore
 from marble.lsm import payload
 from marble.model.features import GATED, LEVEL_OF, FeatureLevel
 from marble.model.machine import FeatureMachine
+from marble.model.schema import TableInfo
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
@@ -39,7 +40,7 @@ from marble.testing import invariants
 from marble.testing.clocks import SimulatedClock
 from marble.testing.context import SimulationContext
 from marble.testing.disk import SimulatedFiles
-from marble.testing.fast_path import SimulatedReplicator, refuse_word
+from marble.testing.fast_path import SimulatedReplicator, cannot_fail, refuse_word
 from marble.testing.ledger import ExpectedLog, Ledger
 from marble.testing.loop import SECOND
 from marble.testing.network import LOST_US
@@ -253,13 +254,9 @@ class SimulatedProcess:
     def _is_certain(self, group: int, proposal: Proposal, first: bool) -> bool:
         """Whether nothing can keep it from taking effect, once it is committed."""
         machine = self.replicas[group].machine
-        info = machine.catalog.by_id.get(proposal.table)
-        if info is None or proposal.kind not in (EntryKind.WRITE, EntryKind.DELETE):
+        if not cannot_fail(proposal, machine.catalog):
             return False
-        if proposal.kind is EntryKind.WRITE and (rows_max := certain_rows_max(info)) is not None:
-            assert proposal.payload is not None
-            if payload.decode_rows(proposal.payload, info).num_rows > rows_max:
-                return False
+        if proposal.kind is EntryKind.WRITE and machine.table(proposal.table).options.merge:
             self._context.injected["merges that nothing can refuse"] += 1
         if not proposal.session:
             return True
@@ -274,17 +271,15 @@ class SimulatedProcess:
             return []
         assert proposal.payload is not None
         infos = self.replicas[group].machine.catalog.by_id
-        if proposal.kind in payload.TOGETHER:
-            tables = [infos.get(each.table) for each in payload.operations_done(proposal.kind, proposal.payload)]
-            known = [plain for info in tables if info is not None and (plain := plain_table(info)) is not None]
-            return [slot for plain in known for slot in slots_of_change(plain)] if len(known) == len(tables) else []
-        info = infos.get(proposal.table)
-        if info is None or info.id != proposal.table:
-            return []
-        if proposal.kind is EntryKind.WRITE:
-            return slots_of_change(checked_table(info), payload.decode_rows(proposal.payload, info))
-        keys = plain_keys(info)
-        return [] if keys is None else slots_of_change(keys, payload.decode_keys(proposal.payload, info))
+        if proposal.kind not in payload.TOGETHER:
+            return _slots_of(payload.Operation(proposal.kind, proposal.table, proposal.payload), infos)
+        operations = payload.operations_done(proposal.kind, proposal.payload)
+        if self._context.plan.all_calls and proposal.kind is EntryKind.TRANSACTION and not proposal.session:
+            parts = [_slots_of(each, infos) for each in operations]  # As of the node's own process.
+            return [slot for part in parts for slot in part] if all(parts) else []
+        tables = [infos.get(each.table) for each in operations]
+        known = [plain for info in tables if info is not None and (plain := plain_table(info)) is not None]
+        return [slot for plain in known for slot in slots_of_change(plain)] if len(known) == len(tables) else []
 
     def changes_at_commit(
         self, group: int, since: int, tables: Sequence[int]
@@ -519,3 +514,14 @@ class SimulatedProcess:
                     replica.ledger, replica.raft, envelope.message, self._context.cores[envelope.group]
                 )
         return self._context.send(self.id, to, envelopes)
+
+
+def _slots_of(change: payload.Operation, infos: Mapping[int, TableInfo]) -> list[int]:
+    """The rows that it changes; none if that is not known."""
+    info = infos.get(change.table)
+    if info is None or change.kind == EntryKind.DELETE_RANGE:
+        return []
+    if change.kind == EntryKind.WRITE:
+        return slots_of_change(checked_table(info), payload.decode_rows(change.payload, info))
+    keys = plain_keys(info)
+    return [] if keys is None else slots_of_change(keys, payload.decode_keys(change.payload, info))

@@ -20,6 +20,12 @@ def test_nothing_is_lost_while_partitions_move(seed: int) -> None:
     assert report.acknowledged > 0
 
 
+def test_partitions_answer_writes_and_transactions_at_their_commit() -> None:
+    injected = simulate_placement(3, 3000).injected
+    assert injected["certain calls of kind WRITE"] > 0
+    assert injected["certain calls of kind TRANSACTION"] > 0
+
+
 def test_a_partition_begins_whose_first_nodes_have_to_go_at_once() -> None:
     simulate_placement(1882415701, 3000)
 

@@ -65,7 +65,7 @@ def test_each_kind_of_change_comes_as_a_call() -> None:
     injected = simulate("calls", 1, STEPS).injected
     kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
     assert [kind for kind in kinds if not injected.get(f"calls of kind {kind}")] == []
-    assert [kind for kind in kinds if injected.get(f"certain calls of kind {kind}")] == ["WRITE", "DELETE"]
+    assert tuple(kind for kind in kinds if injected.get(f"certain calls of kind {kind}")) == kinds[:3]
 
 
 def test_merges_are_answered_at_their_commit_beside_those_that_are_refused() -> None:
