@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from marble.database.python_values import array_of
 from marble.errors import UsageError
-from marble.model.alteration import Alteration, altered, is_wider
+from marble.model.alteration import Alteration, altered, column_numbers, is_wider
 from marble.model.schema import TableInfo, check_columns, nearest, shown
 from marble.model.whole_numbers import is_float_of
 
@@ -25,8 +25,8 @@ class Wanted:
     default: Mapping[str, object] | None = None
 
 
-def alteration_of(table: TableInfo, wanted: Wanted) -> Alteration:
-    """What is to become of the columns of `table`.
+def alteration_of(table: TableInfo, wanted: Wanted) -> Alteration | None:
+    """What is to become of the columns of `table`; None if they are so already.
 
     Raises
     ------
@@ -46,8 +46,8 @@ def alteration_of(table: TableInfo, wanted: Wanted) -> Alteration:
             [_wider(table, name, type_, where) for name, type_ in _mapping("widen", wanted.widen, where).items()]
         ),
     )
-    altered(table, change, table.id + 1, 0, floats=True, agreed=True)
-    return change
+    after = altered(table, change, table.id + 1, 0, floats=True, agreed=True)
+    return None if (after.schema, column_numbers(after)) == (table.schema, column_numbers(table)) else change
 
 
 def not_added(table: TableInfo, wanted: Wanted) -> Wanted | None:

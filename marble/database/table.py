@@ -265,7 +265,7 @@ class Table:
         exist_ok
             Pass over all that is so already, so that several programs may ask for the same whenever they start. On a table of
             ``create_table(exist_ok=True)`` that is also what was done once, in the order of the calls. Without it only new columns are
-            passed over that somebody has added just so.
+            passed over that somebody has added just so, and a call that would change nothing.
 
         Returns
         -------
@@ -284,8 +284,7 @@ class Table:
         wanted = Wanted(add, drop, rename, widen, default)
         present, replay = self._present(), self._replay
         remaining = not_added if not exist_ok else left_to_do if replay is None else replay.take
-        while (left := remaining(present, wanted)) is not None:
-            change = alteration_of(present, left)
+        while (left := remaining(present, wanted)) is not None and (change := alteration_of(present, left)) is not None:
             try:
                 before, present = present, self._backend.alter_table(present, change)
                 if replay is not None:

@@ -82,11 +82,15 @@ def next_index(table: TableInfo, found: TableInfo) -> tuple[tuple[str, ...], boo
 
 
 def alteration_to(table: TableInfo, before: TableInfo) -> Alteration:
-    """The change that made `table` of `before`, the definition right before it."""
+    """A change that makes `table` of `before`, the definition right before it."""
     old = dict(zip(column_numbers(before), before.schema, strict=True))
     new = dict(zip(column_numbers(table), table.schema, strict=True))
     kept = [(old[number], field) for number, field in new.items() if number in old]
     added = [field for number, field in new.items() if number not in old]
+    if old == new:
+        # Somebody has asked for what was so already. A change must name a column.
+        name = next(name for name in table.schema.names if name not in table.key)
+        return Alteration(rename=((name, name),))
     return Alteration(
         pa.RecordBatch.from_arrays([default_of(table, field) for field in added], schema=pa.schema(added)),
         tuple(field.name for number, field in old.items() if number not in new),

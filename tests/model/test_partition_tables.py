@@ -20,7 +20,7 @@ def some_change(table: TableInfo, chance: random.Random) -> Alteration:
     """Any change that `table` can have."""
     names = [name for name in table.schema.names if name not in table.key]
     chance.shuffle(names)
-    kind = chance.randrange(5) if len(names) > 2 else 0
+    kind = chance.randrange(6) if len(names) > 2 else 0
     if kind == 0:
         field = pa.field(f"c{chance.randrange(50)}", chance.choice([*WIDER]), nullable=chance.random() < 0.5)
         if field.name in table.schema.names:
@@ -31,6 +31,9 @@ def some_change(table: TableInfo, chance: random.Random) -> Alteration:
         return Alteration(drop=tuple(names[:2]))
     if kind == 2:
         return Alteration(rename=((names[0], names[1]), (names[1], names[0])))  # They change places.
+    if kind == 5:  # It changes nothing.
+        same = pa.schema([table.schema.field(names[0])])
+        return chance.choice([Alteration(widen=same), Alteration(rename=((names[0], names[0]),))])
     wider = [table.schema.field(name) for name in names]
     fields = [field.with_type(WIDER[field.type]) for field in wider if field.type in WIDER]
     fields += [field.with_nullable(True) for field in wider if field.type not in WIDER and not field.nullable]

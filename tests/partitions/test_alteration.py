@@ -58,6 +58,22 @@ def rows(*ids: int) -> pa.RecordBatch:
     return pa.record_batch([ids, ids, [f"c{id_}" for id_ in ids]], schema=SCHEMA)
 
 
+def test_what_changes_nothing_makes_no_definition(db: marble.Database, orders: Table) -> None:
+    orders.alter(widen={"price": pa.int64()})
+    id_ = orders.info.id
+    orders.alter(widen={"price": pa.int64()})
+    orders.alter(rename={"city": "city"})
+    assert db.table("orders").info.id == id_
+
+
+def test_partitions_follow_such_a_definition_of_an_older_program(db: marble.Database, orders: Table) -> None:
+    made = db._partitions.alter_table(orders.info, Alteration(widen=pa.schema([SCHEMA.field("price")])))
+    found = db.table("orders")
+    assert found.info.id == made.id > orders.info.id
+    found.write(rows(*range(10)))
+    assert found.count_rows() == 10
+
+
 @pytest.mark.long(sample=1)
 def test_whoever_knows_other_columns_goes_on(db: marble.Database, orders: Table) -> None:
     late = db.table("orders")
