@@ -20,7 +20,7 @@ from marble._core.validity import mended
 from marble.database.backend import PartWriter
 from marble.database.outcomes import PartialOutcomes
 from marble.database.single_rows import Part, SingleRows
-from marble.database.window import attempted, undecided
+from marble.database.window import attempted, outcome
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
 from marble.runtime.settling import is_calling_back
@@ -89,9 +89,7 @@ class SpreadChanges:
             send = part.backend.write if kind is EntryKind.WRITE else part.backend.delete
             answer.wait_for(part.number, sent or attempted(partial(send, part.info, batches[part.number])))
         try:
-            index: int = answer.result(max(0.0, deadline - time.monotonic()))
-        except TimeoutError:
-            raise undecided(timeout_s) from None
+            index: int = outcome(answer, max(0.0, deadline - time.monotonic()))
         except UnavailableError:
             self._ways.check_there()
             raise

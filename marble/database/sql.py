@@ -125,6 +125,7 @@ def _run_change(
 
 
 def _change(backend: Backend, table: Table, statement: Insert | Update | Delete, asking: Asking) -> int | None:
+    table._settle_abandoned()
     if isinstance(statement, Delete):
         return delete(backend, table, statement, asking)
     if isinstance(statement, Update):

@@ -73,7 +73,7 @@ from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
 from marble.runtime import deadlines
-from marble.runtime.settling import is_calling_back
+from marble.runtime.settling import is_calling_back, settle_abandoned
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -398,8 +398,12 @@ class Table:
 
     def _keep_order(self) -> None:
         """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
+        self._settle_abandoned()
         if self._queueing is not None and not is_calling_back():
             self._queueing.settle_beside(self.info)
+
+    def _settle_abandoned(self) -> None:
+        settle_abandoned(self._database, self._timeout_s or self._answer_s)
 
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
@@ -419,6 +423,7 @@ class Table:
             return window.finish()
 
     def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
+        self._settle_abandoned()
         index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
         small = plain.rows_of(data)
         # The keys are in the entry once more.
@@ -513,6 +518,7 @@ class Table:
         """
         warn_beside(self._backend, "delete")
         batch = self._keys(keys)
+        self._settle_abandoned()
         index = self._change_alone(EntryKind.DELETE, batch) if batch.num_rows else 0
         if not index and batch.num_rows and self._spreader is not None and fits(batch, self._entry_bytes_max):
             index = self._spreader.delete(batch, self._answer_s)
@@ -562,6 +568,7 @@ class Table:
             The index at which the deletion is committed, durable on a majority, and visible.
         """
         warn_beside(self._backend, "delete_range")
+        self._settle_abandoned()
         return outcome(self._backend.change([self._deletion(prefix, between)]), self._answer_s)
 
     def _deletion(self, prefix: object, between: object) -> TableChange:

@@ -270,6 +270,8 @@ class Transaction:
     ) -> None:
         self._leave()
         operations, self._operations = self._operations, None
+        if error is None and (self._conditions or operations) and self._latest is not None:
+            self._latest._settle_abandoned()
         if error is None and self._conditions:
             try:
                 self.index = outcome_if(self._backend.change(operations or [], self._conditions), self._conditions)

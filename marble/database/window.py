@@ -14,6 +14,7 @@ from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, Unav
 from marble.model.conditions import explained
 from marble.model.features import NOT_SAID
 from marble.model.requests import TableCondition
+from marble.runtime.settling import abandon
 
 T = TypeVar("T")
 
@@ -48,6 +49,10 @@ def outcome(future: Future[T], timeout_s: float | None = None) -> T:
         return future.result(timeout_s)
     except TimeoutError:
         raise undecided(timeout_s) from None
+    except BaseException as error:
+        if not isinstance(error, MarbleError):
+            abandon(future)
+        raise
 
 
 def outcome_if(future: Future[int], conditions: Sequence[TableCondition]) -> int:
@@ -147,6 +152,9 @@ class WriteWindow:
             cut = [f"it is one that marble has cut: the {row:,} rows or keys before it are written"] * self.is_cut
             if (own := noted(error, at_batch(number, self._table), *cut)) is not error:
                 raise own from error.__cause__
+        elif error is not None:
+            for future, _, _ in self._flying:
+                abandon(future)
 
     def add(self, future: Future[int], size: int, rows: int) -> None:
         """Take in what was sent: its `size` in bytes, and its number of `rows`."""

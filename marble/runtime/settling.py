@@ -5,6 +5,7 @@ until the writes from before it have ended.
 
 Rule 1: who tells of outcomes does not wait for any. A callback of a client's write may make any call: that goes out by itself. On the
 engine's thread, one that would have to wait for more than entries to be applied fails at once.
+Rule 2: a change whose caller was interrupted is still sent, and sent again. So his next change of that database waits for its end.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.runtime.deadlines import left_s
 from marble.runtime.threads import Outcome
 
 TELLING_WAIT_S: Final = 5.0
@@ -28,6 +30,10 @@ class _Here(threading.local):
 
     tells = False
     completes = False
+    database = 0
+    """The id of the one that it has changed last."""
+    abandoned: tuple[tuple[int, Future[Any]], ...] = ()
+    """The changes of Rule 2, each with the id of its database."""
 
 
 _here = _Here()
@@ -105,6 +111,20 @@ def settle(writes: Iterable[Future[Any]], timeout_s: float) -> None:
             raise UnavailableError(
                 f"writes from before it have had no answer for {timeout_s:g} s: nothing was done; retry later"
             ) from None
+
+
+def abandon(change: Future[Any]) -> None:
+    """The calling thread was interrupted while it waited for `change`, before which it has called `settle_abandoned`."""
+    _here.abandoned += ((_here.database, change),)
+
+
+def settle_abandoned(database: object, timeout_s: float) -> None:
+    """The calling thread is to change `database`: see Rule 2. Raises as `settle`."""
+    here = _here
+    here.database = id(database)
+    if here.abandoned:
+        settle([change for owner, change in here.abandoned if owner == here.database], left_s(timeout_s))
+        here.abandoned = tuple(each for each in here.abandoned if not each[1].done())
 
 
 class PendingWrites:

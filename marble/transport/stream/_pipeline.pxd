@@ -68,6 +68,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
         int WaitForRoom(int64_t bytes, double slice_s)
         uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller, cbool awaited)
         shared_ptr[CCaller] NewCaller()
+        cbool Abandon(CCaller* caller)
         cbool MaySend()
         int64_t unanswered_bytes()
         void Send()
@@ -107,6 +108,7 @@ cdef class Pipeline:
     cdef readonly bint sleeps
     cdef bint _has_sender
 
+    cdef int _abandon(self, uint64_t ticket, CCaller* caller) except -1
     cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s)
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1

@@ -25,10 +25,10 @@ from time import monotonic
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s
 from marble.runtime.lazy_future import ClientFuture
-from marble.runtime.settling import is_calling_back
+from marble.runtime.settling import abandon, is_calling_back
 from marble.transport.stream import limits
 
 
@@ -257,12 +257,25 @@ cdef class Pipeline:
                 raise OutcomeUnknownError(f"the write was not decided within {patience_s:g} s: it may still take effect")
             if caller.get().index == 0:
                 raise self._errors[ticket]
-        except BaseException:
+        except MarbleError:
             self._errors.pop(ticket, None)
+            raise
+        except BaseException:
+            self._abandon(ticket, caller.get())
             raise
         finally:
             self._send()
         return caller.get().index
+
+    cdef int _abandon(self, uint64_t ticket, CCaller* caller) except -1:
+        """Its caller was interrupted: a future takes his place."""
+        future = ClientFuture()
+        if self.core.get().Abandon(caller):
+            _keep_future(self._futures, ticket, future)
+            abandon(future)
+        else:
+            self._errors.pop(ticket, None)
+        return 0
 
     def write_async(self, batch not None, bint awaited=True):
         """Write `batch`; the future gets its index."""

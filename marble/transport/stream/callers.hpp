@@ -30,7 +30,9 @@ class Caller {
  public:
   explicit Caller(Waking waking) : waking_(std::move(waking)) {}
 
-  uint64_t index = 0;  // of a write; 0: it failed
+  // Of a write, whose pipeline guards these until it is answered.
+  enum class Write { kWaits, kDecided, kAbandoned } write = Write::kWaits;
+  uint64_t index = 0;  // 0: it failed
 
   // These have their answers, which stand where they will look.
   static void Tell(const std::vector<CallerRef>& callers) {

@@ -140,6 +140,13 @@ class Pipeline {
     if (!attached_) work_.notify_one();
     return ticket;
   }
+  // The write of `caller` is told of as if nobody had blocked for it. False: it has ended.
+  bool Abandon(Caller* caller) {
+    const std::lock_guard lock(mutex_);
+    if (caller->write == Caller::Write::kDecided) return false;
+    caller->write = Caller::Write::kAbandoned;
+    return true;
+  }
   // Whether `Send` would do anything.
   bool MaySend() {
     const std::lock_guard lock(mutex_);
@@ -519,10 +526,12 @@ class Pipeline {
     if (crowd_ > 0) room_.notify_all();
     std::vector<uint64_t> others;
     for (size_t i = 0; i < message.tickets.size(); ++i) {
-      if (message.callers[i] == nullptr) {
+      const CallerRef& caller = message.callers[i];
+      if (caller == nullptr || caller->write == Caller::Write::kAbandoned) {
         others.push_back(message.tickets[i]);
       } else {
-        answered_.emplace_back(message.callers[i])->index = index;
+        caller->write = Caller::Write::kDecided;
+        answered_.emplace_back(caller)->index = index;
       }
     }
     return others;
