@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from math import nan
 from pathlib import Path
@@ -17,6 +19,7 @@ from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.snapshot import GATHERED_FROM
 from marble.model.schema import COLUMNS_MAX, nearest
+from marble.transport.stream.writes import WriteStream
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 NAMES = [f"t{number}" for number in range(3 * GATHERED_FROM)]
@@ -40,6 +43,23 @@ def test_one_client_writes_into_all_of_them_without_a_thread_for_each(tmp_path: 
             assert threading.active_count() - before < len(NAMES) // 4
     finally:
         cluster.stop()
+
+
+def test_their_writes_share_the_stream_to_the_next_leader(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(3, **PATIENT)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
+        tables = [db.create_table(name, SCHEMA, ["id"]) for name in NAMES[:20]]
+        for table in tables:
+            table.write({"id": 1, "name": "before"})
+        former = cluster.leader()
+        cluster.servers[former].transfer_leadership(former % 3 + 1)
+        cluster.await_fast_path(lambda: tables[0].write({"id": 1, "name": "after"}))
+        db._backend._locate(time.monotonic() + WAIT_S, True)
+        with mock.patch.object(WriteStream, "_go_alone", autospec=True, side_effect=WriteStream._go_alone) as alone:
+            for table in tables:
+                table.write({"id": 1, "name": "after"})
+        assert alone.call_count < len(tables) // 2
+        assert {table.get(1)["name"] for table in tables} == {"after"}
 
 
 @pytest.mark.parametrize(

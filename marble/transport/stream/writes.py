@@ -12,8 +12,8 @@ as soon as an answer comes: they take effect at one index, or none of them does.
 It is a DoExchange and not a DoPut because only an exchange can be cancelled, which is what makes deadlines hold when a server
 falls silent. The acknowledgements are the same.
 
-Plain rows go out on the stream of calls to the leader (`CallStream`). What is refused there goes out on one of their table's own, to which
-that keeps for a while.
+Plain rows go out on the stream of calls to the leader (`CallStream`). What is refused there while he leads goes out on one of their
+table's own, to which that keeps for a while.
 
 As long as the answer is "written", everything happens in `marble.transport.stream._pipeline`, without Python's lock; what is decided
 here is what follows from any other.
@@ -122,6 +122,7 @@ class WriteStream:
         self._alone_s = patience.ALONE_MIN_S
         self._alone_until = 0.0 if share is not None else math.inf
         """Until then it has a stream of its own."""
+        self._refused_at = -math.inf
         self._probed_s = self._doubted_s = 0.0
         self._cut: tuple[int, int] | None = None
         """The stamp of the write with which a proxy has cut off the last stream."""
@@ -255,6 +256,7 @@ class WriteStream:
         failed = False
         pause_s = 0.0
         ends: Ends | None = None
+        refuser: fl.FlightClient | None = None
         while (event := self._pipeline.next()) != "closed":
             if event == "rests":
                 with self._lock:
@@ -267,7 +269,7 @@ class WriteStream:
                 failed = mended and not self._pipeline.refused
                 pause_s = patience.longer(0.0 if progressed else pause_s) if failed else 0.0
                 if ends is None and mended:
-                    self._go_alone()
+                    refuser = self._client
                 elif ends is not None:
                     ends[1].cancel()
                     # This only collects the status, which is known.
@@ -289,6 +291,9 @@ class WriteStream:
                 is_late = isinstance(error, UnavailableError) and not self._pipeline.aborted
                 self._fail_waiting(error, deadline if is_late else math.inf)
                 continue
+            if refuser is not None:
+                self._note_refusal(has_moved=client != refuser)
+                refuser = None
             try:
                 # Held until the stream is settled: pyarrow ends the whole exchange when its writer is collected.
                 with within(deadline - time.monotonic()):
@@ -301,6 +306,13 @@ class WriteStream:
                     self._fail_waiting(told)
                 elif time.monotonic() >= deadline:
                     self._fail_waiting(UnavailableError(f"no node took the write in time: {told}"), deadline)
+
+    def _note_refusal(self, *, has_moved: bool) -> None:
+        """The shared stream has refused something, or was lost. When another node leads, that befalls all tables once: they try his."""
+        now = time.monotonic()
+        if not has_moved or now < self._refused_at + patience.ALONE_MIN_S:
+            self._go_alone()
+        self._refused_at = now
 
     def _go_alone(self) -> None:
         """Have a stream of its own for a while: the shared one refused something, was lost, or is not to be had."""
@@ -365,7 +377,9 @@ class WriteStream:
                 why = UnavailableError("the server acknowledged more than was written")
             except (*STREAM_ERRORS, MarbleError) as error:
                 why = error
-        told = UnavailableError("the server ended the stream") if why is None else from_flight_error(why)
+        told = (
+            UnavailableError("the stream ended, or was silent for too long") if why is None else from_flight_error(why)
+        )
         too_long = why is not None and is_too_long(why)
         # Who may write is asked before the first batch is read.
         forbidden = isinstance(told, ForbiddenError | UnauthenticatedError) and not too_long
