@@ -356,7 +356,9 @@ class Database:
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
         Table._redefined += 1
-        return self._partitions.drop_table(self.table(name).info)
+        index = self._partitions.drop_table(self.table(name).info)
+        self._kept.pop(name, None)
+        return index
 
     def transaction(self) -> Transaction:
         """Several changes that take effect at one index, all or none. See `Transaction`.

@@ -19,7 +19,7 @@ from marble.database.window import failed
 from marble.database.write_gathering import Divided
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges, moved
-from marble.model.refusals import table_dropped
+from marble.model.refusals import table_dropped, table_unlisted
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import until
 
@@ -77,7 +77,7 @@ class KeyRouting:
         """What the catalog says now. Raises UsageError if the table is gone, MovedError while it is restored."""
         present = self._find(table.name)
         if present is None or present.origin != table.origin:
-            raise table_dropped(table.name)
+            raise (table_unlisted if present is None else table_dropped)(table.name)
         if present.partitioning is None or present.partitioning.ranges is None:
             raise moved(table.name)  # Without ranges no keys move: it is being restored.
         return present.partitioning.ranges

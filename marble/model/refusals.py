@@ -33,6 +33,13 @@ def table_dropped(name: str | None = None) -> UsageError:
     return UsageError(f"the table {'' if name is None else f'{name!r} '}{TABLE_DROPPED}: look it up by name again")
 
 
+def table_unlisted(name: str) -> UsageError:
+    """The same for who finds no table of that name any more. A node lists none that he may not read."""
+    return UsageError(
+        f"the table {name!r} {TABLE_DROPPED}, or this caller may read it no more: look it up by name again"
+    )
+
+
 def directory_replaced(node: int) -> str:
     """How every message begins that says that `node` came back with another data directory."""
     return f"the data directory of node {node} was replaced"

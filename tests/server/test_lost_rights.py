@@ -23,7 +23,7 @@ from marble.client import call_streams
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
 from marble.database.outcomes import PartialOutcomes
-from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
+from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError, UsageError
 from marble.runtime.metrics import Metrics
 from marble.transport.security.reloading import WatchedSecurity
 
@@ -104,6 +104,15 @@ def take_back(node: Node, token: str, then: str) -> None:
         table = db.table("t")
         node.tokens.write_text(then)
         error_of(lambda: table.get(0), (UnauthenticatedError, ForbiddenError))
+
+
+def test_who_may_read_ranges_no_more_is_not_just_told_that_they_were_dropped(node: Node) -> None:
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as leaver:
+        ops.create_table("t", SCHEMA, key=["id"], partitions=2, partition_by=marble.ranges)
+        its = leaver.table("t")
+        take_back(node, LEAVER, STAYS + LEAVES + 'tables = ["other"]\n')
+        with pytest.raises(UsageError, match="may read it no more"):
+            its.count_rows()
 
 
 def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
