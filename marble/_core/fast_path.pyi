@@ -7,12 +7,16 @@ import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
 from marble._core.plain_table import PlainTable
+from marble.model.schema import TableInfo
 
 def slots_of_change(table: PlainTable, rows: pa.RecordBatch | None = None) -> list[int]:
     """What a write of `rows`, which are right for `table`, shares with the reads that depend on it. None: any rows may change."""
 
 def slots_of_read(table: int, keys: Sequence[bytes] | None = None) -> list[int]:
     """The same of a look-up of encoded `keys`. None: of a scan."""
+
+def followed_ids(table: TableInfo) -> list[int]:
+    """What entries may call `table`: who follows it hears of those."""
 
 @final
 class FastPathLeader:

@@ -44,6 +44,8 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
         void Begin(uint64_t commit)
         CResult[CFoundEntries] After(uint64_t since, const vector[uint32_t]& tables)
 
+    uint32_t IdOfName "marble::RecentEntries::IdOfName"(const string& name)
+
     cdef cppclass CStamps "marble::Stamps":
         cbool IsNext(uint64_t session, uint64_t sequence, uint64_t applied)
         cbool IsFirst(uint64_t session, uint64_t sequence, uint64_t applied)
@@ -129,6 +131,10 @@ def slots_of_change(PlainTable table not None, rows=None):
 
 def slots_of_read(uint32_t table, keys=None):
     return OfScan(table) if keys is None else OfLookUp(table, keys)
+
+
+def followed_ids(table):
+    return [*[each.id for each in table.definitions], IdOfName(table.name.encode())]
 
 
 cdef list batches_of(vector[CEntryRun]& runs):

@@ -11,9 +11,11 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <string_view>
 #include <utility>
 #include <vector>
 
+#include "bloom.hpp"
 #include "change_parts.hpp"
 #include "entry_batch.hpp"
 
@@ -23,6 +25,9 @@ class RecentEntries {
  public:
   static constexpr uint32_t kAnyTable = UINT32_MAX;
   static constexpr int64_t kBytesMax = 1 << 20;  // more is read from the log
+
+  // A drop names its table, so who follows one also follows this. Names that share it only wake each other's followers.
+  static uint32_t IdOfName(std::string_view name) { return static_cast<uint32_t>(HashKey(name)) | uint32_t{1} << 31; }
 
   // Somebody follows, and all up to entry `commit` is committed.
   void Begin(uint64_t commit) {
@@ -112,7 +117,12 @@ class RecentEntries {
     int64_t row, bytes;
   };
 
-  // Whose rows an entry may change.
+  static uint32_t Dropped(const std::shared_ptr<Buffer>& payload) {
+    DirectReader reader(payload);
+    DirectTexts names;
+    return reader.Open() && reader.rows() == 1 && reader.TakeTexts(1, &names) && reader.at_end() ? IdOfName(names[0]) : kAnyTable;
+  }
+  // Whose rows or columns an entry may change.
   static std::vector<uint32_t> TablesOf(const OwnedEntries& entries, int64_t row) {
     switch (entries.kind[row]) {
       case kNoop:
@@ -126,11 +136,24 @@ class RecentEntries {
       case kMovePartitions:
       case kPreferPartitions:
       case kPartitionLoads:
+      case kCreateRanged:
+      case kCreateKeeping:
+      case kCreateTogether:
+      case kSplitRange:
+      case kIndexTable:
         return {};
       case kWrite:
       case kDelete:
       case kDeleteRange:
+      case kAlterTable:
+      case kAlterPartitioned:
+      case kAlterToFloats:
+      case kAlterJointly:
+      case kSetSpan:
+      case kFillSpan:
         return {entries.table[row]};
+      case kDropTable:
+        return {Dropped(entries.Payload(row))};
       default:
         break;
     }

@@ -4,6 +4,8 @@ Rule 1: what has come is given out with its index before more is asked for, so n
 Rule 2: who has caught up waits at the leader by a small call, which costs the node no thread, and brings plain writes as soon as they are
 committed. What such a call does not tell comes by a stream.
 Rule 3: who wants to rest, and has no such call, joins a relay: one stream for all of this client who are about as far as he is.
+Rule 4: whose call ends after it has long been quiet, as all do with their leader, catches up by a stream that ends by itself, and calls
+again. So thousands need no more threads than a few.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
@@ -25,7 +28,7 @@ from marble.client.relays import Relay
 from marble.client.turns import Turns
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
-from marble.model.changes import NOT_KEPT, ChangesRequest, ChangeStep
+from marble.model.changes import DROP, NOT_KEPT, OPERATION, ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
 from marble.runtime import forks
 from marble.runtime.deadlines import within
@@ -47,6 +50,10 @@ WORTH_S: Final = 0.05
 AGAIN_MIN_S: Final = 0.05
 AGAIN_MAX_S: Final = 60.0
 """For how long changes come by a stream after a call could not tell them; doubling while that goes on."""
+
+STILL_S: Final = 1.0
+CATCH_UPS_MAX: Final = 3
+"""Rule 4 is for a call that has waited so long, and for so many tries: the first calls at a new leader may come too early."""
 
 QUIET_S: Final = 10.0
 """So often a position moves on while nothing happens to the tables."""
@@ -133,6 +140,12 @@ class RemoteChanges:
         """Whether changes have come in other columns than those of `_tables`."""
         self._again_s, self._again = AGAIN_MIN_S, 0.0
         """For how long the next failure to wait keeps this from trying again, and until when the last one does."""
+        self._quiet_since = 0.0
+        """When the call began, or brought something."""
+        self._catch_ups, self._is_lapsed = 0, False
+        """How many tries of Rule 4 are left, and whether one is due."""
+        self._asked: float | None = None
+        """Since when the next step is wanted, if it has waited for a thread."""
         self._relayed = relayed
         self._relay: Relay | None = None
         self._begun = False
@@ -185,8 +198,13 @@ class RemoteChanges:
         elif self._waiting is None or self._has_more:
             return False
         else:
-            self._waiting.rest(wake)
+            self._waiting.rest(wake, QUIET_S)
         return True
+
+    def ask_soon(self) -> bool:
+        """See `marble.client.relays.RelayedStream`."""
+        self._asked = time.monotonic()
+        return self._reader is None
 
     def take_ready(self) -> ChangeStep | None:
         step, self._first = self._first, None
@@ -208,9 +226,8 @@ class RemoteChanges:
         if relay is None or not relay.has_last_steps(self.index):
             relay = self._turns.relays.join(self, subject, self.index, self._for_relay)
         self._change_relay(relay)
-        reader, self._reader, self._there = self._reader, None, 0
-        if reader is not None:
-            reader[1].cancel()
+        self._there = 0
+        self._end_reader()
         if self._closed.is_set():
             relay.leave(self)
             return False
@@ -221,7 +238,7 @@ class RemoteChanges:
         return True
 
     def _for_relay(self) -> RemoteChanges:
-        return RemoteChanges(
+        stream = RemoteChanges(
             replace(self._request, since=self.index, timeout_s=None, snapshot=False),
             self._follow,
             self._watched,
@@ -236,6 +253,8 @@ class RemoteChanges:
             relayed=True,
             find=self._find,
         )
+        stream._catch_ups, stream._is_lapsed = self._catch_ups, self._is_lapsed
+        return stream
 
     def _change_relay(self, relay: Relay | None) -> None:
         former, self._relay = self._relay, relay
@@ -265,24 +284,22 @@ class RemoteChanges:
         self._closed.set()
         self._called.set()
         self._change_relay(None)
-        reader, waiting, self._reader = self._reader, self._waiting, None  # It has its socket for as long as it lives.
-        if reader is not None:
-            reader[1].cancel()
-        if waiting is not None:
+        self._end_reader()
+        if (waiting := self._waiting) is not None:
             waiting.close()
 
     def _take(self) -> ChangeStep | None:
         """The next step, from whoever gives it; None at the end."""
         while not self._closed.is_set() and not self._client_closed.is_set():
             if self._begun and self._reader is None and self._waits():
-                step = self._waited(min(QUIET_S, self._left_s))
+                step = self._waited(0.0 if self._relayed else min(QUIET_S, self._left_s))
                 if step is not None:
                     return step
                 continue
             try:
                 if (found := self._reader) is not None:
                     return self._read(*found)
-                return self._go_on() if self._begun else self._read(*self._begin())
+                return self._go_on() if self._begun else self._read(*self._begin(self._left_s))
             except StopIteration:
                 self._closed.set()
                 return None
@@ -302,10 +319,16 @@ class RemoteChanges:
         return None
 
     def _read(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
+        return self._pass(self._next_of(endpoint, reader))
+
+    def _next_of(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
         with self._watched(reader, SILENCE_S, endpoint):
             chunk = reader.read_chunk()
-        step = decode_step(self._request.tables, chunk.data, chunk.app_metadata)
-        self.index, self._backoff = step.index, None
+        return decode_step(self._request.tables, chunk.data, chunk.app_metadata)
+
+    def _pass(self, step: ChangeStep) -> ChangeStep:
+        """`step` of a stream is given out."""
+        self.index, self._backoff, self._asked = step.index, None, None
         self._is_altered |= any(
             not batch.schema.equals(self._tables[id_].schema) for id_, batch in step.batches.items()
         )
@@ -317,11 +340,37 @@ class RemoteChanges:
         """The first step of another stream."""
         self._called.clear()
         self._check_open()
-        with self._turns.take(self._called, self._timeout_s) as timeout_s:
+        asked, self._asked = self._asked, None
+        with self._turns.take(self._called, self._timeout_s, asked) as timeout_s:
             self._check_open()
+            if self._is_lapsed and (step := self._catch_up(timeout_s)) is not None:
+                return self._pass(step)
             with within(timeout_s):
-                found = self._begin()
+                found = self._begin(self._left_s)
             return self._read(*found)
+
+    def _catch_up(self, timeout_s: float) -> ChangeStep | None:
+        """Rule 4: the first step with changes, or else how far there are none. None: a stream that goes on is to tell."""
+        self._is_lapsed, self._catch_ups = False, self._catch_ups - 1
+        with within(timeout_s):
+            self._seek(BEGIN_S)
+            found = self._begin(0.0)
+        step = ChangeStep({}, self.index)
+        with contextlib.suppress(StopIteration):
+            while not step.batches and step.index is not None and step.span is None:
+                step = self._next_of(*found)
+        self._end_reader()
+        if step.index is None or step.span is not None or any(map(_has_drop, step.batches.values())):
+            return None  # What follows those may not be had by asking anew.
+        self._again = 0.0
+        if step.batches:
+            self._catch_ups = 0
+        return step
+
+    def _end_reader(self) -> None:
+        reader, self._reader = self._reader, None  # It has its socket for as long as it lives.
+        if reader is not None:
+            reader[1].cancel()
 
     def _check_open(self) -> None:
         if self._closed.is_set():
@@ -334,7 +383,9 @@ class RemoteChanges:
             self._waiting = None
         if self._waiting is not None:
             return True
-        if self.index is None or self._has_more or time.monotonic() < self._again or self._left_s < WORTH_S:
+        if self._is_lapsed or time.monotonic() < self._again:
+            return False
+        if self.index is None or self._has_more or self._left_s < WORTH_S:
             return False
         if self._is_altered:
             self._learn_columns()
@@ -347,10 +398,8 @@ class RemoteChanges:
                     # A stream goes on at any node, so that nothing else would tell of another leader.
                     self._seek(min(BEGIN_S, self._left_s))
             return False
-        self._waiting = waiting
-        if reader is not None:
-            reader[1].cancel()
-            self._reader = None
+        self._waiting, self._quiet_since = waiting, time.monotonic()
+        self._end_reader()
         if self._closed.is_set():
             waiting.close()
         return True
@@ -380,17 +429,19 @@ class RemoteChanges:
         self.index, entries, goes_on = self._waiting.take(patience_s)
         if not goes_on:
             self._waiting = None
+            if time.monotonic() >= self._quiet_since + STILL_S:
+                self._again_s, self._catch_ups = AGAIN_MIN_S, CATCH_UPS_MAX
+            self._is_lapsed = self._catch_ups > 0
             self._wait_later()
             return None
         if entries is None:
             return ChangeStep({}, self.index)
-        self._again_s = AGAIN_MIN_S
+        self._again_s, self._quiet_since, self._catch_ups = AGAIN_MIN_S, time.monotonic(), 0
         return ChangeStep(changes_in(decode_payload(entries, ENTRY_SCHEMA), self._tables, CERTAIN), self.index)
 
-    def _begin(self) -> tuple[str, fl.FlightStreamReader]:
-        left_s = None if self.deadline == math.inf else self._left_s
+    def _begin(self, lasts_s: float) -> tuple[str, fl.FlightStreamReader]:
         # Of a state a part may have come, with the end of all rows before it: then nothing but a whole one will do.
-        asked = replace(self._request, since=self.index, timeout_s=left_s)
+        asked = replace(self._request, since=self.index, timeout_s=None if lasts_s == math.inf else lasts_s)
         found = self._follow(encode_changes_ticket(asked), self._closed)
         if not fits_stream(self._request.tables, found[1].schema):
             raise UsageError("a table that was followed is another one now: look it up by name again")
@@ -410,6 +461,10 @@ class RemoteChanges:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return
         self._backoff.wait(error)
+
+
+def _has_drop(changes: pa.RecordBatch) -> bool:
+    return bool(changes.num_rows) and changes[OPERATION][-1].as_py() == DROP
 
 
 def is_too_old(error: MarbleError) -> bool:

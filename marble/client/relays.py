@@ -6,12 +6,14 @@ import bisect
 import threading
 import time
 from collections.abc import Callable, Hashable
-from typing import Final
+from functools import partial
+from typing import Final, Protocol
 
 import pyarrow.compute as pc
 
 from marble.model.changes import INDEX, ChangeStep, ChangeStream
 from marble.model.selection import filter_rows
+from marble.runtime.pool import Pool
 from marble.runtime.threads import Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 
@@ -28,17 +30,30 @@ NEAR_ENTRIES: Final = 64
 LINGER_S: Final = 0.05
 """A relay's thread waits so long for more to do: to start one for each step would slow a busy table's followers."""
 
+THREADS: Final = "marble-partition-changes"
+
+
+class RelayedStream(ChangeStream, Protocol):
+    """What a relay takes from."""
+
+    def ask_soon(self) -> bool:
+        """Its next step is wanted from now on. Returns whether that comes without waiting for news."""
+        ...
+
 
 class Relay:
     """One `stream`, which has all after entry `since` and no states, for members with a position each. Thread-safe.
 
     Rule 1: a step is fetched only when a member waits for it, and the latest are kept for the others.
-    Rule 2: only its own thread takes from the stream, so that an interrupt of one member loses nothing for the others. There is none
-    while the stream rests.
+    Rule 2: no member takes from the stream, so that an interrupt of one loses nothing for the others. The threads of `pool` do; it has
+    one of its own only while the stream waits for news and cannot rest.
     """
 
-    def __init__(self, stream: ChangeStream, since: int) -> None:
+    def __init__(self, stream: RelayedStream, since: int, pool: Pool) -> None:
         self._stream = stream
+        self._pool = pool
+        self._errand: object = None
+        """Stands for the job that it has there."""
         self._changed = Condition()
         self._since = self.head = since
         """What is kept: the entries behind the one, up to the other."""
@@ -85,10 +100,18 @@ class Relay:
                 return
             if has_begun(self._thread):
                 self._changed.notify()
-            elif not self._rests:
-                self._thread = Thread("marble-partition-changes", self._run)
-                self._thread.start()
+            elif self._errand is None and not self._rests:
+                self._start()
             self._waiters[member] = wake
+
+    def _start(self) -> None:
+        if self._stream.ask_soon():
+            errand = object()
+            self._pool.submit(partial(self._run_errand, errand))
+            self._errand = errand
+        else:
+            self._thread = Thread(THREADS, self._run)
+            self._thread.start()
 
     def take(self, index: int) -> ChangeStep:
         """The step behind `index`; an empty one if that is not here. After the last, raises `end`."""
@@ -106,13 +129,27 @@ class Relay:
         return ChangeStep({id_: batch for id_, batch in rest.items() if batch.num_rows}, step.index, step.span)
 
     def _run(self) -> None:
+        while self._is_wanted():
+            self._fetch()
+
+    def _run_errand(self, errand: object) -> None:
+        with self._changed:
+            if self._errand is not errand:
+                return  # Who gave it was interrupted.
+        self._fetch()
+        with self._changed:
+            self._errand = None
+            self._trim()
+            if not self._rests:
+                self._wake()  # Who still waits asks again.
+
+    def _fetch(self) -> None:
         try:
-            while self._is_wanted():
-                self._keep((self._stream.take_ready() if self._has_rested else None) or next(self._stream))
-                self._rests = True  # First: news may come at once.
-                self._has_rested = self._stream.rest(self._hear)
-                if not self._has_rested:
-                    self._rests = False
+            self._keep((self._stream.take_ready() if self._has_rested else None) or next(self._stream))
+            self._rests = True  # First: news may come at once.
+            self._has_rested = self._stream.rest(self._hear)
+            if not self._has_rested:
+                self._rests = False
         except Exception as error:
             with self._changed:
                 self.end = self.end or error
@@ -165,20 +202,30 @@ class Relay:
 
 
 class Relays:
-    """Those of one group at one client. Thread-safe."""
+    """Those of one group at one client, which share so many `threads`. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, threads: int) -> None:
+        self._pool = Pool(THREADS, threads, LINGER_S)
         self._lock = threading.Lock()
-        self._relays: list[tuple[Hashable, Relay]] = []
+        self._relays: dict[Hashable, list[Relay]] = {}
+        """By their subjects. Those that have ended go whenever there are twice as many subjects."""
+        self._forgets_above = 0
 
-    def join(self, member: object, subject: Hashable, index: int, make: Callable[[], ChangeStream]) -> Relay:
+    def join(self, member: object, subject: Hashable, index: int, make: Callable[[], RelayedStream]) -> Relay:
         """The one about `subject` that is furthest, so that all come together there; or a new one, with what `make` gives at once."""
         with self._lock:
-            self._relays = [each for each in self._relays if each[1].end is None]
-            for about, relay in sorted(self._relays, key=lambda each: -each[1].head):
-                if about == subject and relay.join(member, index):
+            if len(self._relays) > self._forgets_above:
+                self._relays = {about: left for about, each in self._relays.items() if (left := _running(each))}
+                self._forgets_above = 2 * len(self._relays)
+            relays = self._relays[subject] = _running(self._relays.get(subject, []))
+            for relay in sorted(relays, key=lambda each: -each.head):
+                if relay.join(member, index):
                     return relay
-            relay = Relay(make(), index)
+            relay = Relay(make(), index, self._pool)
             relay.join(member, index)
-            self._relays.append((subject, relay))
+            relays.append(relay)
             return relay
+
+
+def _running(relays: list[Relay]) -> list[Relay]:
+    return [each for each in relays if each.end is None]

@@ -24,19 +24,19 @@ class Turns:
     """Those of one group at one client, in the order in which they were asked for. Thread-safe."""
 
     def __init__(self) -> None:
-        self.relays: Final = Relays()
+        self.relays: Final = Relays(TURNS_MAX)
         self._line = WaitingLines(TURNS_MAX)
         self._last_success = -math.inf
         self._trouble = ""
         """Why somebody has failed since then, for those who have too little time left to find that out."""
 
     @contextlib.contextmanager
-    def take(self, called: threading.Event, timeout_s: float) -> Iterator[float]:
-        """Have one in here, which gives what is left of `timeout_s`. That counts anew whenever another gets through.
+    def take(self, called: threading.Event, timeout_s: float, asked: float | None = None) -> Iterator[float]:
+        """Have one in here, which gives what is left of `timeout_s` since now, or `asked`. That counts anew whenever another gets through.
 
         `called` is set when the turn comes; who sets it sooner ends the wait. Raises UnavailableError when the time is up.
         """
-        begun = time.monotonic()
+        begun = time.monotonic() if asked is None else asked
 
         def remaining_s() -> float:
             return left_s(max(0.0, max(begun, self._last_success) + timeout_s - time.monotonic()))

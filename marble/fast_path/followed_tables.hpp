@@ -25,7 +25,7 @@ namespace marble {
 struct OpenedTables {
   Replicator* group = nullptr;  // null: they are not to be followed here
   uint64_t known_at = 0;        // what is said here was so when this entry had been applied
-  std::vector<uint32_t> ids;    // theirs, also former ones
+  std::vector<uint32_t> ids;    // all that entries may call them
   bool plain = false;           // they are one table whose entries its client can read,
   uint64_t altered = 0;         // if they are behind this one, which gave it its columns
   bool reads_all = false;       // Its client may.

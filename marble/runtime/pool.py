@@ -19,7 +19,7 @@ from marble.runtime.threads import Outcome, Thread
 PATIENCE_S: Final = 0.1
 
 IDLE_S: Final = 5.0
-"""A thread that has had no job for so long ends."""
+"""A thread that has had no job for so long ends, unless its pool has an `idle_s`."""
 
 T = TypeVar("T")
 N = TypeVar("N")
@@ -28,9 +28,10 @@ N = TypeVar("N")
 class Pool:
     """Jobs begin in order, on as many threads as they need and `most` at most, until `end` or until nobody has the pool. Thread-safe."""
 
-    def __init__(self, name: str, most: int = 1) -> None:
+    def __init__(self, name: str, most: int = 1, idle_s: float | None = None) -> None:
         self._name = name
         self._most = most
+        self._idle_s = idle_s
         self._refusal: Callable[[], Exception] | None = None
         self._begin()
 
@@ -50,7 +51,7 @@ class Pool:
                 future.set_exception(self._refusal())
                 return future
             if len(work.threads) < min(self._most, work.jobs.qsize() + len(work.busy) + 1):
-                thread = Thread(self._name, work.run)
+                thread = Thread(self._name, partial(work.run, self._idle_s))
                 thread.start()
                 work.threads.append(thread)
             work.jobs.put((future, job))
@@ -99,14 +100,14 @@ class _Work:
         self.threads: list[threading.Thread] = []
         self.busy: set[threading.Thread] = set()
 
-    def run(self) -> None:
+    def run(self, idle_s: float | None) -> None:
         this = threading.current_thread()
         with self.lock:
             if this not in self.threads:
                 return  # Who started it was interrupted.
         while True:
             try:
-                job = self.jobs.get(timeout=IDLE_S)
+                job = self.jobs.get(timeout=idle_s or IDLE_S)
             except queue.Empty:
                 with self.lock:
                     if self.jobs.empty():

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
+from marble._core.fast_path import followed_ids
 from marble._core.plain import given_as, is_free, plain_keys, plain_table
 from marble._core.plain_table import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
@@ -187,7 +188,7 @@ class _Tables(_Lines, CallReads):
             len(infos) == 1 and infos[0].id == tables[0] and infos[0].span is None and plain_table(infos[0]) is not None
         )
         altered = max(info.lineage.since if info.lineage else 0 for info in infos)
-        ids = [each.id for info in infos for each in info.definitions]
+        ids = [id_ for info in infos for id_ in followed_ids(info)]
         return replicator, known_at, ids, plain, altered, may(self._context, Access.READ, None)
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
+from marble._core.fast_path import followed_ids
 from marble._core.plain import plain_table
 from marble.errors import CorruptionError, UsageError
 from marble.lsm import payload
@@ -288,8 +289,7 @@ class ChangeReader:
                 altered = info.lineage is not None and info.lineage.since > self._index
                 if altered or plain_table(info) is None or self._random.random() < 0.5:
                     continue
-                ids = [each.id for each in info.definitions]
-                if (found := node.changes_at_commit(self._group, self._index, ids)) is None:
+                if (found := node.changes_at_commit(self._group, self._index, followed_ids(info))) is None:
                     continue
                 index, entries = found
                 changes = {} if entries is None else changes_in(entries, {info.id: TableChanges(info)}, CERTAIN)

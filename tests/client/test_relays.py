@@ -30,6 +30,9 @@ class Counting:
             raise StopIteration
         return ChangeStep({1: pa.record_batch({INDEX: range(first, self._index + 1)})}, self._index)
 
+    def ask_soon(self) -> bool:
+        return self._index % 3 > 0  # Either kind of thread takes some.
+
     def rest(self, wake: object) -> bool:
         return False
 
@@ -40,7 +43,7 @@ class Counting:
 @pytest.mark.parametrize("kept", [1, 3, 1000])
 def test_relays_give_each_member_all_behind_his_position_once(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
     monkeypatch.setattr("marble.client.relays.KEPT_STEPS_MAX", kept)
-    relays, chance, open_ = Relays(), random.Random(kept), set()
+    relays, chance, open_ = Relays(2), random.Random(kept), set()
     found = {since: [since] for since in chance.sample(range(1, 150), 12)}
     joined: dict[int, Relay] = {}
     while found:

@@ -152,7 +152,7 @@ def test_followers_whose_calls_end_share_streams(
         table = db.create_table("orders", SCHEMA, ["id"], partitions=3)
         table.write(rows(100, 150))
         taken = [takers.submit(keys_of, open_.enter_context(table.changes()), 100) for _ in range(30)]
-        monkeypatch.setattr(RemoteChanges, "_begin", lambda stream: begun.add(stream) or begin(stream))
+        monkeypatch.setattr(RemoteChanges, "_begin", lambda stream, *args: begun.add(stream) or begin(stream, *args))
         if event == "lost node":
             cluster.stop_node(table._backend.part(table.info, 0).backend.status()["leader_id"])
         table.write(rows(0, 50), if_absent=event == "transaction")

@@ -64,10 +64,10 @@ def test_who_comes_while_partitions_are_asked_shares_the_next_question(
             assert goes_on.wait(WAIT_S)
             return streams
 
-        def counted(stream: RemoteChanges) -> Any:
+        def counted(stream: RemoteChanges, lasts_s: float) -> Any:
             if not stream._begun:
                 asked.append(stream)
-            return ask(stream)
+            return ask(stream, lasts_s)
 
         monkeypatch.setattr(Partitions, "changes", held)
         first = threads.submit(table.changes, since)

@@ -479,6 +479,8 @@ with marble.connect(sys.argv[1]) as db:
     table.write({"id": 1})
     table.delete(1)
     assert table.get(1) is None
+    with table.changes() as closed:
+        left_open = table.changes()
     assert sockets() > 0
 assert [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
 """

@@ -32,8 +32,8 @@ class Followed:
         all; and whether the call goes on. Else what comes behind that is to be asked for in another way.
         """
 
-    def rest(self, wake: Callable[[], None]) -> None:
-        """Have `wake` called once, on any thread, when there is something to take."""
+    def rest(self, wake: Callable[[], None], quiet_s: float) -> None:
+        """Have `wake` called once, on any thread, when there is something to take; for `quiet_s` a position alone is nothing."""
 
     def close(self) -> None:
         """Take no more. Any thread; idempotent."""

@@ -10,7 +10,7 @@ from cpython.object cimport PyObject
 from cpython.ref cimport Py_DECREF
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
-from libcpp.memory cimport make_shared, shared_ptr
+from libcpp.memory cimport make_shared, shared_ptr, weak_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport pair
 from libcpp.vector cimport vector
@@ -83,7 +83,8 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
     cdef cppclass CFollowed "marble::Followed":
         uint64_t number
         cbool Begins(double slice_s)
-        cbool Rest()
+        cbool Rest(double quiet_s)
+        CFollowedNews Take(double slice_s)
 
     cdef cppclass CPartAnswer "marble::PartAnswer":
         uint64_t line, index
@@ -192,18 +193,19 @@ cdef class CallTable:
 
 
 @cython.final
+@cython.final
 cdef class Followed:
     """A call that waits for changes of tables. One thread waits for it; any may close it."""
 
-    cdef shared_ptr[CCallStream] stream
+    cdef weak_ptr[CCallStream] stream  # Its socket is to go when it ends.
     cdef shared_ptr[CFollowed] core
     cdef dict resting  # Its stream's.
 
-    def rest(self, wake):
+    def rest(self, wake, double quiet_s):
         cdef uint64_t number = self.core.get().number
         # First: who hears answers needs Python's lock to look there.
         self.resting[number] = wake
-        if not self.core.get().Rest() and self.resting.pop(number, None) is not None:
+        if not self.core.get().Rest(quiet_s) and self.resting.pop(number, None) is not None:
             wake()
 
     def begins(self, double patience_s):
@@ -214,21 +216,25 @@ cdef class Followed:
 
     def take(self, double patience_s):
         cdef CFollowedNews news
+        cdef shared_ptr[CCallStream] stream = self.stream.lock()
         with nogil:
-            news = self.stream.get().Take(self.core, patience_s)
+            news = self.core.get().Take(0) if stream.get() == NULL else stream.get().Take(self.core, patience_s)
         PyErr_CheckSignals()
         entries = None if news.entries.get() == NULL else wrap_buffer(news.entries)
         return news.index, entries, news.state != CFollowedState.kEnded
 
     def close(self):
         self.resting.pop(self.core.get().number, None)
-        with nogil:
-            self.stream.get().Leave(self.core)
+        self._leave()
 
     def __dealloc__(self):
-        if self.stream.get() != NULL:
+        self._leave()
+
+    cdef void _leave(self) noexcept:
+        cdef shared_ptr[CCallStream] stream = self.stream.lock()
+        if stream.get() != NULL:
             with nogil:
-                self.stream.get().Leave(self.core)
+                stream.get().Leave(self.core)
 
 
 cdef object _scanned(const CAsked* asked, schema):
@@ -392,7 +398,7 @@ cdef class CallStream:
         cdef Followed followed = Followed.__new__(Followed)
         with nogil:
             followed.core = self.core.get().Follow(group, tables, wanted, since)
-        followed.stream, followed.resting = self.core, self._resting
+        followed.stream, followed.resting = weak_ptr[CCallStream](self.core), self._resting
         return followed
 
     def get_each_async(self, CallTable table not None, list keys not None):

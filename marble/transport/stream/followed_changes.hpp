@@ -5,6 +5,7 @@
 #pragma once
 
 #include <algorithm>
+#include <chrono>
 #include <cstdint>
 #include <deque>
 #include <memory>
@@ -36,7 +37,7 @@ class Followed {
     bool calls = false;
     {
       const std::lock_guard lock(mutex_);
-      const bool news = answer.outcome != kQuiet || answer.index > index_;
+      const bool news = answer.outcome != kQuiet || (answer.index > index_ && Clock::now() >= moves_at_);
       calls = news && std::exchange(rests_, false);
       const bool begins = answer.outcome == kQuiet || answer.outcome == kDone;
       // That nothing happens is no reason to wake anybody.
@@ -70,9 +71,10 @@ class Followed {
     const std::lock_guard lock(mutex_);
     return begun_;
   }
-  // No thread waits for it from now on, until `Add` says otherwise or it ends. False: there is something to take.
-  bool Rest() {
+  // No thread waits for it from now on, until `Add` says otherwise or it ends: for `quiet_s` not of a position alone. False: there is something to take.
+  bool Rest(double quiet_s) {
     const std::lock_guard lock(mutex_);
+    moves_at_ = Clock::now() + std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(quiet_s));
     return rests_ = found_.empty() && !ended_;
   }
   News Take(double slice_s) {
@@ -102,11 +104,14 @@ class Followed {
   }
 
  private:
+  using Clock = std::chrono::steady_clock;
+
   Turn turn_;
   std::mutex mutex_;
   std::deque<News> found_;
   uint64_t index_, quiet_ = 0;
   uint64_t taken_ = 0, told_ = 0;  // bytes: the taker's alone
+  Clock::time_point moves_at_;
   bool begun_ = false, ended_ = false, rests_ = false;
 };
 using FollowedRef = std::shared_ptr<Followed>;

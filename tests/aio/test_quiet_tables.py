@@ -1,0 +1,148 @@
+"""Who follows many tables in which nothing happens has no thread for each, whatever becomes of other tables or of the leader."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from aio.running import run, wait_until
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster
+
+import marble
+import marble.aio
+from marble.client import changes as client_changes
+from marble.client.changes import RemoteChanges
+from marble.client.turns import TURNS_MAX
+from marble.errors import UnavailableError
+from marble.model.changes import OPERATION
+
+TABLES = 40
+
+Begun = list[tuple[float, threading.Thread]]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    made = Cluster(tmp_path, **PATIENT)
+    yield made
+    made.stop()
+
+
+@pytest.fixture
+def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
+    """Of each stream that somebody has gone on with: how long it may last, and who began it."""
+    found: Begun = []
+    begin = RemoteChanges._begin
+
+    def noted(stream: RemoteChanges, lasts_s: float) -> Any:
+        if stream._begun:
+            found.append((lasts_s, threading.current_thread()))
+        return begin(stream, lasts_s)
+
+    monkeypatch.setattr(RemoteChanges, "_begin", noted)
+    monkeypatch.setattr(client_changes, "STILL_S", 0.0)
+    return found
+
+
+def url_of(cluster: Cluster) -> str:
+    return "grpc://" + ",".join(cluster.config.endpoints.values())
+
+
+@contextlib.asynccontextmanager
+async def following(cluster: Cluster, timeout_s: float = WAIT_S) -> AsyncIterator[list[asyncio.Future[pa.RecordBatch]]]:
+    """The next change of each of the tables ``t0``, ``t1``, …, for which calls wait."""
+    async with marble.aio.connect(url_of(cluster), timeout_s=timeout_s) as db:
+        with marble.connect(url_of(cluster), timeout_s=WAIT_S) as patient:
+            names = [patient.create_table(f"t{number}", SCHEMA, ["id"]).name for number in range(TABLES)]
+        changes = [await (await db.table(name)).changes(timeout_s=3600).__aenter__() for name in names]
+        streams = [each._stream._changes._stream for each in changes]
+        steps = [asyncio.ensure_future(anext(each)) for each in changes]
+        await wait_until(lambda: all(map(waits, streams)), "calls that wait")
+        try:
+            yield steps
+        finally:
+            for step in steps:
+                step.cancel()
+            await asyncio.gather(*steps, return_exceptions=True)
+
+
+def waits(stream: RemoteChanges) -> bool:
+    waiting = (stream if stream._relay is None else stream._relay._stream)._waiting
+    return waiting is not None and waiting.begins(0)
+
+
+def test_what_becomes_of_other_tables_is_no_news(cluster: Cluster, begun: Begun) -> None:
+    def change_others(db: marble.Database) -> None:
+        other = db.create_table("other", SCHEMA, ["id"], keep_before=True)
+        other.alter(add={"more": pa.int64()})
+        db.create_index("other", ["name"])
+        db.drop_table("other")
+        db.create_table("other", SCHEMA, ["id"], partitions=2, partition_by=marble.ranges).alter(drop=["name"])
+        db.drop_table("other")
+
+    async def main() -> None:
+        async with following(cluster) as steps:
+            with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
+                begun.clear()
+                change_others(db)
+                for number in range(2, TABLES):
+                    db.table(f"t{number}").write({"id": number, "name": "x"})
+                found = await asyncio.gather(*steps[2:])
+                assert [batch["id"].to_pylist() for batch in found] == [[number] for number in range(2, TABLES)]
+                assert not begun
+                db.drop_table("t0")
+                db.table("t1").alter(drop=["name"])
+                dropped, altered = await asyncio.gather(*steps[:2])
+                assert dropped[OPERATION].to_pylist() == ["drop"]
+                assert "name" not in altered.schema.names
+
+    run(main)
+
+
+@pytest.mark.parametrize("event", ["transfer", "stop"])
+def test_they_go_on_at_the_next_leader_a_few_at_a_time(
+    cluster: Cluster, begun: Begun, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    monkeypatch.setattr("marble.client.relays.LINGER_S", WAIT_S)
+    monkeypatch.setattr(client_changes, "CATCH_UPS_MAX", math.inf)
+
+    async def main() -> None:
+        async with following(cluster) as steps:
+            begun.clear()
+            leader = cluster.leader()
+            if event == "stop":
+                cluster.stop_node(leader)
+            else:
+                cluster.servers[leader].transfer_leadership(leader % 3 + 1)
+            await wait_until(lambda: len(begun) >= TABLES, "all to go on")
+            assert {lasts_s for lasts_s, _ in begun[:TABLES]} == {0}
+            assert len({thread for _, thread in begun[:TABLES]}) <= TURNS_MAX
+            with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
+                for number in range(TABLES):
+                    db.table(f"t{number}").write({"id": number, "name": "x"}, if_absent=bool(number % 2))
+            found = await asyncio.gather(*steps)
+            assert [batch["id"].to_pylist() for batch in found] == [[number] for number in range(TABLES)]
+
+    run(main)
+
+
+def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster, begun: Begun) -> None:
+    timeout_s = 2.0
+
+    async def main() -> None:
+        async with following(cluster, timeout_s) as steps:
+            cluster.stop()
+            stopped = time.monotonic()
+            errors = await asyncio.gather(*steps, return_exceptions=True)
+            assert {type(error) for error in errors} == {UnavailableError}
+            assert time.monotonic() - stopped < timeout_s * (TABLES / TURNS_MAX - 1)
+
+    run(main)
