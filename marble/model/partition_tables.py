@@ -76,9 +76,11 @@ def next_dropped(
 
 
 def next_index(table: TableInfo, found: TableInfo) -> tuple[tuple[str, ...], bool] | None:
-    """Which index a group lacks of `table`, which has the same columns there as `found`, or has to drop; None if neither."""
-    lacking = ((index, False) for index in table.indexes if index not in found.indexes)
-    return next(lacking, None) or next(((index, True) for index in found.indexes if index not in table.indexes), None)
+    """Which index a group has to drop of `table`, which has the same columns there as `found`, or lacks; None if neither."""
+    gone = (
+        (index, True) for index in found.indexes if index not in table.indexes
+    )  # First: there may be no room for more.
+    return next(gone, None) or next(((index, False) for index in table.indexes if index not in found.indexes), None)
 
 
 def alteration_to(table: TableInfo, before: TableInfo) -> Alteration:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from marble.model.alteration import Alteration, altered, column_numbers
-from marble.model.partition_tables import FIRST_ID, alteration_to, as_there, id_there, next_definition
+from marble.model.partition_tables import FIRST_ID, alteration_to, as_there, id_there, next_definition, next_index
 from marble.model.partitioning import Partitioning
 from marble.model.schema import TableInfo
 
@@ -65,6 +65,14 @@ def test_a_group_gets_the_same_definitions_one_after_the_other(seed: int) -> Non
     *_, early = there.definitions
     assert as_there(table, early) is None
     assert as_there(first, there) is early
+
+
+def test_a_group_that_has_all_indexes_it_may_drops_before_it_adds() -> None:
+    schema = pa.schema([pa.field("k", pa.int64(), nullable=False), ("a", pa.int32()), ("b", pa.int32())])
+    found = TableInfo(1, "t", schema, ("k",), indexes=(("a",),))
+    wanted = replace(found, indexes=(("b",),))
+    assert next_index(wanted, found) == (("a",), True)
+    assert next_index(wanted, replace(found, indexes=())) == (("b",), False)
 
 
 def test_a_client_knows_its_columns_though_it_was_not_told_of_them() -> None:
