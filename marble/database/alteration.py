@@ -178,9 +178,12 @@ def _field(name: object, type_: object, where: str) -> pa.Field:
 def _wider(table: TableInfo, name: str, type_: object, where: str) -> pa.Field:
     """As `_field`; a type alone leaves it as it was whether there may be nulls."""
     field = _field(name, type_, where)
-    if isinstance(type_, pa.Field) or name not in table.schema.names:
+    if name not in table.schema.names:
         return field
-    return field.with_nullable(table.schema.field(name).nullable)
+    former = table.schema.field(name)
+    if field.type == former.type:
+        field = field.with_type(former.type)  # What a list calls its items is no change that partitions would follow.
+    return field if isinstance(type_, pa.Field) else field.with_nullable(former.nullable)
 
 
 def _new_columns(

@@ -66,6 +66,16 @@ def test_what_changes_nothing_makes_no_definition(db: marble.Database, orders: T
     assert db.table("orders").info.id == id_
 
 
+def test_a_list_keeps_the_name_of_its_items(tmp_path: Path) -> None:
+    items = pa.list_(pa.field("element", pa.int64()))
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", pa.schema({"id": pa.int64(), "items": items}), ["id"], partitions=2)
+        table.alter(widen={"items": pa.list_(pa.int64())}, add={"more": pa.int8()})
+        table.write({"id": 1, "items": [1]})
+        found = table.schema, table.scan().to_table().schema
+        assert [schema.field("items").type.value_field.name for schema in found] == ["element"] * 2
+
+
 def test_partitions_follow_such_a_definition_of_an_older_program(db: marble.Database, orders: Table) -> None:
     made = db._partitions.alter_table(orders.info, Alteration(widen=pa.schema([SCHEMA.field("price")])))
     found = db.table("orders")
