@@ -162,7 +162,7 @@ class Database:
         if existing is None:
             _check_stamp(name, stored, options)
         known = TableInfo(0, name, stored, key) if existing is None else existing
-        indexes = _indexes_of(with_history(database_of(self._backend), known), index) if index else []
+        indexes = _indexes_of(with_history(database_of(self._backend), known), stored, index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
         for columns in indexes:
             try:
@@ -580,19 +580,19 @@ def _numbers(table: TableInfo, numbers: Collection[int]) -> list[int]:
     return sorted({*numbers})
 
 
-def _indexes_of(table: TableInfo, index: Any) -> list[tuple[str, ...]]:
+def _indexes_of(table: TableInfo, schema: pa.Schema, index: Any) -> list[tuple[str, ...]]:
     """The columns of each index that `Database.create_table` is to add. Raises UsageError, before there is a table without them."""
     several = isinstance(index, Sequence) and not isinstance(index[0], str)
-    named = [_as_now(table, columns) for columns in (index if several else [index])]
+    named = [_as_now(table, columns, schema) for columns in (index if several else [index])]
     asked = [check_index(table, columns) for columns in named if columns is not None]
     return [columns for columns in asked if columns not in table.indexes]
 
 
-def _as_now(table: TableInfo, columns: Any) -> Any:
-    """`columns` under their present names; None if one was dropped, with its indexes."""
+def _as_now(table: TableInfo, columns: Any, schema: pa.Schema | None = None) -> Any:
+    """`columns`, perhaps of `schema`, under their present names; None if one was dropped, with its indexes."""
     if table.lineage is None or isinstance(columns, str) or not isinstance(columns, Sequence):
         return columns
-    names = [present_name(table, name) for name in columns]
+    names = [present_name(table, name, schema) for name in columns]
     return None if None in names and None not in columns else names
 
 

@@ -30,9 +30,14 @@ def at_entry(table: TableInfo, index: int) -> TableInfo:
     return replace(next(then, table), local=table.local)
 
 
-def present_name(table: TableInfo, name: str) -> str | None:
-    """What the column is called that had this `name` last; None: it was dropped. A name that none had stays."""
-    for each in table.definitions:
+def present_name(table: TableInfo, name: str, columns: pa.Schema | None = None) -> str | None:
+    """What the column is called that had this `name` last; None: it was dropped. A name that none had stays.
+
+    `columns`: those that who names it knows. If the table had them once, and has others now, the name means what it did then.
+    """
+    is_former = columns is not None and not table.schema.equals(columns)
+    first = [each for each in table.definitions if is_former and each.schema.equals(columns)][-1:]
+    for each in (*first, *table.definitions):
         if name in each.schema.names:
             names = dict(zip(column_numbers(table), table.schema.names, strict=True))
             return names.get(column_numbers(each)[each.schema.get_field_index(name)])

@@ -109,6 +109,21 @@ def test_the_first_release_writes_its_columns_however_often_the_table_was_altere
         old.scan(filter=pc.field("a") == "x").to_table()
 
 
+@pytest.mark.parametrize("gone", [{"drop": ["tag"]}, {"rename": {"tag": "label"}}], ids=["dropped", "renamed"])
+def test_an_index_is_of_the_column_that_had_its_name_at_first(db: Database, gone: dict[str, object]) -> None:
+    name = f"tagged_{next(iter(gone))}"
+
+    def start() -> object:
+        schema = pa.schema({"k": pa.int64(), "tag": pa.string()})
+        table = db.create_table(name, schema, ["k"], index=["tag"], exist_ok=True)
+        table.alter(**gone, exist_ok=True)
+        table.alter(add={"tag": pa.list_(pa.int8())}, exist_ok=True)
+        return db.table(name).info.indexes
+
+    assert start() == start() == (() if "drop" in gone else (("label",),))
+    db.drop_table(name)
+
+
 def test_a_table_that_was_looked_up_judges_by_the_present_names(db: Database) -> None:
     first = pa.schema({"id": pa.int64(), "a": TEXT, "b": TEXT})
     db.create_table("t", first, ["id"]).alter(drop=["a"])
