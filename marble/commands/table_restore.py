@@ -201,10 +201,19 @@ class _Target:
 
     def _send(self, batch: pa.RecordBatch) -> None:
         rows = payload.encode_rows(batch)
-        if isinstance(self._backend, LocalBackend):
-            restoring.fill(self._backend, self._info.id, rows, local=self._info.local).result()
-        else:
-            self._order("restore_rows", self._info.id.to_bytes(8, "little") + rows.to_pybytes())
+        try:
+            if isinstance(self._backend, LocalBackend):
+                restoring.fill(self._backend, self._info.id, rows, local=self._info.local).result()
+            else:
+                self._order("restore_rows", self._info.id.to_bytes(8, "little") + rows.to_pybytes())
+        except UsageError as error:
+            if batch.num_rows > 1 or "max_entry_size" not in str(error):
+                raise
+            [key] = batch.select(list(self._info.key)).to_pylist()
+            raise UsageError(
+                f"the row {key!r:.200} takes {rows.size:,} bytes, more than the target's max_entry_size, and comes back in one entry: "
+                "restore into a cluster that allows more, or restore the whole backup"
+            ) from error
 
     def _order(self, name: str, body: bytes) -> None:
         assert isinstance(self._backend, RemoteBackend)

@@ -265,6 +265,23 @@ def test_no_count_comes_back_that_a_merge_could_let_overflow(tmp_path: Path, typ
                 t.add(table, 0, {"seen": restoring.COUNT_MAX - 2})
 
 
+def test_a_row_that_merges_have_made_larger_than_an_entry_is_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with marble.open(tmp_path / "db") as db:
+        schema = pa.schema({"k": pa.int64(), "v": pa.list_(pa.binary())})
+        table = db.create_table("t", schema, ["k"], merge={"v": "append"})
+        table.write([{"k": 1, "v": []}, {"k": 3, "v": []}])
+        for _ in range(3):
+            table.write({"k": 2, "v": [bytes(6 << 20)]})
+        db.checkpoint(tmp_path / "backup")
+        db.drop_table("t")
+    assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "db"), "--table", "t"]) == 2
+    assert "the row {'k': 2} takes 18," in capsys.readouterr().err
+    with marble.open(tmp_path / "db") as db:
+        assert not db.tables()
+
+
 def test_a_backup_that_is_not_there_is_not_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     marble.open(tmp_path / "db").close()
     assert main(["restore", str(tmp_path / "typo"), str(tmp_path / "db"), "--table", "t"]) != 0
