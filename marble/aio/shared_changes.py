@@ -34,6 +34,10 @@ KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 KEPT_STEPS_MAX: Final = 4096
 """Of the latest steps, for listeners who have not asked for them yet."""
 
+JOINED_BYTES_MAX: Final = 4 * 1024 * 1024
+JOINED_STEPS_MAX: Final = 1024
+"""Of those that become one batch, which is made on the loop."""
+
 WAITING_MAX: Final = 4
 """Streams of a database that wait for news on a thread each, which brings these a quarter sooner."""
 
@@ -123,7 +127,7 @@ class SharedChanges:
             return [self._begun]
 
     def find(self, index: int, number: int) -> tuple[_Step | None, int] | None:
-        """The next step for who has all up to `index`, and its number. None: it is not kept any more.
+        """The next steps for who has all up to `index`, as one, and the number of the last. None: they are not kept any more.
 
         `number` is where to look first. There may be no such step yet.
         """
@@ -133,7 +137,11 @@ class SharedChanges:
             place = max(0, number - self._first)
             while place < len(self._steps) and self._steps[place].index <= index:
                 place += 1
-            return self._steps[place] if place < len(self._steps) else None, self._first + place
+            steps, first = _run_of(self._steps, place), self._first + place
+        if len(steps) < 2:
+            return next(iter(steps), None), first
+        joined = pa.concat_batches([step.batch for step in steps])
+        return _Step(steps[0].before, joined, steps[-1].index), first + len(steps) - 1
 
     def wait(self, number: int, waiter: asyncio.Future[None]) -> bool:
         """End `waiter` when there is a step with this number, or no more is to come. False: none has come, and none will.
@@ -396,6 +404,19 @@ class Listener:
         if batch is None:
             self._own = None
         return batch, index
+
+
+def _run_of(steps: deque[_Step], place: int) -> list[_Step]:
+    """Those from `place` on that are given out together: a slow listener would fall behind with one at a time."""
+    run: list[_Step] = []
+    nbytes = 0
+    for at in range(place, min(len(steps), place + JOINED_STEPS_MAX)):
+        step = steps[at]
+        nbytes += step.batch.get_total_buffer_size()
+        if run and (nbytes > JOINED_BYTES_MAX or not step.batch.schema.equals(run[0].batch.schema)):
+            break
+        run.append(step)
+    return run
 
 
 def _tell(loop: asyncio.AbstractEventLoop, waiters: set[asyncio.Future[None]]) -> None:

@@ -184,6 +184,22 @@ def test_a_listener_is_collected_while_its_thread_has_the_lock() -> None:
     run(main)
 
 
+def test_a_slow_listener_gets_what_has_gathered_in_one_batch_for_each_set_of_columns() -> None:
+    async def main() -> None:
+        async with marble.aio.connect(":memory:") as db:
+            table = await db.create_table("t", SCHEMA, ["id"])
+            async with table.changes() as slow, table.changes() as quick:
+                for number in range(10):
+                    if number == 6:
+                        await (await db.table("t")).alter(add={"more": pa.int8()})
+                    await table.write(row(number))
+                    await take(quick, 1)
+                found = [(await anext(slow))["id"].drop_null().to_pylist() for _ in range(2)]
+                assert found == [[*range(6)], [*range(6, 10)]]
+
+    run(main)
+
+
 def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_path: Path) -> None:
     async def main() -> None:
         async with marble.aio.open(tmp_path, changes_bytes_max=0) as db:
