@@ -5,7 +5,8 @@ Rule 2: who has caught up waits at the leader by a small call, which costs the n
 committed. What such a call does not tell comes by a stream.
 Rule 3: who wants to rest, and has no such call, joins a relay: one stream for all of this client who are about as far as he is.
 Rule 4: whose call ends after it has long been quiet, as all do with their leader, catches up by a stream that ends by itself, and calls
-again. So thousands need no more threads than a few.
+again. So thousands need no more threads than a few. Such a stream needs a leader; while there is none for long, one that lasts does.
+Rule 5: who has had the drop of all his tables asks nobody again: a partition may be gone by then.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
 from marble.client.relays import Relay
 from marble.client.turns import Turns
-from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UsageError
+from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import DROP, NOT_KEPT, OPERATION, ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
@@ -54,6 +55,9 @@ AGAIN_MAX_S: Final = 60.0
 STILL_S: Final = 1.0
 CATCH_UPS_MAX: Final = 3
 """Rule 4 is for a call that has waited so long, and for so many tries: the first calls at a new leader may come too early."""
+
+ELECTION_S: Final = 5.0
+"""How long Rule 4 waits for a leader."""
 
 QUIET_S: Final = 10.0
 """So often a position moves on while nothing happens to the tables."""
@@ -135,6 +139,7 @@ class RemoteChanges:
         self._waiting: Followed | None = None
         self._tables = {info.id: TableChanges(info, before=request.before) for info in request.tables}
         """For what calls bring, which they do only for who names the present definition."""
+        self._undropped = {*self._tables}
         self._find = find
         self._is_altered = False
         """Whether changes have come in other columns than those of `_tables`."""
@@ -144,6 +149,8 @@ class RemoteChanges:
         """When the call began, or brought something."""
         self._catch_ups, self._is_lapsed = 0, False
         """How many tries of Rule 4 are left, and whether one is due."""
+        self._ending: object = None
+        """`_reader`, if it is such a stream."""
         self._asked: float | None = None
         """Since when the next step is wanted, if it has waited for a thread."""
         self._relayed = relayed
@@ -203,8 +210,10 @@ class RemoteChanges:
 
     def ask_soon(self) -> bool:
         """See `marble.client.relays.RelayedStream`."""
+        if self._reader is not self._ending:
+            return False
         self._asked = time.monotonic()
-        return self._reader is None
+        return True
 
     def take_ready(self) -> ChangeStep | None:
         step, self._first = self._first, None
@@ -276,7 +285,15 @@ class RemoteChanges:
                 return None  # This one may be further, or want a state instead.
             raise
         self.index = step.index
+        self._note_drops(step)
         return step
+
+    def _note_drops(self, step: ChangeStep) -> None:
+        for id_, batch in step.batches.items():
+            if batch.num_rows and batch[OPERATION][-1].as_py() == DROP:
+                self._undropped.discard(id_)
+                if step.index is not None and not self._undropped:
+                    self.close()
 
     def close(self) -> None:
         if forks.is_grpc_lost():
@@ -301,6 +318,10 @@ class RemoteChanges:
                     return self._read(*found)
                 return self._go_on() if self._begun else self._read(*self._begin(self._left_s))
             except StopIteration:
+                if found is not None and found is self._ending:
+                    self._again = 0.0
+                    self._end_reader()
+                    continue
                 self._closed.set()
                 return None
             except (MarbleError, *STREAM_ERRORS) as failure:
@@ -332,6 +353,7 @@ class RemoteChanges:
         self._is_altered |= any(
             not batch.schema.equals(self._tables[id_].schema) for id_, batch in step.batches.items()
         )
+        self._note_drops(step)
         with contextlib.suppress(MarbleError):  # The step is not to be lost: the next one meets that again.
             self._waits()  # Now: nobody may ask for the next step for long.
         return step
@@ -343,32 +365,38 @@ class RemoteChanges:
         asked, self._asked = self._asked, None
         with self._turns.take(self._called, self._timeout_s, asked) as timeout_s:
             self._check_open()
-            if self._is_lapsed and (step := self._catch_up(timeout_s)) is not None:
+            deadline = time.monotonic() + timeout_s
+            if self._is_lapsed and (step := self._catch_up(min(ELECTION_S, timeout_s / 2))) is not None:
                 return self._pass(step)
-            with within(timeout_s):
+            with within(deadline - time.monotonic()):
                 found = self._begin(self._left_s)
             return self._read(*found)
 
     def _catch_up(self, timeout_s: float) -> ChangeStep | None:
         """Rule 4: the first step with changes, or else how far there are none. None: a stream that goes on is to tell."""
         self._is_lapsed, self._catch_ups = False, self._catch_ups - 1
-        with within(timeout_s):
-            self._seek(BEGIN_S)
-            found = self._begin(0.0)
-        step = ChangeStep({}, self.index)
-        with contextlib.suppress(StopIteration):
+        if self._turns.is_leaderless and self._tracker.leader is None:
+            return None
+        try:
+            with within(timeout_s):
+                self._seek(BEGIN_S)
+                found = self._begin(0.0)
+        except UnavailableError:
+            self._turns.is_leaderless = True
+            return None
+        self._turns.is_leaderless = False
+        self._again, step = 0.0, ChangeStep({}, self.index)
+        try:
             while not step.batches and step.index is not None and step.span is None:
                 step = self._next_of(*found)
-        self._end_reader()
-        if step.index is None or step.span is not None or any(map(_has_drop, step.batches.values())):
-            return None  # What follows those may not be had by asking anew.
-        self._again = 0.0
-        if step.batches:
-            self._catch_ups = 0
+        except StopIteration:
+            self._end_reader()
+        else:
+            self._catch_ups, self._ending = 0, found
         return step
 
     def _end_reader(self) -> None:
-        reader, self._reader = self._reader, None  # It has its socket for as long as it lives.
+        reader, self._reader, self._ending = self._reader, None, None  # It has its socket for as long as it lives.
         if reader is not None:
             reader[1].cancel()
 
@@ -425,19 +453,23 @@ class RemoteChanges:
 
     def _waited(self, patience_s: float) -> ChangeStep | None:
         """What the call has brought; None: a stream is to tell it."""
-        assert self._waiting is not None
-        self.index, entries, goes_on = self._waiting.take(patience_s)
+        waiting = self._waiting
+        assert waiting is not None
+        self.index, entries, goes_on = waiting.take(patience_s)
         if not goes_on:
             self._waiting = None
-            if time.monotonic() >= self._quiet_since + STILL_S:
+            # A slow taker also finds a call long after it was refused.
+            if time.monotonic() >= self._quiet_since + STILL_S and waiting.begins(0.0):
                 self._again_s, self._catch_ups = AGAIN_MIN_S, CATCH_UPS_MAX
             self._is_lapsed = self._catch_ups > 0
             self._wait_later()
             return None
-        if entries is None:
+        if not entries:
             return ChangeStep({}, self.index)
         self._again_s, self._quiet_since, self._catch_ups = AGAIN_MIN_S, time.monotonic(), 0
-        return ChangeStep(changes_in(decode_payload(entries, ENTRY_SCHEMA), self._tables, CERTAIN), self.index)
+        batches = [decode_payload(each, ENTRY_SCHEMA) for each in entries]
+        joined = pa.concat_batches(batches) if len(batches) > 1 else batches[0]
+        return ChangeStep(changes_in(joined, self._tables, CERTAIN), self.index)
 
     def _begin(self, lasts_s: float) -> tuple[str, fl.FlightStreamReader]:
         # Of a state a part may have come, with the end of all rows before it: then nothing but a whole one will do.
@@ -452,7 +484,7 @@ class RemoteChanges:
 
     def _lose(self, error: MarbleError) -> None:
         """The stream has ended with `error`: go on with another one, if that can help, after a moment."""
-        had, self._reader = self._reader, None
+        had, self._reader, self._ending = self._reader, None, None
         # Its token may have been replaced since it began. Who has lost the right is refused the next one.
         if had is None or not (isinstance(error, (*REFUSALS, OutcomeUnknownError)) or is_too_old(error)):
             raise error
@@ -461,10 +493,6 @@ class RemoteChanges:
             self._backoff = Backoff(time.monotonic() + self._timeout_s, self._closed)
             return
         self._backoff.wait(error)
-
-
-def _has_drop(changes: pa.RecordBatch) -> bool:
-    return bool(changes.num_rows) and changes[OPERATION][-1].as_py() == DROP
 
 
 def is_too_old(error: MarbleError) -> bool:

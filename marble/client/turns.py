@@ -25,6 +25,8 @@ class Turns:
 
     def __init__(self) -> None:
         self.relays: Final = Relays(TURNS_MAX)
+        self.is_leaderless = False
+        """Whether somebody has waited for a leader in vain, so that the others need not."""
         self._line = WaitingLines(TURNS_MAX)
         self._last_success = -math.inf
         self._trouble = ""

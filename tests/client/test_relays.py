@@ -14,7 +14,7 @@ from server.cluster import eventually
 from marble.client.changes import RemoteChanges
 from marble.client.relays import Relay, Relays
 from marble.client.turns import Turns
-from marble.model.changes import INDEX, ChangesRequest, ChangeStep
+from marble.model.changes import INDEX, OPERATION, ChangesRequest, ChangeStep
 
 
 class Counting:
@@ -28,7 +28,8 @@ class Counting:
         first, self._index = self._index + 1, min(self._index + 7, 200)
         if first > self._index:
             raise StopIteration
-        return ChangeStep({1: pa.record_batch({INDEX: range(first, self._index + 1)})}, self._index)
+        indexes = range(first, self._index + 1)
+        return ChangeStep({1: pa.record_batch({INDEX: indexes, OPERATION: ["write"] * len(indexes)})}, self._index)
 
     def ask_soon(self) -> bool:
         return self._index % 3 > 0  # Either kind of thread takes some.

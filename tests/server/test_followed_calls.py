@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -119,13 +120,66 @@ def test_what_a_call_cannot_tell_comes_behind_what_it_can_though_nothing_follows
     written = [followed.write(rows(1, 2)), followed.write(rows(2, 3), if_absent=True)]
     call = db._backend.changes(ChangesRequest((followed.info,), begin))._wait(begin, [followed.info])
     index, entries, goes_on = call.take(WAIT_S)
-    assert (written[0] <= index < written[1], entries is None, goes_on) == (True, False, True)
-    assert call.take(5) == (index, None, False)
+    assert (written[0] <= index < written[1], len(entries), goes_on) == (True, 1, True)
+    assert call.take(5) == (index, [], False)
     later = Follower(followed.changes(begin))
     eventually(lambda: later.last == written[1], "the last change")
     assert [index for batch in later.found for index in batch[INDEX].to_pylist()] == written
     watch.changes.close()
     later.changes.close()
+
+
+def test_a_slow_taker_gets_all_that_a_call_has_brought_in_one_batch(db: Database, table: str) -> None:
+    followed = db.table(table)
+    with followed.changes() as slow, followed.changes() as quick:
+        eventually(lambda: all(each._stream._waits() for each in (slow, quick)), "calls that wait")
+        for id_ in range(20):
+            followed.write(rows(id_, id_ + 1))
+            next(quick)  # Each comes in a message of its own.
+        assert next(slow).num_rows >= 19
+
+
+def test_a_call_that_was_refused_has_not_been_quiet(db: Database, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """However late its taker looks. Else one who lags would begin a stream for each batch."""
+    monkeypatch.setattr("marble.client.changes.STILL_S", 0.0)
+    with db.table(table).changes() as changes:
+        stream = changes._stream
+        for was_taken in (False, True):
+            stream._waiting = mock.Mock(**{"take.return_value": (1, [], False), "begins.return_value": was_taken})
+            assert stream._waited(0.0) is None
+            assert stream._is_lapsed == was_taken
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_who_has_had_the_drop_asks_nobody_again(db: Database, partitions: int | None) -> None:
+    followed = db.create_table(f"dropped{partitions}", SCHEMA, ["id"], partitions=partitions)
+    with followed.changes() as changes:
+        db.drop_table(followed.name)
+        drops = 0
+        while drops < (partitions or 1):
+            drops += next(changes).num_rows
+        with mock.patch.object(RemoteChanges, "_next_of", side_effect=AssertionError("somebody was asked")):
+            assert not [*changes]
+
+
+def test_who_is_quiet_outlasts_a_majority_that_is_away(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.client.changes.STILL_S", 0.0)
+    monkeypatch.setattr("marble.client.changes.ELECTION_S", 0.2)
+    cluster = make_cluster()
+    cluster.create_table("t")
+    with connect(cluster) as db, db.table("t").changes() as changes:
+        follower = Follower(changes)
+        eventually(lambda: waits_by_call(changes), "a call that waits")
+        away = cluster.follower(), cluster.leader()
+        for node in away:
+            cluster.stop_node(node)
+        eventually(lambda: db._backend._turns.is_leaderless and streams(cluster), "a stream that needs no leader")
+        for node in away:
+            cluster.start_node(node)
+        last = db.table("t").write(rows(0, 1))
+        eventually(lambda: follower.last == last, "the change")
 
 
 def test_columns_that_change_meanwhile_come_as_from_a_stream(db: Database, table: str) -> None:

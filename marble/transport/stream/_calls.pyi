@@ -27,8 +27,8 @@ class Followed:
     def begins(self, patience_s: float) -> bool:
         """Whether the node says within so long that it takes the call."""
 
-    def take(self, patience_s: float) -> tuple[int, pa.Buffer | None, bool]:
-        """Entries of the log that changed the table, as a payload, or None if there were none for so long; the index up to which that is
+    def take(self, patience_s: float) -> tuple[int, list[pa.Buffer], bool]:
+        """Entries of the log that changed the table, as payloads, if any came within so long; the index up to which that is
         all; and whether the call goes on. Else what comes behind that is to be asked for in another way.
         """
 

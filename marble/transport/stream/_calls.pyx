@@ -78,7 +78,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
     cdef cppclass CFollowedNews "marble::Followed::News":
         CFollowedState state
         uint64_t index
-        shared_ptr[CBuffer] entries
+        vector[shared_ptr[CBuffer]] entries
 
     cdef cppclass CFollowed "marble::Followed":
         uint64_t number
@@ -220,8 +220,7 @@ cdef class Followed:
         with nogil:
             news = self.core.get().Take(0) if stream.get() == NULL else stream.get().Take(self.core, patience_s)
         PyErr_CheckSignals()
-        entries = None if news.entries.get() == NULL else wrap_buffer(news.entries)
-        return news.index, entries, news.state != CFollowedState.kEnded
+        return news.index, [wrap_buffer(each) for each in news.entries], news.state != CFollowedState.kEnded
 
     def close(self):
         self.resting.pop(self.core.get().number, None)

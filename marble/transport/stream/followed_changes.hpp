@@ -7,10 +7,10 @@
 #include <algorithm>
 #include <chrono>
 #include <cstdint>
-#include <deque>
 #include <memory>
 #include <mutex>
 #include <utility>
+#include <vector>
 
 #include "arrow/buffer.h"
 #include "callers.hpp"
@@ -25,7 +25,7 @@ class Followed {
   struct News {
     State state = kNothing;
     uint64_t index = 0;  // up to here there is nothing else
-    std::shared_ptr<arrow::Buffer> entries;
+    std::vector<std::shared_ptr<arrow::Buffer>> entries = {};
   };
 
   explicit Followed(uint64_t since) : index_(since) {}
@@ -47,7 +47,9 @@ class Followed {
       }
       begun_ = begun_ || begins;
       if (answer.outcome == kDone) {
-        found_.push_back({kEntries, answer.index, std::move(entries)});
+        found_.state = kEntries;
+        found_.index = answer.index;
+        found_.entries.push_back(std::move(entries));
       } else if (answer.outcome == kQuiet) {
         quiet_ = answer.index;
       } else {
@@ -75,27 +77,25 @@ class Followed {
   bool Rest(double quiet_s) {
     const std::lock_guard lock(mutex_);
     moves_at_ = Clock::now() + std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(quiet_s));
-    return rests_ = found_.empty() && !ended_;
+    return rests_ = found_.entries.empty() && !ended_;
   }
   News Take(double slice_s) {
     for (const bool waits : {slice_s > 0, false}) {
       const int32_t was = turn_;
       {
         const std::lock_guard lock(mutex_);
-        if (!found_.empty()) {
-          News news = std::move(found_.front());
-          found_.pop_front();
-          index_ = news.index;
-          taken_ += static_cast<uint64_t>(news.entries->size());
-          return news;
+        if (!found_.entries.empty()) {
+          index_ = found_.index;
+          for (const auto& each : found_.entries) taken_ += static_cast<uint64_t>(each->size());
+          return std::exchange(found_, {});
         }
         // What has not come here before the end is asked for again.
         index_ = std::max(index_, quiet_);
-        if (ended_) return {kEnded, index_, nullptr};
+        if (ended_) return {kEnded, index_};
       }
       if (waits) turn_.Wait(was, slice_s);
     }
-    return {kNothing, index_, nullptr};
+    return {kNothing, index_};
   }
   // How many bytes were taken in all, if the node is to hear of it now; else 0.
   uint64_t OwedWord() {
@@ -108,7 +108,7 @@ class Followed {
 
   Turn turn_;
   std::mutex mutex_;
-  std::deque<News> found_;
+  News found_;  // All is taken at once: a slow taker would fall behind with one message at a time.
   uint64_t index_, quiet_ = 0;
   uint64_t taken_ = 0, told_ = 0;  // bytes: the taker's alone
   Clock::time_point moves_at_;
