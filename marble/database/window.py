@@ -50,7 +50,7 @@ def outcome(future: Future[T], timeout_s: float | None = None) -> T:
     except TimeoutError:
         raise undecided(timeout_s) from None
     except BaseException as error:
-        if not isinstance(error, MarbleError):
+        if not (isinstance(error, MarbleError) or future.done()):
             abandon(future)
         raise
 

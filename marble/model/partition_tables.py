@@ -77,9 +77,8 @@ def next_dropped(
 
 def next_index(table: TableInfo, found: TableInfo) -> tuple[tuple[str, ...], bool] | None:
     """Which index a group has to drop of `table`, which has the same columns there as `found`, or lacks; None if neither."""
-    gone = (
-        (index, True) for index in found.indexes if index not in table.indexes
-    )  # First: there may be no room for more.
+    # Those go first: there may be no room for more.
+    gone = ((index, True) for index in found.indexes if index not in table.indexes)
     return next(gone, None) or next(((index, False) for index in table.indexes if index not in found.indexes), None)
 
 

@@ -193,7 +193,6 @@ cdef class CallTable:
 
 
 @cython.final
-@cython.final
 cdef class Followed:
     """A call that waits for changes of tables. One thread waits for it; any may close it."""
 
