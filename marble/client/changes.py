@@ -149,7 +149,7 @@ class RemoteChanges:
         """When the call began, or brought something."""
         self._catch_ups, self._is_lapsed = 0, False
         """How many tries of Rule 4 are left, and whether one is due."""
-        self._ending: object = None
+        self._ending_reader: object = None
         """`_reader`, if it is such a stream."""
         self._asked: float | None = None
         """Since when the next step is wanted, if it has waited for a thread."""
@@ -210,7 +210,7 @@ class RemoteChanges:
 
     def ask_soon(self) -> bool:
         """See `marble.client.relays.RelayedStream`."""
-        if self._reader is not self._ending:
+        if self._reader is not None and self._reader is not self._ending_reader:
             return False
         self._asked = time.monotonic()
         return True
@@ -318,7 +318,7 @@ class RemoteChanges:
                     return self._read(*found)
                 return self._go_on() if self._begun else self._read(*self._begin(self._left_s))
             except StopIteration:
-                if found is not None and found is self._ending:
+                if found is not None and found is self._ending_reader:
                     self._again = 0.0
                     self._end_reader()
                     continue
@@ -340,15 +340,15 @@ class RemoteChanges:
         return None
 
     def _read(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
-        return self._pass(self._next_of(endpoint, reader))
+        return self._give_out(self._next_of(endpoint, reader))
 
     def _next_of(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
         with self._watched(reader, SILENCE_S, endpoint):
             chunk = reader.read_chunk()
         return decode_step(self._request.tables, chunk.data, chunk.app_metadata)
 
-    def _pass(self, step: ChangeStep) -> ChangeStep:
-        """`step` of a stream is given out."""
+    def _give_out(self, step: ChangeStep) -> ChangeStep:
+        """Move on behind `step` of a stream."""
         self.index, self._backoff, self._asked = step.index, None, None
         self._is_altered |= any(
             not batch.schema.equals(self._tables[id_].schema) for id_, batch in step.batches.items()
@@ -367,7 +367,7 @@ class RemoteChanges:
             self._check_open()
             deadline = time.monotonic() + timeout_s
             if self._is_lapsed and (step := self._catch_up(min(ELECTION_S, timeout_s / 2))) is not None:
-                return self._pass(step)
+                return self._give_out(step)
             with within(deadline - time.monotonic()):
                 found = self._begin(self._left_s)
             return self._read(*found)
@@ -392,11 +392,12 @@ class RemoteChanges:
         except StopIteration:
             self._end_reader()
         else:
-            self._catch_ups, self._ending = 0, found
+            self._catch_ups, self._ending_reader = 0, found
         return step
 
     def _end_reader(self) -> None:
-        reader, self._reader, self._ending = self._reader, None, None  # It has its socket for as long as it lives.
+        # It has its socket for as long as it lives.
+        reader, self._reader, self._ending_reader = self._reader, None, None
         if reader is not None:
             reader[1].cancel()
 
@@ -484,7 +485,7 @@ class RemoteChanges:
 
     def _lose(self, error: MarbleError) -> None:
         """The stream has ended with `error`: go on with another one, if that can help, after a moment."""
-        had, self._reader, self._ending = self._reader, None, None
+        had, self._reader, self._ending_reader = self._reader, None, None
         # Its token may have been replaced since it began. Who has lost the right is refused the next one.
         if had is None or not (isinstance(error, (*REFUSALS, OutcomeUnknownError)) or is_too_old(error)):
             raise error
