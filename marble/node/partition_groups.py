@@ -47,6 +47,7 @@ from marble.node.joint_changes import JointTransactions
 from marble.node.options import DECIDE_TIMEOUT_S, NodeOptions
 from marble.node.partition_loads import SAMPLE_S, PartitionLoads
 from marble.node.partition_watch import PartitionWatch, health_as_json
+from marble.node.quiet_partitions import QuietPartitions, TimeHost
 from marble.node.range_splits import RangeSplits, SplitHost
 from marble.raft.core import Raft
 from marble.raft.progress import Progress
@@ -116,7 +117,7 @@ def ended() -> UnavailableError:
     return UnavailableError("the partition has moved away, or its table was dropped: ask again")
 
 
-class GroupHost(SplitHost, Protocol):
+class GroupHost(SplitHost, TimeHost, Protocol):
     """What runs groups: `marble.node.hosted_groups.HostedGroups`."""
 
     @property
@@ -307,6 +308,9 @@ class PartitionGroups:
         self._joint = JointTransactions(host, self._machine_of, self._voters_of, options.tick_ms)
         self._splits = RangeSplits(host, self._running, options.range_bytes_max, options.entry_bytes_max)
         self._loads = PartitionLoads()
+        self._quiet = QuietPartitions(host)
+        self._expiring: set[int] = set()
+        """Groups that have a table with a time to live."""
         self._watch = PartitionWatch(host.core, options.election_ticks)
         self._sample_ticks = max(1, round(SAMPLE_S * 1000 / options.tick_ms))
         self._ranged: dict[int, TableInfo] = {}
@@ -360,6 +364,9 @@ class PartitionGroups:
             for home, tables in together.items()
             if (plan := tables[0].partitioning) is not None
             for number, (founders, voters) in enumerate(zip(plan.founders, plan.voters, strict=True))
+        }
+        self._expiring = {
+            group for group, place in self._places.items() if any(info.options.ttl_us for info in place.tables)
         }
         if self._places and not self._settled:
             for directory in DIRECTORIES:
@@ -434,6 +441,7 @@ class PartitionGroups:
         if self._ticks % CARE_TICKS == 0:
             if self._host.leads(0):
                 self._joint.look(0, self._ticks)
+            self._quiet.look({group: self._running[group] for group in self._expiring & self._running.keys()})
             # Of those that sleep few have news; after a change of the catalog all are looked at.
             awake = self._host.awake & self._running.keys()
             rested = self._rested & self._running.keys()

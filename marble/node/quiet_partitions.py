@@ -1,0 +1,93 @@
+"""Moves the time on in partitions into which nothing is written, or their rows would never expire: each log has a time of its own.
+
+Ranges of ascending keys are all such but the last. An entry that does nothing wakes a group and costs a sync, so it comes the more seldom
+the longer rows live, and the longer the partition has been quiet.
+
+The engine thread owns it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from marble._core.entry_batch import Proposal
+from marble.lsm.machine import TableMachine
+from marble.types import EntryKind
+
+LAG_MIN_US: Final = 1_000_000
+LAG_MAX_US: Final = 600_000_000
+LAG_SHARE: Final = 100
+"""Between those, a partition's time may lag by this part of the time to live, or of the time since its last write if that is longer."""
+
+MOVED_MAX: Final = 32
+"""Partitions that are woken at one look; those that lag most go first."""
+
+
+class TimeHost(Protocol):
+    """What runs groups; see `marble.node.partition_groups.GroupHost`."""
+
+    def leads(self, group: int) -> bool: ...
+
+    def offer_to(self, group: int, proposal: Proposal) -> Future[Any]: ...
+
+    def time_us(self, group: int) -> int:
+        """The time that an entry would get now."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Moved:
+    """The last such `entry` of a partition, when it was offered, and the partition's time before the first of them."""
+
+    entry: Future[Any]
+    offered_us: int
+    written_us: int
+
+    def is_last_of(self, machine: TableMachine) -> bool:
+        """Whether no other entry has come since, as far as is known."""
+        entry = self.entry
+        return not entry.done() or entry.exception() is not None or entry.result().index == machine.applied_index
+
+
+def lag_max_us(ttl_us: int, quiet_us: int) -> int:
+    """How late rows may expire that live for `ttl_us`, where nothing has been written for `quiet_us`."""
+    return min(max(LAG_MIN_US, max(ttl_us, quiet_us) // LAG_SHARE), LAG_MAX_US)
+
+
+class QuietPartitions:
+    """Those that this node leads. `host` runs them."""
+
+    def __init__(self, host: TimeHost) -> None:
+        self._host = host
+        self._moved: dict[int, _Moved] = {}
+
+    def look(self, machines: Mapping[int, TableMachine]) -> None:
+        """At the partitions here that have a table with a time to live."""
+        self._moved = {
+            group: moved
+            for group, moved in self._moved.items()
+            if group in machines and moved.is_last_of(machines[group])
+        }
+        due = []
+        for group, machine in machines.items():
+            moved = self._moved.get(group)
+            if not self._host.leads(group) or (moved is not None and not moved.entry.done()):
+                continue
+            now_us = self._host.time_us(group)
+            since_us, written_us = (machine.time_us,) * 2 if moved is None else (moved.offered_us, moved.written_us)
+            ttl_us = _shortest_ttl_us(machine)
+            if ttl_us is not None and now_us - since_us >= lag_max_us(ttl_us, now_us - written_us):
+                due.append((since_us, group, now_us, written_us))
+        for _, group, now_us, written_us in sorted(due)[:MOVED_MAX]:
+            entry = self._host.offer_to(group, Proposal(EntryKind.NOOP, 0, None))
+            self._moved[group] = _Moved(entry, now_us, written_us)
+
+
+def _shortest_ttl_us(machine: TableMachine) -> int | None:
+    """Of the tables that may have rows here."""
+    sizes = machine.table_bytes
+    lives = (info.options.ttl_us for info in machine.catalog.by_id.values() if sizes.get(info.id))
+    return min(filter(None, lives), default=None)
