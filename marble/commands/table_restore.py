@@ -67,13 +67,13 @@ def restore_table(
     with contextlib.ExitStack() as stack:
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="marble-restore-")))
         found = stack.enter_context(taken_out(backup, place, name, moment_us, only=table))
-        if found == backup:
-            if moment_us is None:  # Else it may be the target.
-                stack.enter_context(locked(SystemFiles(found)))
-            (place / "then").mkdir()
-            look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us, only=table)
-            found = place / "then"
-        source, db = stack.enter_context(marble.open(found)), stack.enter_context(open_place(target))
+        if found == backup and moment_us is None:  # Else it may be the target.
+            stack.enter_context(locked(SystemFiles(found)))
+        (place / "then").mkdir()
+        look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us if found == backup else None, only=table)
+        source, db = stack.enter_context(marble.open(place / "then")), stack.enter_context(open_place(target))
+        if not isinstance(db._backend, LocalBackend):
+            _uncover(source, table)
         old = source.table(table)
         if any(info.name == called for info in db.tables()):
             raise UsageError(f"{target} has a table {called!r}: drop it first, or choose another name with --rename")
@@ -106,6 +106,14 @@ def restore_table(
             )
         rows: int = restored.count_rows()
         return rows
+
+
+def _uncover(copy: marble.Database, table: str) -> None:
+    """Let the name mean the cluster's table, as it does to clients, where the node of the backup had one of its own called so."""
+    backend = copy._backend
+    assert isinstance(backend, LocalBackend)
+    if copy.table(table).info.local and table in backend.machine.catalog.by_name:
+        copy.drop_table(table)
 
 
 def _made(db: marble.Database, old: TableInfo, name: str, beside: Collection[str]) -> TableInfo:

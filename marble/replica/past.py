@@ -54,7 +54,7 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
     reaches = {group: _time_of(files, snapshot_path(start)) for group, start in starts.items()}
     beyond = {group: reach_us for group, reach_us in reaches.items() if reach_us > moment_us}
     if reach_us := max((beyond[group] for group in beyond if group < FIRST_GROUP), default=0):
-        raise OutOfReachError(f"this backup goes back to {shown(reach_us)} only: take an earlier one")
+        raise OutOfReachError(f"what is kept goes back to {shown(reach_us)} only: take an earlier backup")
     if begins_us:
         raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
     return beyond
@@ -65,7 +65,9 @@ def check_reach(tables: Iterable[TableInfo], beyond: Mapping[int, int]) -> None:
     found = [(beyond[group], table.name) for table in tables for group in _partitions_of(table) if group in beyond]
     if found:
         reach_us, name = max(found)
-        raise OutOfReachError(f"of table {name!r} this backup goes back to {shown(reach_us)} only: take an earlier one")
+        raise OutOfReachError(
+            f"what is kept of table {name!r} goes back to {shown(reach_us)} only: take an earlier backup"
+        )
 
 
 def end_at(files: Files, log: Log, group: int, snapshots: Sequence[SnapshotInfo], moment_us: int) -> bool:
@@ -90,7 +92,8 @@ def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> No
         if any(group not in groups for group in _partitions_of(table)):
             raise PartitionsMissingError(
                 f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
-                "some nodes are away: take the backup before it as it is, without --at"
+                "some nodes are away: take the backup before it as it is, without --at. For up to an hour after the drop the nodes have "
+                "them: `marble restore URL URL --table NAME --at MOMENT`"
             )
 
 

@@ -72,7 +72,7 @@ def test_a_busy_table_hides_only_its_own_past(
         assert values(target, name) == ["then"] * ROWS
     for wanted in ([str(target), "--table", "busy"], [str(tmp_path / "all")]):
         assert main(["restore", place, *wanted, "--at", then]) == 2
-        assert "of table 'busy' this backup goes back to" in capsys.readouterr().err
+        assert "what is kept of table 'busy' goes back to" in capsys.readouterr().err
 
 
 def test_a_table_that_came_later_needs_no_past(tmp_path: Path, source: Callable[[], str]) -> None:
@@ -112,3 +112,18 @@ def test_partitions_of_other_tables_may_be_missing(
         assert values(target, "plain") == ["then"] * ROWS
         assert main([*command, missing]) == 2
         assert why in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_a_cluster_gets_its_table_where_the_node_has_one_of_that_name(
+    tmp_path: Path, make_cluster: Callable[..., Cluster], partitions: int | None
+) -> None:
+    made = make_cluster(1)
+    url, copy = "grpc://" + made.config.endpoints[1], str(tmp_path / "backup")
+    made.servers[1].database.create_table("same", SCHEMA, ["k"], replicated=False).write(rows("own"))
+    with marble.connect(url) as db:
+        db.create_table("same", SCHEMA, ["k"], partitions=partitions).write(rows("of all"))
+        backup(url, copy)
+        assert main(["restore", copy, url, "--table", "same", "--rename", "again"]) == 0
+        assert db.table("again").scan().to_table()["v"].to_pylist() == ["of all"] * ROWS
+    assert values(Path(copy), "same") == ["own"] * ROWS
