@@ -53,9 +53,18 @@ def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) ->
     """
     if plain is not None and (rows := plain.rows_of(data)) is not None:
         return rows
+    if isinstance(data, Mapping) and _are_columns(table, data):
+        raise UsageError(
+            f"table {table.name!r}: a dict is one row, and this one has columns: write pyarrow.table(...) of it"
+        )
     if isinstance(data, Mapping | list | tuple):
         return python_rows(table, [data] if isinstance(data, Mapping) else data)
     return of_frame(data, table) if not isinstance(data, pa.RecordBatch) and is_frame(data) else data
+
+
+def _are_columns(table: TableInfo, data: Mapping[str, object]) -> bool:
+    """Whether there are many values for the key, which is never nested."""
+    return isinstance(data.get(table.key[0]), list | range | pa.Array | pa.ChunkedArray)
 
 
 def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:

@@ -253,7 +253,7 @@ def with_dictionaries(schema: pa.Schema, columns: Iterable[str]) -> pa.Schema:
 
 def nearest(name: str, names: Iterable[str]) -> str:
     """A hint for an error message: the known name most like `name`, or all of a few, or nothing."""
-    known = list(names)
+    known = [each for each in names if each != name]  # It may have been made since it was missed.
     if len(known) > COLUMNS_MAX:
         # Of thousands of tables only its neighbours in the alphabet: to compare all takes a node tenths of a second.
         known.sort()

@@ -191,7 +191,8 @@ class GroupServices:
         if info is None or info.partitioning is None or number >= info.partitioning.count:
             if any(each.origin == home and each.partitioning for each in catalog.tables()):
                 return UsageError(
-                    "that table lies together with others, which older clients do not know: upgrade marble here"
+                    "that table lies together with others, which older clients do not know: upgrade marble here. If this call was to "
+                    "alter it, that has been done"
                 )
             if home < catalog.next_id:
                 return table_dropped()

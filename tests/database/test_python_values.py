@@ -154,3 +154,10 @@ def test_a_stamp_that_would_be_over_at_once_is_refused(db: marble.Database) -> N
     table = db.create_table("stamped", schema, ["k"], ttl=2 * 86_400, ttl_column="day", ttl_stamped=True)
     table.write({"k": 1})
     assert table.count_rows() == 1
+
+
+@pytest.mark.parametrize("ids", [[1, 2], range(2), pa.array([1, 2])])
+def test_who_gives_columns_in_a_dict_is_told_how(db: marble.Database, ids: object) -> None:
+    table = db.create_table("columns", pa.schema([("id", pa.int64())]), ["id"], exist_ok=True)
+    with pytest.raises(UsageError, match=r"a dict is one row.*pyarrow\.table"):
+        table.write({"id": ids})

@@ -202,7 +202,7 @@ def test_metadata_is_dropped_everywhere() -> None:
 def test_nearest() -> None:
     assert nearest("flihgts", ["flights", "planes"]) == "; did you mean 'flights'?"
     assert nearest("zzz", ["b", "a"]) == "; there is 'b', 'a'"
-    assert nearest("zzz", []) == ""
+    assert nearest("zzz", []) == nearest("zzz", ["zzz"]) == ""
     assert nearest("zzz", [f"column_{i}" for i in range(20)]) == ""
 
 
