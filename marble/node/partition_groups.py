@@ -263,8 +263,7 @@ class PartitionGroups:
     ) -> None:
         self._host, self._catalog, self._make = host, catalog, make
         self._crowd, self._misses = crowd, misses
-        self._options = options
-        self._files = files
+        self._options, self._files = options, files
         self._ended_files = EndedFiles(files, round(SPENT_S * 1000 / options.tick_ms))
         self._found = {group for group in found if group >= FIRST_GROUP}
         """Groups that have something on the disk and were not looked at in this run."""
@@ -308,9 +307,7 @@ class PartitionGroups:
         self._joint = JointTransactions(host, self._machine_of, self._voters_of, options.tick_ms)
         self._splits = RangeSplits(host, self._running, options.range_bytes_max, options.entry_bytes_max)
         self._loads = PartitionLoads()
-        self._quiet = QuietPartitions(host)
-        self._expiring: set[int] = set()
-        """Groups that have a table with a time to live."""
+        self._quiet = QuietPartitions(host, self._running)
         self._watch = PartitionWatch(host.core, options.election_ticks)
         self._sample_ticks = max(1, round(SAMPLE_S * 1000 / options.tick_ms))
         self._ranged: dict[int, TableInfo] = {}
@@ -365,7 +362,7 @@ class PartitionGroups:
             if (plan := tables[0].partitioning) is not None
             for number, (founders, voters) in enumerate(zip(plan.founders, plan.voters, strict=True))
         }
-        self._expiring = {
+        self._quiet.expiring = {
             group for group, place in self._places.items() if any(info.options.ttl_us for info in place.tables)
         }
         if self._places and not self._settled:
@@ -441,7 +438,7 @@ class PartitionGroups:
         if self._ticks % CARE_TICKS == 0:
             if self._host.leads(0):
                 self._joint.look(0, self._ticks)
-            self._quiet.look({group: self._running[group] for group in self._expiring & self._running.keys()})
+            self._quiet.look()
             # Of those that sleep few have news; after a change of the catalog all are looked at.
             awake = self._host.awake & self._running.keys()
             rested = self._rested & self._running.keys()

@@ -58,14 +58,18 @@ def lag_max_us(ttl_us: int, quiet_us: int) -> int:
 
 
 class QuietPartitions:
-    """Those that this node leads. `host` runs them."""
+    """Those that this node leads. `host` runs them, and `running` has the machines of all that are here."""
 
-    def __init__(self, host: TimeHost) -> None:
+    def __init__(self, host: TimeHost, running: Mapping[int, TableMachine]) -> None:
+        self.expiring: set[int] = set()
+        """Groups that have a table with a time to live."""
         self._host = host
+        self._running = running
         self._moved: dict[int, _Moved] = {}
 
-    def look(self, machines: Mapping[int, TableMachine]) -> None:
-        """At the partitions here that have a table with a time to live."""
+    def look(self) -> None:
+        """About once a second."""
+        machines = {group: self._running[group] for group in self.expiring & self._running.keys()}
         self._moved = {
             group: moved
             for group, moved in self._moved.items()

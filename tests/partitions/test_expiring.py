@@ -45,7 +45,8 @@ class Partitions:
         }
         self.now_us = self.offers = 0
         self.is_led, self.refuses = True, False
-        self._quiet = QuietPartitions(self)
+        self._quiet = QuietPartitions(self, self.machines)
+        self._quiet.expiring = {*self.machines}
 
     def leads(self, group: int) -> bool:
         return self.is_led
@@ -73,7 +74,7 @@ class Partitions:
         for _ in range(seconds):
             self.now_us += SECOND
             lag_us = max(lag_us, self.now_us - min(each.time_us for each in self.machines.values()))
-            self._quiet.look(self.machines)
+            self._quiet.look()
         return lag_us // SECOND
 
 
