@@ -30,6 +30,7 @@ from marble.model.changes import DROP, NOT_KEPT, ChangesRequest, ChangeStep, che
 from marble.model.key_ranges import KeySpan
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
+from marble.node.shared_reads import ReadableLog, SharedReads
 from marble.types import INDEX_MAX, EntryKind
 
 READ_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -39,14 +40,6 @@ READ_ENTRIES_MAX: Final = 2048
 TRANSACTIONS_BYTES_MAX: Final = 256 * 1024
 """Some small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
 and where there are transactions."""
-
-
-class ReadableLog(Protocol):
-    """What changes are read out of; see `marble.logstore.log.Log`."""
-
-    def first_index(self, group: int) -> int: ...
-
-    def read(self, group: int, first: int, end: int, bytes_max: int) -> pa.RecordBatch: ...
 
 
 class FollowedNode(Protocol):
@@ -108,6 +101,8 @@ class LocalChanges:
         self.complete = False
         """Whether it ended because there is no more to come, as the request says."""
         self.span: KeySpan | None = None
+        self.shared: SharedReads | None = None
+        """What others have read of the group, if there may be many."""
         self._node = node
         self._group = group
         self._machine = machine
@@ -344,7 +339,8 @@ class LocalChanges:
     def _entries(self, first: int, end: int) -> pa.RecordBatch:
         """As many as make a step soon."""
         bytes_max = min(READ_BYTES_MAX, TRANSACTIONS_BYTES_MAX) if self._reads_little else READ_BYTES_MAX
-        entries = self._node.log.read(self._group, first, min(end, first + READ_ENTRIES_MAX), bytes_max)
+        log, asked = self._node.log, (self._group, first, min(end, first + READ_ENTRIES_MAX), bytes_max)
+        entries = log.read(*asked) if self.shared is None else self.shared.read(log, *asked)
         self._reads_little = first + entries.num_rows == end or any(
             kind in payload.TOGETHER for kind in entries.column("kind").unique().to_pylist()
         )

@@ -21,6 +21,8 @@ from marble.model.changes import ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo, check_whole
 from marble.node.changes import LocalChanges
 from marble.node.local import LocalBackend
+from marble.node.node import GROUP
+from marble.node.shared_reads import SharedReads
 from marble.server.write_streams import abroad
 from marble.transport.wire.changes import ChangesTicket, encode_step, stream_schema
 from marble.transport.wire.errors import to_flight_error
@@ -55,6 +57,7 @@ class ChangeStreams:
         self._counted = counted
         self._check_running = check_running
         self._given = backend.node.metrics.counter("changes_bytes_given")
+        self._shared = SharedReads()
         self._lock = threading.Lock()
         self._open: set[LocalChanges] = set()
 
@@ -71,6 +74,8 @@ class ChangeStreams:
             tables, asked.since, asked.until, asked.timeout_s, asked.snapshot, asked.spans, asked.before
         )
         changes = backend.changes(request, beat_s=BEAT_S)
+        if backend.group == GROUP:  # A partition has few tables, and a client's followers of each share a stream.
+            changes.shared = self._shared
         schema = stream_schema([changes.columns_of(info) for info in tables], asked.before)
         return flight.GeneratorStream(schema, self._messages(changes, tables, schema, asked.before, still))
 

@@ -35,7 +35,8 @@ from marble.model.changes import (
 )
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges, ReadableLog
+from marble.node.changes import LocalChanges
+from marble.node.shared_reads import ReadableLog
 from marble.testing.context import SimulationContext
 from marble.testing.ledger import Violation
 from marble.testing.model import Model

@@ -162,7 +162,7 @@ def _decode_span(data: bytes) -> KeySpan:
 
 
 def _empty(schema: pa.Schema) -> pa.RecordBatch:
-    return pa.RecordBatch.from_arrays([pa.array([], field.type) for field in schema], schema=schema)
+    return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
 
 
 def decode_step(tables: Sequence[TableInfo], batch: pa.RecordBatch, told: pa.Buffer | None) -> ChangeStep:
