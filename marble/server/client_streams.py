@@ -54,6 +54,9 @@ class ClientStreams:
 
     def take_calls(self, context: Any, reader: Any, writer: Any) -> None:
         """Answer the calls of a client, until it ends the stream."""
+        may(
+            context, Access.READ, None
+        )  # Raises for an unknown certificate: its stream would outlast it, and be of no use.
         self._serve(ClientCalls(_Tables(self._backend, context)), reader, writer)
 
     def take_parts(self, context: Any, name: str, reader: Any, writer: Any) -> None:

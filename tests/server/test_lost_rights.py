@@ -249,3 +249,26 @@ def test_a_token_that_expires_does_not_wait_for_the_next_look_at_the_files(tmp_p
         assert lost.wait(60)
     finally:
         watched.stop()
+
+
+def test_who_gets_a_token_with_more_rights_has_them_for_all_calls(node: Node, tmp_path: Path) -> None:
+    """His stream of calls is that of the former token, which still counts."""
+    mine = tmp_path / "mine.token"
+    mine.write_text(LEAVER)
+    with marble.connect(node.url, token=ADMIN) as admin:
+        admin.create_table("t", SCHEMA, ["id"], partitions=2)
+    with marble.connect(node.url, token_file=mine) as db:
+        table = db.table("t")
+
+        def work() -> None:
+            with db.lease("one"), db.transaction() as t:
+                t.write(table, rows(*range(10)))
+
+        work()
+        node.tokens.write_text(STAYS + LEAVES.replace('"write"', '"read"'))
+        error_of(work, ForbiddenError)
+        for _ in range(10):  # The node has ended the streams, and there is a new one.
+            assert table.get(1) is not None
+            error_of(work, ForbiddenError)
+        mine.write_text(ADMIN)
+        work()

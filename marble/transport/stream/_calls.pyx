@@ -25,7 +25,7 @@ from marble.transport.stream._pipeline cimport (
     _MetadataRecordBatchReader, send_aside, unread_bytes_max, wait_for,
 )
 
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.errors import ForbiddenError, MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.runtime.lazy_future import ClientFuture
 from marble.transport.wire.acks import decode_ack
 
@@ -255,7 +255,10 @@ cdef object _changed(const CAsked* asked):
     if state != 1:
         raise OutcomeUnknownError("the connection broke, or the node does not answer")
     if asked.answer.outcome == kFailed:
-        raise decode_ack(asked.said.get().ToString().rstrip(b"\0")).error()
+        error = decode_ack(asked.said.get().ToString().rstrip(b"\0")).error()
+        if isinstance(error, (ForbiddenError, UnauthenticatedError)):
+            return None  # The stream has the token or certificate with which it began, and the client may have another by now.
+        raise error
     return asked.answer.index, asked.answer.value
 
 
