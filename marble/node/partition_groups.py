@@ -777,12 +777,16 @@ class PartitionGroups:
 
     def _remove_ended(self) -> None:
         """Remove what is left of groups whose tables are gone, for good, when it has been there for a while."""
-        newest = self._host.core(0).snapshot
-        gone = []
         for group, end in list(self._ended.items()):
             if group in self._running and self._finish(group, end) and self._host.close_group(group, dropped=True):
                 end.followed = self._running[group].outcomes.followed
                 self._retire(group)
+        self._forget_ended()
+
+    def _forget_ended(self) -> None:
+        newest = self._host.core(0).snapshot
+        gone = []
+        for group, end in list(self._ended.items()):
             if group in self._running:
                 continue
             is_over = self._ticks - end.since >= self._dropped_ticks or self._host.lacks_space
@@ -804,6 +808,7 @@ class PartitionGroups:
         """Keep nothing for those who follow tables that are gone by now."""
         for end in self._ended.values():
             end.released = True
+        self._forget_ended()  # Now: who asks goes on to purge the log.
 
     def _finish(self, group: int, end: _End) -> bool:
         """Have a group drop its tables, as group 0 has done. Returns whether it may end here."""

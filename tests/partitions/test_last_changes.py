@@ -150,3 +150,17 @@ def test_rows_that_moved_before_the_drop_are_no_changes(make_cluster: Callable[.
             eventually(lambda: len(db.table("t").info.partitioning.ranges.owners) == 2, "a split")
             write_and_drop(table, db, [server.backend.node])
             assert told(slow) == told(table.changes(since=position, snapshot=True)) == ([*range(400)], [0, 1])
+
+
+@pytest.mark.parametrize("followed", [False, True])
+def test_one_snapshot_frees_the_log_of_dropped_partitions(tmp_path: Path, followed: bool) -> None:
+    with marble.open(tmp_path, changes_bytes_max=0) as db:
+        node = db._backend.node
+        table = db.create_table("t", SCHEMA, ["id"], partitions=PARTITIONS)
+        table.write(rows(0, 50_000))
+        if followed:
+            table.changes().close()
+        write_and_drop(table, db, [node])
+        assert node.log.nbytes > 400_000
+        node.shorten_log(60)
+        assert node.log.nbytes < 100_000
