@@ -13,6 +13,7 @@ import marble
 from marble.commands.certs import issue
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.server.server import RaftServer
+from marble.transport.security.credentials import credentials_for
 
 NAMES = ("127.0.0.1",)
 
@@ -60,3 +61,13 @@ def test_a_client_goes_on_when_ca_and_certificates_are_others(
         # A connection that breaks is made anew with them.
         db._backend._clients.renew(server.endpoint)  # type: ignore[attr-defined]
         assert db.tables() == []
+
+
+@pytest.mark.parametrize(("begins_days", "ended"), [(-10, True), (0, False)])
+def test_a_client_is_told_that_its_certificate_has_ended(
+    files: Files, caplog: pytest.LogCaptureFixture, begins_days: int, ended: bool
+) -> None:
+    pair = issue(authority("first"), ("someone",), serves=False, days=1, begins_days=begins_days)
+    certificate, key = files.pair("client", pair)
+    credentials_for("grpc+tls://127.0.0.1:1", tls_cert=certificate, tls_key=key)
+    assert (f"the certificate {certificate} ended at" in caplog.text) == ended

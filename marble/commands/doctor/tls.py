@@ -184,7 +184,7 @@ def _explain_end(collector: FindingCollector, credentials: ClientCredentials, wo
     if credentials.certificate is None:
         _want_certificate(collector)
     else:
-        advice = "the certificate of --cert may have expired, or be of another CA: look in the log of the node"
+        advice = "the certificate of --cert may have expired, or be of another CA than the node trusts for clients"
         collector.problem("tls", words, advice)
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Generic, TypeVar
@@ -24,6 +25,7 @@ from marble.config import is_tls, parse_url
 from marble.errors import UsageError
 from marble.transport.security.files import Credentials, Pems, read_ca, read_pair, read_token
 from marble.transport.security.tokens import check_token
+from marble.transport.security.validity import lapse_of
 
 TOKEN_FILE: Final = "MARBLE_TOKEN_FILE"
 CA: Final = "MARBLE_CA"
@@ -133,6 +135,8 @@ def credentials_for(
 
     def read() -> Pems:
         mine, mine_key = (None, None) if certificate is None or key is None else read_pair(certificate, key)
+        if mine is not None and (lapse := lapse_of(mine, time.time())):
+            _log.warning("the certificate %s %s, and nodes do not say why: renew it", certificate, lapse)
         return None if ca is None else read_ca(ca), mine, mine_key
 
     files = [path for path in (ca, certificate, key) if path is not None]

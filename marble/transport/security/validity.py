@@ -1,4 +1,4 @@
-"""For how long a node's certificates hold, read out of their DER (RFC 5280, 4.1): neither `ssl` nor gRPC tells that of one's own.
+"""For how long certificates hold, read out of their DER (RFC 5280, 4.1): neither `ssl` nor gRPC tells that of one's own.
 
 Rule 1: pure. The files were accepted by OpenSSL before (`marble.transport.security.files`); what cannot be read here all the same is not
 told, and keeps nobody from starting.
@@ -89,6 +89,12 @@ def ending(known: Mapping[str, Validity], now_s: float) -> list[str]:
     """What of `known`, by its use, has ended or ends soon, in words; what ended first comes first."""
     due = sorted((validity.ends_s, use) for use, validity in known.items() if validity.ends_soon(now_s))
     return [f"{_NAMES[use]} {_when(ends_s, now_s)}" for ends_s, use in due]
+
+
+def lapse_of(pem: bytes, now_s: float) -> str:
+    """In words, if a certificate in `pem` has ended; else nothing."""
+    ends_s = min((each.validity.ends_s for each in _certificates(pem)), default=now_s)
+    return _when(ends_s, now_s) if ends_s < now_s else ""
 
 
 def _when(ends_s: float, now_s: float) -> str:
