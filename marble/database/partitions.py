@@ -69,7 +69,7 @@ from marble.model.key_ranges import KeyRanges
 from marble.model.leases import LEASES, LeaseGoneError, LeaseRequest
 from marble.model.partition_tables import as_there, id_there, named_there
 from marble.model.partitioning import Partitioning
-from marble.model.refusals import is_dropped, table_dropped
+from marble.model.refusals import is_dropped, table_dropped, table_unlisted
 from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
@@ -277,7 +277,7 @@ class Partitions:
         """Raise UsageError if `table` is gone."""
         known = self._catalog.find(table.name)
         if known is None or known.origin != table.origin:
-            raise table_dropped(table.name)
+            raise (table_unlisted if known is None else table_dropped)(table.name)
         if known.id < table.id:
             raise UsageError(
                 f"a restore has taken an alteration of table {table.name!r} back: look it up by name again"

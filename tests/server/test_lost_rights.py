@@ -111,8 +111,9 @@ def test_who_may_read_ranges_no_more_is_not_just_told_that_they_were_dropped(nod
         ops.create_table("t", SCHEMA, key=["id"], partitions=2, partition_by=marble.ranges)
         its = leaver.table("t")
         take_back(node, LEAVER, STAYS + LEAVES + 'tables = ["other"]\n')
-        with pytest.raises(UsageError, match="may read it no more"):
-            its.count_rows()
+        for read in (its.count_rows, its.scan().to_table):
+            with pytest.raises(UsageError, match="may read it no more"):
+                read()
 
 
 def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
