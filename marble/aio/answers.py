@@ -19,6 +19,7 @@ from concurrent.futures import Future
 from itertools import takewhile
 from typing import Any, Final, Literal, TypeVar
 
+from marble.aio.order import WriteOrder
 from marble.aio.patience import Patience
 from marble.aio.window import Window
 from marble.database.backend import AskedKeys
@@ -112,6 +113,7 @@ class Answers:
         self.loop: Final = loop
         self._patience = patience
         self.window: Final = Window()
+        self.order: Final = WriteOrder()
         self._of_partitions = Window(counts=False)
         self._windows: dict[Hashable, Window] = {None: self.window}
         self._done: deque[tuple[Any, Future[Any], Room | None]] = deque()

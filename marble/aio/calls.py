@@ -5,6 +5,7 @@ Rule 2: what may read for long has threads of its own, and ends soon when it is 
 look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
 Rule 4: calls about a table with partitions have threads and room of their own (`Calls.about`): one of these may be away for long.
+Rule 5: writes of one batch into a table are sent in the order of their calls.
 """
 
 from __future__ import annotations
@@ -47,6 +48,9 @@ THREADS_END_S: Final = 1.0
 
 ALONE_AFTER: Final = 4
 """So many writes in a row must have had no other beside them before the next goes the way of one that is alone."""
+
+ORDER_S: Final = 1.0
+"""For how long a write into a table with partitions holds up later ones: they may be for others than the one that it waits for."""
 
 THREADS: Final = 8
 """That the blocking calls about one subject share. Each waits for one answer; more would hardly bring more under one interpreter's lock."""
@@ -300,39 +304,60 @@ class Calls:
     # -- writes ------------------------------------------------------------------------------------------------------
 
     async def write(
-        self, size: int, send: Callable[[], Future[int] | None], write_alone: Callable[[], int] | None = None
+        self,
+        size: int,
+        send: Callable[[], Future[int] | None],
+        write_alone: Callable[[], int] | None = None,
+        table: Hashable = None,
     ) -> int:
-        """`send` a write of `size` bytes when there is room for it, and return its index; 0 if that sends nothing.
+        """`send` a write of `size` bytes when there is room for it, and return its index; 0 if that sends nothing. See Rule 5.
 
         `write_alone` does it on a thread, and is quicker while writes come one at a time.
         """
         self.check_open()
-        came, take_turn = time.monotonic(), self.patience.take_turn
-        if self._abandoned:
-            await self.settle()
-        here = self.here
-        window = here.window_of(self._subject)
+        came, take_turn, here = time.monotonic(), self.patience.take_turn, self.here
+        window, nested = here.window_of(self._subject), size > AT_ONCE_BYTES_MAX
         window.alone = window.alone + 1 if window.is_empty else 0
+        alone = write_alone if window.alone > ALONE_AFTER else None
         await window.enter(size)
-        if write_alone is not None and window.alone > ALONE_AFTER:
-            try:
-                await self.settle()
-                alone = self.submit(take_turn, came, write_alone)
-            except BaseException:
-                window.leave(size)
-                raise
-            return await self._end_of(alone, (window, size))
         try:
+            if self._abandoned or here.order.must_wait(table):
+                await self._turn_in(table)
             self.check_open()
-            nested = size > AT_ONCE_BYTES_MAX
-            sent: Future[Any] | None = self.submit(take_turn, came, send) if nested else take_turn(came, send)
+            work: Callable[[], Any] = alone or send
+            sent: Future[Any] | None = self.submit(take_turn, came, work) if alone or nested else take_turn(came, send)
         except BaseException:
             window.leave(size)
             raise
         if sent is None:
             window.leave(size)
             return 0
+        if alone is not None:
+            let_go = self._hold(table)
+            try:
+                index: int = await self._end_of(sent, (window, size))
+                return index
+            finally:
+                let_go()
+        if nested:
+            let_go = self._hold(table)
+            sent.add_done_callback(lambda _: here.tell(let_go))
         return await here.index(sent, (window, size), self._abandoned.add, nested=nested)
+
+    async def _turn_in(self, table: Hashable) -> None:
+        """Wait for earlier writes into `table` to be sent, and for Rule 1."""
+        order = self.here.order
+        if order.must_wait(table):
+            await order.wait(table)
+        if self._abandoned:
+            let_go = self._hold(table)
+            try:
+                await self.settle()
+            finally:
+                let_go()
+
+    def _hold(self, table: Hashable) -> Callable[[], None]:
+        return self.here.order.hold(table, None if self._subject is None else ORDER_S)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 

@@ -54,6 +54,7 @@ class Table:
         self._backend = backend
         self._plain = plain
         self._calls = calls.about(subject_of([plain.whole]))
+        self._identity = plain.whole.local, plain.whole.origin
         self._prompt = backend if isinstance(backend, PromptBackend) else None
         self._asking = backend if isinstance(backend, AskingBackend) else None
         self._ways = {each: ways_to_rows(backend, plain, self._calls, each) for each in ("linearizable", "local")}
@@ -120,7 +121,9 @@ class Table:
         if if_absent or batch is None or not fits(batch, self._plain._entry_bytes_max):
             return await self._send_many(functools.partial(self._plain._write_stream, data, if_absent))
         alone = None if self._prompt is None else functools.partial(self._plain.write, batch)
-        return await self._calls.write(size_of(batch), functools.partial(self._plain._send_write, batch), alone)
+        return await self._calls.write(
+            size_of(batch), functools.partial(self._plain._send_write, batch), alone, self._identity
+        )
 
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
@@ -131,7 +134,7 @@ class Table:
             size = size_of(batch)
             small = size <= AT_ONCE_BYTES_MAX and fits(batch, self._plain._entry_bytes_max)
             alone = None if self._prompt is None else functools.partial(self._plain.delete, batch)
-            if small and (index := await self._calls.write(size, lambda: send and send(batch), alone)):
+            if small and (index := await self._calls.write(size, lambda: send and send(batch), alone, self._identity)):
                 return index
         return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
 

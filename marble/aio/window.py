@@ -34,6 +34,8 @@ class Window:
         self._bytes_max = BYTES_MAX if whole is None else BYTES_MAX * 3 // 4
         self._writes = 0
         self._bytes = 0
+        self._admitted = 0
+        """Tasks that have room and have not gone on yet. Who comes meanwhile is not to pass them."""
         self._waiting: deque[tuple[asyncio.Future[None], int]] = deque()
 
     @property
@@ -42,7 +44,7 @@ class Window:
 
     async def enter(self, size: int) -> None:
         """Take room for a write of `size` bytes, once there is some."""
-        if not self._waiting and self._fits(size):
+        if not (self._waiting or self._admitted) and self._fits(size):
             self._take(size)
         else:
             await self._wait(size)
@@ -54,7 +56,10 @@ class Window:
                 raise
 
     async def _wait(self, size: int) -> None:
-        turn = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        turn = loop.create_future()
+        if not self._waiting and self._fits(size):
+            loop.call_soon(self._admit)
         self._waiting.append((turn, size))
         try:
             await turn
@@ -62,8 +67,10 @@ class Window:
             if turn.cancelled():
                 self._admit()  # It may have stood before smaller ones.
             elif turn.exception() is None:
+                self._admitted -= 1
                 self._give_back(size)
             raise
+        self._admitted -= 1
 
     def leave(self, size: int) -> None:
         """A write of `size` bytes has ended."""
@@ -97,5 +104,6 @@ class Window:
                 if not self._fits(size):
                     return
                 self._take(size)
+                self._admitted += 1
                 turn.set_result(None)
             self._waiting.popleft()
