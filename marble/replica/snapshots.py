@@ -29,6 +29,9 @@ from marble.replica.snapshot_transfer import SnapshotTransfer
 from marble.transport.wire.codec import Envelope
 from marble.types import SnapshotMeta
 
+GARBAGE_ASLEEP_BYTES: Final = 256 * 1024
+"""In the place of `SnapshotPolicy.garbage_bytes` for a group that sleeps: there may be thousands, and no write brings a snapshot."""
+
 GARBAGE_TICKS: Final = 20
 """How often it is looked how much old snapshots keep, and a refused snapshot made anew at most."""
 
@@ -402,8 +405,11 @@ class Snapshots:
     def _has_garbage(self, machine: HealingMachine) -> bool:
         """Whether so much is kept for old snapshots alone that a new one is worth its while."""
         kept = {ref.name: ref.nbytes for info in self._store.infos() for ref in self._store.known_files(info)}
-        if sum(kept.values()) <= self._policy.garbage_bytes:
+        most = (
+            min(self._policy.garbage_bytes, GARBAGE_ASLEEP_BYTES) if self._raft.quiesced else self._policy.garbage_bytes
+        )
+        if sum(kept.values()) <= most:
             return False
         live = {ref.name: ref.nbytes for ref in machine.live()}
         garbage = sum(nbytes for name, nbytes in kept.items() if name not in live)
-        return garbage > max(self._policy.garbage_bytes, sum(live.values()) // 2)
+        return garbage > max(most, sum(live.values()) // 2)

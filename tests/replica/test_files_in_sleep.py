@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 import errno
 
 import pytest
-from node.ring import ELECTION_TICKS, POLICY, Ring
+from node.ring import ELECTION_TICKS, Ring
 from replica.test_healing import stored
 
 from marble.replica.compactor import REST_TICKS, SCRUBS_MIN, Compactor
@@ -106,8 +105,9 @@ def test_files_are_checked_as_often_as_when_it_is_awake(nap_ticks: int) -> None:
     assert compactor.scrubbed
 
 
-def test_files_that_a_compaction_has_replaced_go() -> None:
-    ring = with_files(policy=dataclasses.replace(POLICY, garbage_bytes=0))
+def test_files_that_a_compaction_has_replaced_go(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.replica.snapshots.GARBAGE_ASLEEP_BYTES", 0)
+    ring = with_files()
     before = set(ring[1].files.list("tables"))
     ring[1].groups.use(0)
     sleep(ring, 4 * GARBAGE_TICKS)
