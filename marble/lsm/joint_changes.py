@@ -119,8 +119,9 @@ class JointChanges:
             info = self.tree(operation.table).info
             if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
                 raise UsageError(
-                    f"table {info.name!r}: rows that expire cannot be added to in a transaction over several partitions: choose "
-                    "partition_by so that what belongs together has the same values there"
+                    f"table {info.name!r}: a transaction over several partitions cannot add to rows that expire, nor change any "
+                    "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
+                    "same values there"
                 )
         plan_all(operations, self.tree, time_us)
         return self._keys([*conditions, *operations])

@@ -74,6 +74,9 @@ from marble.types import CREATIONS, EntryKind
 LEASE_HELD_US: Final = 10_000
 """When to ask again for a lease that a transaction demands which is still to be decided."""
 
+_IDLE_KINDS: Final = frozenset({EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.OPEN_SESSION, EntryKind.CLOSE_SESSION})
+"""They change no table, and come also where nobody writes."""
+
 
 class TableMachine:
     """All tables of one Raft group: a `marble.model.machine.StoredMachine`, and a `HealingMachine`.
@@ -291,6 +294,9 @@ class TableMachine:
         """
         state = moment.state.result(0)
         view = self._view(state, table)
+        # Each partition's last entry before the moment has another time.
+        until = expired_until(view.info.schema, view.info.options, max(state.time_us, moment.time_us))
+        view = replace(view, expired_until=until)
         if not made:
             return view
         data = with_parts(state.tables[view.info.id], view.info, made, state.applied_index, moment.time_us)
@@ -396,6 +402,8 @@ class TableMachine:
                         # Nothing of this entry was done: it reads before it writes.
                         self._begun, self._failed = (first, results), False
                     raise
+                if kind in _IDLE_KINDS:
+                    self.outcomes.note_idle(first + row)
             for result, (index, _, _, _, time_us, _) in zip(done, heads[row : row + len(done)], strict=True):
                 self._time_us = max(self._time_us, time_us)
                 self.outcomes.note(index, result, time_us, self._time_us)

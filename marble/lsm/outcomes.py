@@ -8,6 +8,7 @@ costs nothing but reach: changes then begin behind the snapshot that the tables 
 Rule 2: an entry is `last` or before it only when all about it is noted.
 Rule 3: the notes up to a snapshot are written before the snapshot is, since a restart applies only what follows it. Only a machine that
 loses its power may lose them.
+Rule 4: of entries that did nothing those are kept with which the forgotten log ended: who stands before them has missed nothing.
 """
 
 from __future__ import annotations
@@ -40,6 +41,9 @@ MARKS_MAX: Final = 4096
 
 SUMS_BYTES_MAX: Final = 32 * 1024 * 1024
 """Of rows that additions left. Beyond that the oldest go, and changes begin behind them."""
+
+IDLE_MAX: Final = 65_536
+"""Of entries that Rule 4 keeps. A partition in which only time passes has as many in a year."""
 
 _NUMBERS: Final = pa.list_(pa.uint64())
 
@@ -271,8 +275,12 @@ class Outcomes:
         """The log does not have the entries up to `index` any more."""
         self.replaced.forget(min(index, self.last))
         with self._news:
-            self.floor = max(self.floor, min(index, self.last))
-            del self._refused[: bisect_right(self._refused, index)]
+            end = min(index, self.last) + 1
+            idle = range(max(1, end - IDLE_MAX), end)
+            self.floor = max(
+                self.floor, idle.start + bisect_left(idle, True, key=lambda each: self.are_idle(each, end)) - 1
+            )
+            del self._refused[: bisect_right(self._refused, self.floor)]
             for mine, its in ((self._late, self._times), (self._marks, self._mark_times)):
                 count = bisect_right(mine, index)
                 del mine[:count], its[:count]
@@ -299,6 +307,12 @@ class Outcomes:
             tables = self._sums if origins is None else [each for each in origins if each in self._sums]
             sums = {table: self._sums[table].between(first, end) for table in tables}
         return KnownOutcomes(frozenset(refused), times, dropped, sums)
+
+    def are_idle(self, first: int, end: int) -> bool:
+        """Whether each of the entries ``[first, end)`` is known to have done nothing."""
+        with self._news:
+            noted = bisect_left(self._refused, end) - bisect_left(self._refused, first)
+        return noted == end - first
 
     def opened_with(self, table: int) -> int:
         """The entry in `opened` of the table with this first id; 0: that is not known."""

@@ -150,7 +150,7 @@ class LocalChanges:
         self.index = since
         if not self._tables:
             self.index = last  # Nothing will ever come.
-        elif since is None or begin is None or begin < self._floor:
+        elif since is None or begin is None or (begin < self._floor and self._past_idle(begin) is None):
             self._start_over()
         elif begin == since < last:
             self._state = self._alter(since + 1)
@@ -329,8 +329,11 @@ class LocalChanges:
         if entries is not None and known is not None and self._before:
             replaced = self._outcomes.replaced.between(first, first + entries.num_rows, origins)
         if entries is None or known is None or (self._before and replaced is None):
-            if not self._is_cut_off:
-                self._start_over()
+            if self._is_cut_off:
+                return None
+            if (floor := self._past_idle(first - 1)) is not None:
+                return ChangeStep({}, min(floor, end - 1))
+            self._start_over()
             return None
         found = changes_in(entries, self._tables, known, resumed=self._resumed, replaced=replaced)
         self._tables = {id_: each for id_, each in self._tables.items() if each.info.id not in known.dropped}
@@ -351,6 +354,11 @@ class LocalChanges:
         """All after this entry is kept."""
         replaced = self._outcomes.replaced.floor if self._before else 0
         return max(self._outcomes.floor, replaced, self._restored, self._node.log.first_index(self._group) - 1)
+
+    def _past_idle(self, index: int) -> int | None:
+        """`_floor`, if that lies behind `index`, and nothing was done in between."""
+        floor = self._floor
+        return floor if index < floor and self._outcomes.are_idle(index + 1, floor + 1) else None
 
     @property
     def _restored(self) -> int:

@@ -40,16 +40,17 @@ class TimeHost(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """The last such `entry` of a partition, when it was offered, and the partition's time before the first of them."""
+    """The last such `entry` of a partition, `after` which one and when it was offered; and the time before the first of them."""
 
     entry: Future[Any]
+    after: int
     offered_us: int
     written_us: int
 
-    def is_last_of(self, machine: TableMachine) -> bool:
+    def is_last(self, applied: int) -> bool:
         """Whether no other entry has come since, as far as is known."""
         entry = self.entry
-        return not entry.done() or entry.exception() is not None or entry.result().index == machine.applied_index
+        return not entry.done() or applied == self.after + (entry.exception() is None)
 
 
 def lag_max_us(ttl_us: int, quiet_us: int) -> int:
@@ -70,10 +71,9 @@ class QuietPartitions:
     def look(self) -> None:
         """About once a second."""
         machines = {group: self._running[group] for group in self.expiring & self._running.keys()}
+        applied = {group: machine.applied_index for group, machine in machines.items()}  # Before their times.
         self._moved = {
-            group: moved
-            for group, moved in self._moved.items()
-            if group in machines and moved.is_last_of(machines[group])
+            group: moved for group, moved in self._moved.items() if group in machines and moved.is_last(applied[group])
         }
         due = []
         for group, machine in machines.items():
@@ -82,16 +82,16 @@ class QuietPartitions:
                 continue
             now_us = self._host.time_us(group)
             since_us, written_us = (machine.time_us,) * 2 if moved is None else (moved.offered_us, moved.written_us)
-            ttl_us = _shortest_ttl_us(machine)
+            ttl_us = _shortest_ttl_us(machine, written_us)
             if ttl_us is not None and now_us - since_us >= lag_max_us(ttl_us, now_us - written_us):
                 due.append((since_us, group, now_us, written_us))
         for _, group, now_us, written_us in sorted(due)[:MOVED_MAX]:
             entry = self._host.offer_to(group, Proposal(EntryKind.NOOP, 0, None))
-            self._moved[group] = _Moved(entry, now_us, written_us)
+            self._moved[group] = _Moved(entry, applied[group], now_us, written_us)
 
 
-def _shortest_ttl_us(machine: TableMachine) -> int | None:
-    """Of the tables that may have rows here."""
-    sizes = machine.table_bytes
-    lives = (info.options.ttl_us for info in machine.catalog.by_id.values() if sizes.get(info.id))
-    return min(filter(None, lives), default=None)
+def _shortest_ttl_us(machine: TableMachine, written_us: int) -> int | None:
+    """Of the tables that may have rows here which are yet to expire. No stamp is later than `written_us`."""
+    sizes, quiet_us = machine.table_bytes, machine.time_us - written_us
+    tables = (info.options for info in machine.catalog.by_id.values() if info.options.ttl_us and sizes.get(info.id))
+    return min((each.ttl_us for each in tables if not each.ttl_stamped or quiet_us < each.ttl_us), default=None)

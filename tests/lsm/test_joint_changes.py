@@ -252,5 +252,5 @@ def test_rows_that_expire_are_not_added_to() -> None:
     options = TableOptions(ttl_column="at", ttl_us=10**9, merge=(("n", "sum"),))
     group.apply(EntryKind.CREATE_TABLE, payload.encode_create_table("dated", schema, ["k"], options))
     row = pa.RecordBatch.from_pylist([{"k": 1, "n": 1, "at": None}], schema)
-    with pytest.raises(UsageError, match="rows that expire cannot be added to"):
+    with pytest.raises(UsageError, match="cannot add to rows that expire"):
         group.hold(TableChange(EntryKind.WRITE, group.machine.table("dated"), row))

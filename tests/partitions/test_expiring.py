@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +15,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
-from marble.errors import UnavailableError
+from marble.errors import UnavailableError, UsageError
 from marble.node.quiet_partitions import MOVED_MAX, QuietPartitions
 
 SCHEMA = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us", "UTC"))])
@@ -34,11 +37,48 @@ def test_rows_go_without_a_write(make_cluster: Callable[..., Cluster], nodes: in
         assert sorted(seen) == list(range(31))
 
 
+def test_a_scan_at_one_moment_has_rows_of_one_time_all_or_not_at_all(tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=4, ttl=1000, ttl_column="at")
+        over = datetime.now(UTC) + timedelta(seconds=0.5)
+        table.write([{"id": id_, "at": over - timedelta(seconds=1000)} for id_ in range(100)])
+        eventually(lambda: datetime.now(UTC) > over, "their end")
+        table.write({"id": 100, "at": None})
+        assert table.scan(at="now").to_table()["id"].to_pylist() == [100]
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_who_has_missed_only_such_entries_goes_on_when_the_log_has_lost_them(tmp_path: Path, follows: bool) -> None:
+    with marble.open(tmp_path, changes_bytes_max=0) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=1, ttl=1, ttl_column="at")
+        node, group = db._backend.node, table.info.group(0)
+        table.write({"id": 0, "at": None})
+        with table.changes() as early, contextlib.ExitStack() as stack:
+            behind = early.index
+            table.write({"id": 1, "at": None})
+            slow = stack.enter_context(table.partition(0).changes())
+            position, last = {**behind, 0: slow.index}, slow.index
+            eventually(lambda: node.machines[group].applied_index > last, "an entry that moves the time")
+            node.shorten_log(60)
+            assert node.log.first_index(group) > last + 1
+            if follows:
+                table.write({"id": 2, "at": None})
+                assert next(slow)["id"].to_pylist() == [2]
+                return
+    with marble.open(tmp_path, changes_bytes_max=0) as db:
+        table = db.table("t")
+        table.write({"id": 2, "at": None})
+        assert [each["id"].to_pylist() for each in table.changes(position, timeout_s=0)] == [[2]]
+        with pytest.raises(UsageError, match="not kept any more"):
+            list(table.changes(behind, timeout_s=0))
+
+
 class Partitions:
     """Led here, with one table each, and looked at each second."""
 
-    def __init__(self, count: int, ttl_s: int, nbytes: int = 1) -> None:
-        catalog = SimpleNamespace(by_id={1: SimpleNamespace(id=1, options=SimpleNamespace(ttl_us=ttl_s * SECOND))})
+    def __init__(self, count: int, ttl_s: int, nbytes: int = 1, stamped: bool = False) -> None:
+        options = SimpleNamespace(ttl_us=ttl_s * SECOND, ttl_stamped=stamped)
+        catalog = SimpleNamespace(by_id={1: SimpleNamespace(id=1, options=options)})
         self.machines: dict[int, Any] = {
             group: SimpleNamespace(time_us=0, applied_index=1, catalog=catalog, table_bytes={1: nbytes})
             for group in range(count)
@@ -100,6 +140,27 @@ def test_none_comes_where_there_are_no_rows_or_writes_or_another_leader() -> Non
         for each in (empty, busy, elsewhere):
             each.wait(1)
     assert empty.offers == busy.offers == elsewhere.offers == 0
+
+
+def test_they_end_when_the_last_stamp_is_over() -> None:
+    partitions = Partitions(1, ttl_s=5, stamped=True)
+    for writes in (1, 2):
+        partitions.write(0)
+        partitions.wait(100)
+        assert partitions.offers == 5 * writes
+
+
+@pytest.mark.parametrize("refused", [False, True])
+def test_a_write_beside_such_an_entry_gets_its_whole_time(refused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    partitions = Partitions(1, ttl_s=5, stamped=True)
+    partitions.wait(3)
+    partitions.refuses, offer = refused, partitions.offer_to
+    with monkeypatch.context() as patch:
+        patch.setattr(partitions, "offer_to", lambda group, entry: (partitions.write(group), offer(group, entry))[1])
+        partitions.wait(1)
+    partitions.refuses = False
+    partitions.wait(100)
+    assert partitions.machines[0].time_us == 9 * SECOND
 
 
 def test_many_take_turns() -> None:
