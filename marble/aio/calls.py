@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
+from marble.aio.abandoned import Abandoned
 from marble.aio.answers import Answers, Room, closed
 from marble.aio.crews import Crews
 from marble.aio.finishing import Finishing
@@ -82,7 +83,7 @@ class Calls:
         self.patience: Final = Patience()
         self._latest = Answers(loop, self.patience)
         self._loops = [self._latest]
-        self._abandoned: set[Future[Any]] = set()
+        self._abandoned = Abandoned()
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
@@ -265,13 +266,9 @@ class Calls:
 
     async def settle(self) -> None:
         """Wait until no change is at work of which nobody waits for the end."""
-        while abandoned := list(self._abandoned):
-            source = abandoned[0]
+        while (source := self._abandoned.latest()) is not None:
             with contextlib.suppress(Exception):  # Nobody asks any more.
-                found = await self.wait(source)
-                if isinstance(found, Future):
-                    await self.wait(found)
-            self._abandoned.discard(source)
+                await self.wait(source)
 
     def errand_for_changes(self, step: Callable[[], T]) -> Future[T]:
         """Have a shared thread take a `step` of changes that waits for no news. On any thread, also while the database is closed."""
@@ -397,7 +394,7 @@ class Calls:
         with contextlib.suppress(Exception):  # That is told in the end.
             await here.wait(ended)
         # What was cancelled is not to take effect after the end.
-        is_patient = self.patience.timeout_s == math.inf or not all(each.done() for each in [*self._abandoned])
+        is_patient = self.patience.timeout_s == math.inf or bool(self._abandoned)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None if is_patient else THREADS_END_S):
                 await here.wait(joined)

@@ -10,15 +10,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import cancelled_at, own_threads, run, standing, wait_until
+from aio.running import cancelled_at, next_turn, own_threads, run, standing, wait_until
 from server.cluster import SCHEMA, WAIT_S, rows
 
 import marble.aio
-from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX
+from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX, Calls
 from marble.errors import MarbleError, UsageError
 from marble.runtime.later import later
 
@@ -326,5 +327,25 @@ def test_a_directory_that_was_opened_for_nobody_is_free_again(tmp_path: Path) ->
         db = await marble.aio.open(tmp_path / "db", timeout=30)
         await db.close()
         await wait_until(lambda: own_threads() == [], "the end of the threads")
+
+    run(main)
+
+
+def test_who_comes_after_many_that_were_cancelled_waits_once() -> None:
+    async def main() -> None:
+        own, sent = Calls(), [Future[int]() for _ in range(100)]
+        tasks = [asyncio.create_task(own.write(1, lambda each=each: each)) for each in sent]
+        await next_turn()
+        for task in tasks:
+            task.cancel()
+        with mock.patch.object(own, "wait", wraps=own.wait) as waits:
+            later = asyncio.create_task(own.change(lambda: all(each.done() for each in sent)))
+            for each in sent:
+                await next_turn()
+                each.set_result(1)
+            assert await later
+        assert waits.call_count == 1
+        assert own.is_settled
+        await own.close(lambda: None)
 
     run(main)

@@ -209,7 +209,7 @@ def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(
             await next_turn()  # It is sent.
             task.cancel()
             await asyncio.wait([task])
-            [sent] = counters.db._calls._abandoned
+            sent = counters.db._calls._abandoned.latest()
             relay.reset()
             relay.set(there=Line())
             assert await counters.table.write({"id": 0, "count": 7}) > sent.result(0)
