@@ -21,7 +21,7 @@ from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.indexes import index_in
 from marble.database.partitions import Partitions
-from marble.errors import UnavailableError, UsageError
+from marble.errors import ForbiddenError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
@@ -32,6 +32,9 @@ T = TypeVar("T")
 
 PARTITION: Final = "_marble_partition"
 """The column of a change that says in which partition it was made."""
+
+_PASSING: Final = (UnavailableError, UnauthenticatedError, ForbiddenError)
+"""After these the next step begins anew: a partition may come back, and so may a right."""
 
 _PARTITION: Final = pa.field(PARTITION, pa.int32(), nullable=False)
 
@@ -164,7 +167,7 @@ class FollowedPartitions(Following):
             self._broken = True
             try:
                 found = shape(self._take_next())
-            except UnavailableError:
+            except _PASSING:
                 if old <= 0:
                     raise
                 old = 0  # It failed while nobody asked, and the partition may be back.
@@ -192,7 +195,7 @@ class FollowedPartitions(Following):
             if isinstance(step, Exception):
                 raise step
             batches = self._take(number, step, ranges)
-        except UnavailableError:
+        except _PASSING:
             self._end_streams()
             raise
         except Exception as error:

@@ -273,3 +273,22 @@ def test_who_gets_a_token_with_more_rights_has_them_for_all_calls(node: Node, tm
             error_of(work, ForbiddenError)
         mine.write_text(ADMIN)
         work()
+
+
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_a_follower_goes_on_when_his_token_counts_again(node: Node, partitions: int | None) -> None:
+    with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as leaver:
+        table, its = ops.create_table("t", SCHEMA, ["id"], partitions=partitions), leaver.table("t")
+        with its.changes() as changes:
+            take_back(node, LEAVER, STAYS)
+            error_of(lambda: next(changes), UnauthenticatedError)
+            table.write(rows(1))
+            node.tokens.write_text(STAYS + LEAVES)
+
+            def counts() -> bool:
+                with contextlib.suppress(UnauthenticatedError):
+                    return its.get(1) is not None
+                return False
+
+            eventually(counts, "the node to read the tokens")
+            assert next(changes)["id"].to_pylist() == [1]
