@@ -36,6 +36,9 @@ from marble.types import INDEX_MAX, EntryKind
 READ_BYTES_MAX: Final = 4 * 1024 * 1024
 """Of payloads that are read at a time, unless a single entry has more."""
 
+FIRST_BEAT_S: Final = 0.02
+"""The first beats come sooner: most clients go on by a call at once, and only a message shows that their stream's thread may end."""
+
 READ_ENTRIES_MAX: Final = 2048
 TRANSACTIONS_BYTES_MAX: Final = 256 * 1024
 """Some small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
@@ -109,6 +112,7 @@ class LocalChanges:
         self._outcomes = machine.outcomes
         self._outcomes.followed = True
         self._beat_s = beat_s
+        self._pause_s = FIRST_BEAT_S
         self._check_end = check_end
         # Without any time to wait, it has just been confirmed.
         self._catch_up = confirm if request.timeout_s else lambda: node.catch_up(group)
@@ -253,11 +257,13 @@ class LocalChanges:
         if why := outcomes.halted:
             raise UnavailableError(why)
         left_s = None if self.deadline == math.inf else max(0.0, self.deadline - time.monotonic())
-        beats = self._beat_s is not None and (left_s is None or self._beat_s < left_s)
+        beat_s = None if self._beat_s is None else min(self._beat_s, self._pause_s)
+        beats = beat_s is not None and (left_s is None or beat_s < left_s)
         with self._node.attentive(self._group):
-            news = outcomes.wait(index, self._beat_s if beats else left_s, lambda: self._closed)
+            news = outcomes.wait(index, beat_s if beats else left_s, lambda: self._closed)
         if news or not beats:
             return None
+        self._pause_s = 4 * (beat_s or 0.0)
         return ChangeStep({}, index)
 
     def _opening(self, tables: Sequence[TableInfo], index: int) -> int:
