@@ -124,6 +124,10 @@ def bind(
             found.pop("checksum", None)
             bound, number = found.pop("voters", None), found.pop("incarnation", None)
         if found != mine:
+            if cluster_id == EMBEDDED and isinstance(found, dict) and found.get("cluster_id") not in (None, EMBEDDED):
+                raise UsageError(
+                    f"{where} belongs to {_owner(found)}: start that node and use its URL, or look into a `marble backup` of it"
+                )
             raise UsageError(f"{where} belongs to {_owner(found)}, not to {_owner(mine)}: choose another directory")
         if not isinstance(bound, list) or not all(isinstance(voter, int) for voter in bound):
             raise CorruptionError("the identity file does not say who the first voters were", where, 0)

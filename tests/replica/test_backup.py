@@ -244,7 +244,7 @@ def test_directories_of_several_nodes_agree_and_differ_in_whose_they_are(directo
         assert info.endpoints == nodes
         state = found[node].groups[0]
         assert state.hard_state == HardState(state.last_term, 0, state.last_index)
-    with pytest.raises(UsageError, match="belongs to"):
+    with pytest.raises(UsageError, match=r"belongs to .*: start that node"):
         marble.open(tmp_path / "3")
 
 
