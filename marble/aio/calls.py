@@ -5,7 +5,7 @@ Rule 2: what may read for long has threads of its own, and ends soon when it is 
 look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
 Rule 4: calls about a table with partitions have threads and room of their own (`Calls.about`): one of these may be away for long.
-Rule 5: writes of one batch into a table are sent in the order of their calls.
+Rule 5: writes into a table that are one entry each are sent in the order of their calls.
 """
 
 from __future__ import annotations

@@ -99,6 +99,7 @@ from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.stream._calls import Followed
 from marble.transport.stream._pipeline import any_pending
 from marble.transport.stream.limits import FIRST_ATTEMPT_S
+from marble.transport.stream.openings import Openings
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.calls import call_options, having_choice
@@ -226,6 +227,7 @@ class RemoteBackend:
         self._owns_clients = clients is None
         self._clients = clients or GroupClients(ClientPool(credentials or options.credentials.current), 0)
         self._puts: weakref.WeakValueDictionary[tuple[int, str], WriteStream] = weakref.WeakValueDictionary()
+        self._openings = Openings()
         """Each is kept by its thread, its line, or a `Table`: so those of dropped tables go."""
         self._written = WrittenDefinitions()
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
@@ -335,6 +337,7 @@ class RemoteBackend:
                     table.id,
                     self._sharing(table, EntryKind.WRITE if verb == UPSERT else EntryKind.DELETE),
                     checked_table(table) if verb == UPSERT else None,
+                    self._openings,
                 )
             self._watchdog.start()
         return stream

@@ -14,15 +14,17 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from aio.running import run, wait_until
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 import marble.aio
 from marble.client import changes as client_changes
 from marble.client.changes import RemoteChanges
+from marble.client.client import RemoteBackend
 from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION
+from marble.transport.stream import openings
 
 TABLES = 40
 
@@ -146,3 +148,40 @@ def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster, be
             assert time.monotonic() - stopped < timeout_s * (TABLES / TURNS_MAX - 1)
 
     run(main)
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["a leader comes", "none comes"])
+def test_writes_into_many_wait_for_a_leader_with_few_threads(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, returns: bool
+) -> None:
+    monkeypatch.setattr(openings, "OPENING_MAX", 2)
+    leads, seeking, others = threading.Event(), set(), {*threading.enumerate()}
+    locate = RemoteBackend._locate
+
+    def seek(backend: RemoteBackend, deadline: float, failed: bool) -> Any:
+        if threading.current_thread().name.startswith("marble-put") and not leads.is_set():
+            seeking.add(threading.current_thread())
+            # Without a leader those in front have later writes to wait for.
+            if len(seeking) <= 2:
+                assert leads.wait(WAIT_S)
+            else:
+                raise UnavailableError("no node took the write")
+        return locate(backend, deadline, failed)
+
+    monkeypatch.setattr(RemoteBackend, "_locate", seek)
+    with marble.connect(url_of(cluster)) as db:
+        for number in range(10):
+            db.create_table(f"t{number}", SCHEMA, ["id"])
+    with marble.connect(url_of(cluster), timeout_s=WAIT_S if returns else 2) as db:
+        tables = [db.table(f"t{number}") for number in range(10)]
+        try:
+            written = [table.write_async(rows(0, 1)) for table in tables]
+            eventually(lambda: len(seeking) >= 2, "the first to look for a leader")
+            if returns:
+                assert sum(thread.name.startswith("marble-put-t") for thread in {*threading.enumerate()} - others) == 2
+                leads.set()
+                assert all(each.result(WAIT_S) for each in written)
+            else:
+                assert all(isinstance(each.exception(WAIT_S), UnavailableError) for each in written[2:])
+        finally:
+            leads.set()

@@ -53,6 +53,7 @@ from marble.runtime.threads import Thread, alarm, check_real, has_begun
 from marble.transport.stream import limits as patience
 from marble.transport.stream._calls import CallStream
 from marble.transport.stream._pipeline import Message, Pipeline
+from marble.transport.stream.openings import Openings
 from marble.transport.wire.acks import Ack, decode_acks, sequence_start
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long
@@ -90,6 +91,8 @@ class WriteStream:
         cannot fail for what one of them has in it.
     table
         Whose rows these are, if the keys of awaited writes are to be kept from later ones (``marble/_core/awaited_keys.hpp``).
+    openings
+        Shared with the other streams to that group.
     """
 
     def __init__(
@@ -103,6 +106,7 @@ class WriteStream:
         definition: int | None = None,
         share: Callable[[], Shared | None] | None = None,
         table: PlainTable | None = None,
+        openings: Openings | None = None,
     ) -> None:
         self._path = path
         self._schema = schema
@@ -119,6 +123,7 @@ class WriteStream:
         self._client: fl.FlightClient | None = None
         """Of the stream or line that it has."""
         self._share = share
+        self._openings = openings or Openings()
         self._alone_s = patience.ALONE_MIN_S
         self._alone_until = 0.0 if share is not None else math.inf
         """Until then it has a stream of its own."""
@@ -148,21 +153,26 @@ class WriteStream:
         if not has_begun(self._thread):
             self._begin()
 
-    def _begin(self, start: Callable[[Thread], None] = Thread.start) -> None:
-        """Have a thread of its own, unless there is one."""
+    def _begin(self, start: Callable[[Thread], None] = Thread.start, *, at_once: bool = False) -> None:
+        """Have a thread of its own, unless there is one: `at_once`, or when its turn has come."""
         with self._lock:
             if not has_begun(self._thread):
                 check_real("a client that writes")
                 name = "marble-put-" + "/".join(self._path)
                 self._thread = Thread(name, self._run)
-                start(self._thread)
+                if self._openings.admit(self._try_to_begin, anyway=at_once):
+                    start(self._thread)
+
+    def _try_to_begin(self) -> None:
+        """For who must not wait. `expire` tries again."""
+        self._begin(Thread.start_if_possible)
 
     def _line_ended(self) -> None:
         """Those of all tables end when a leader goes, and most have nothing to send again."""
         with self._lock:
             if self._sleep(leave_line=False):
                 return
-        self._begin(Thread.start_if_possible)  # Other tables wait to hear it. `expire` tries again.
+        self._try_to_begin()  # Other tables wait to hear it.
 
     def _sleep(self, *, leave_line: bool) -> bool:
         """Do without a stream until the next write, unless there is work or a thread. Under the lock, without which none begins."""
@@ -181,7 +191,9 @@ class WriteStream:
     def expire(self, now: float) -> float:
         """Give up a stream that owes an answer since too long. Returns when to look again (``time.monotonic()``)."""
         if self._thread is not None and not has_begun(self._thread):
-            self._begin(Thread.start_if_possible)
+            owed = self._pipeline.owed()
+            deadline = self._pipeline.first_deadline() if owed is None else owed[0]
+            self._begin(Thread.start_if_possible, at_once=deadline <= now + patience.PROBE_AFTER_S)
             return now + patience.PROBE_AFTER_S / 4
         if now >= self._alone_until:
             self._pipeline.renew()
@@ -235,7 +247,7 @@ class WriteStream:
         # A server that does not read holds whoever sends; this ends that in time.
         with alarm("marble-put-alarm", timeout_s, self.abort):
             self._pipeline.close()
-            self._begin()  # What comes now is its own thread's again.
+            self._begin(at_once=True)  # What comes now is its own thread's again.
             assert self._thread is not None
             self._thread.join()
 
@@ -246,11 +258,12 @@ class WriteStream:
         while True:
             try:
                 self._serve()
-                return
+                break
             except Exception as error:
                 # The fault is ours, and whoever waits for an answer must have one all the same.
                 _log.exception("a stream of writes failed, and begins anew")
                 self._fail_waiting(InvariantError(f"the write could not be sent: {error!r}"))
+        self._openings.leave(self._try_to_begin)
 
     def _serve(self) -> None:
         failed = False
@@ -306,6 +319,8 @@ class WriteStream:
                     self._fail_waiting(told)
                 elif time.monotonic() >= deadline:
                     self._fail_waiting(UnavailableError(f"no node took the write in time: {told}"), deadline)
+            else:
+                self._openings.leave(self._try_to_begin)
 
     def _note_refusal(self, *, has_moved: bool) -> None:
         """The shared stream has refused something, or was lost. When another node leads, that befalls all tables once: they try his."""
