@@ -13,6 +13,7 @@ from marble.logstore.scan import RecoveryReport
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import Pace, StateMachine
 from marble.node.options import PIECE_BYTES_MIN, NodeOptions
+from marble.node.partition_groups import DROPPED_S
 from marble.raft.core import Raft, RaftConfig
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
@@ -118,6 +119,7 @@ def open_driver(
         changes_bytes=options.changes_bytes_kept,
         changes_age_s=options.changes_age_max_s,
         piece_bytes_max=min(options.snapshot_piece_bytes, max(options.append_bytes_max, PIECE_BYTES_MIN)),
+        garbage_ticks=round(DROPPED_S * 1000 / options.tick_ms),
         patience_ticks=options.election_ticks,
         window_bytes_max=options.snapshot_window_bytes_max,
     )

@@ -26,6 +26,8 @@ class SnapshotPolicy:
     """What one message carries of a snapshot."""
     garbage_bytes: int = 16 * 1024 * 1024
     """Or when files that compaction has replaced take so much, and half of what those take that are in use: only snapshots need them."""
+    garbage_ticks: int = 36_000
+    """For how long less of them stays in a group that sleeps: until the next snapshot, what was deleted can be taken back."""
     patience_ticks: int = 10
     """How long an answer may take before a piece is asked for again."""
     window_bytes_max: int = 16 * 1024 * 1024

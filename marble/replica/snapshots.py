@@ -30,7 +30,7 @@ from marble.transport.wire.codec import Envelope
 from marble.types import SnapshotMeta
 
 GARBAGE_ASLEEP_BYTES: Final = 256 * 1024
-"""In the place of `SnapshotPolicy.garbage_bytes` for a group that sleeps: there may be thousands, and no write brings a snapshot."""
+"""In the place of `SnapshotPolicy.garbage_bytes` after `garbage_ticks`, for a group that sleeps: no write brings it a snapshot."""
 
 GARBAGE_TICKS: Final = 20
 """How often it is looked how much old snapshots keep, and a refused snapshot made anew at most."""
@@ -108,7 +108,9 @@ class Snapshots:
         self._out: FileJob | None = None
         self._install: Message | None = None
         self._restore: tuple[int, RestoreJob] | None = None
-        self._garbage_ticks = 0
+        self._ticks = self._garbage_ticks = 0
+        self._garbage = 0, 0
+        """How many bytes only snapshots need, and since which tick."""
         self._backoff_ticks = self._ticks_to_retry = 0
         """How long the last wait after a failure of the disk was, and what is left of it; 0 if all is well."""
         self._refused_ticks = 0
@@ -396,6 +398,7 @@ class Snapshots:
         if not self._refused_ticks:
             self.renewing = False
         if self._healing is not None:
+            self._ticks += ticks
             self._garbage_ticks += ticks
             if self._garbage_ticks >= GARBAGE_TICKS:
                 self._garbage_ticks = 0
@@ -405,11 +408,13 @@ class Snapshots:
     def _has_garbage(self, machine: HealingMachine) -> bool:
         """Whether so much is kept for old snapshots alone that a new one is worth its while."""
         kept = {ref.name: ref.nbytes for info in self._store.infos() for ref in self._store.known_files(info)}
-        most = (
-            min(self._policy.garbage_bytes, GARBAGE_ASLEEP_BYTES) if self._raft.quiesced else self._policy.garbage_bytes
-        )
-        if sum(kept.values()) <= most:
+        policy = self._policy
+        least = min(policy.garbage_bytes, GARBAGE_ASLEEP_BYTES) if self._raft.quiesced else policy.garbage_bytes
+        if sum(kept.values()) <= least:
             return False
         live = {ref.name: ref.nbytes for ref in machine.live()}
         garbage = sum(nbytes for name, nbytes in kept.items() if name not in live)
-        return garbage > max(most, sum(live.values()) // 2)
+        if garbage != self._garbage[0]:
+            self._garbage = garbage, self._ticks
+        has_lasted = self._ticks - self._garbage[1] >= policy.garbage_ticks
+        return garbage > max(least if has_lasted else policy.garbage_bytes, sum(live.values()) // 2)

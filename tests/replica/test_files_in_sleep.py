@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 
 import pytest
-from node.ring import ELECTION_TICKS, Ring
+from node.ring import ELECTION_TICKS, POLICY, Ring
 from replica.test_healing import stored
 
 from marble.replica.compactor import REST_TICKS, SCRUBS_MIN, Compactor
@@ -105,10 +106,20 @@ def test_files_are_checked_as_often_as_when_it_is_awake(nap_ticks: int) -> None:
     assert compactor.scrubbed
 
 
-def test_files_that_a_compaction_has_replaced_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("marble.replica.snapshots.GARBAGE_ASLEEP_BYTES", 0)
-    ring = with_files()
+def test_files_that_a_compaction_has_replaced_go() -> None:
+    ring = with_files(policy=dataclasses.replace(POLICY, garbage_bytes=0))
     before = set(ring[1].files.list("tables"))
     ring[1].groups.use(0)
     sleep(ring, 4 * GARBAGE_TICKS)
+    assert len(before & set(ring[1].files.list("tables"))) < len(before) / 2
+
+
+def test_fewer_of_them_go_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.replica.snapshots.GARBAGE_ASLEEP_BYTES", 0)
+    ring = with_files(policy=dataclasses.replace(POLICY, garbage_ticks=10 * GARBAGE_TICKS))
+    before = set(ring[1].files.list("tables"))
+    ring[1].groups.use(0)
+    sleep(ring, 8 * GARBAGE_TICKS)
+    assert before <= set(ring[1].files.list("tables"))  # Their rows may have been deleted by mistake.
+    sleep(ring, 8 * GARBAGE_TICKS)
     assert len(before & set(ring[1].files.list("tables"))) < len(before) / 2
