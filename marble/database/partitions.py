@@ -542,6 +542,10 @@ class Partitions:
         """See `marble.database.backend.QueueingBackend`."""
         self._settle_ids(self._written.beside(table))
 
+    def settle_unawaited(self, table: TableInfo) -> None:
+        """Wait for the writes into all of `table` from before the call, but for those that other threads wait for."""
+        self._settle_ids(self._written.of(table), set)
+
     def _settle_ids(self, ids: Iterable[int], touched: Callable[[], set[int]] | None = None) -> None:
         for id_ in ids:
             if (gathering := self._gatherings.get(id_)) is not None:

@@ -73,7 +73,7 @@ from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
 from marble.runtime import deadlines
-from marble.runtime.settling import is_calling_back, settle_abandoned
+from marble.runtime.settling import is_calling_back, note_sent, settle_abandoned, settle_sent
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -126,6 +126,8 @@ class Table:
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
+        self._sent_to = f"{id(self._database)}/{info.name}/"
+        """With a partition's number behind it. A text, since its hash is needed for each write."""
         self._divider: Partitions | None = None
         """Who says which rows are this partition's, if a hash does: its group would take any."""
         self._replay: Replay | None = None
@@ -182,6 +184,7 @@ class Table:
         made = Table(part.backend, part.info)
         made._all, made._number = self.info, number
         made._database, made._limited = self._database, self._limited
+        made._sent_to = f"{self._sent_to}{number}"
         if self.info.partitioning is not None and self.info.partitioning.ranges is None:
             made._divider = self._backend
         return made
@@ -405,6 +408,9 @@ class Table:
     def _settle_abandoned(self) -> None:
         settle_abandoned(self._database, self._timeout_s or self._answer_s)
 
+    def _settle_sent(self) -> None:
+        settle_sent(self._sent_to, self._timeout_s or self._answer_s)
+
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
     ) -> int:
@@ -483,7 +489,9 @@ class Table:
             At once, if too much is in flight: wait for an earlier future, then call again.
         """
         self._keep_order()
-        return self._send_write(data, False)
+        sent = self._send_write(data, False)
+        note_sent(self._sent_to, sent)
+        return sent
 
     def _send_write(self, data: object, awaited: bool = True) -> Future[int]:
         """As `write_async`, for who must not wait for earlier writes. `awaited`: see `QueueingBackend.write`."""

@@ -6,6 +6,8 @@ until the writes from before it have ended.
 Rule 1: who tells of outcomes does not wait for any. A callback of a client's write may make any call: that goes out by itself. On the
 engine's thread, one that would have to wait for more than entries to be applied fails at once.
 Rule 2: a change whose caller was interrupted is still sent, and sent again. So his next change of that database waits for its end.
+Rule 3: a change that reads first, as those of SQL do, would miss writes that nobody has waited for. Each thread keeps its last one into
+each log of a table, with which all before it have ended.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ from marble.runtime.threads import Outcome
 TELLING_WAIT_S: Final = 5.0
 """How long a callback of a client's write waits for a future. That of another client ends; one of its own never would."""
 
+SENT_FEW: Final = 64
+"""So many writes of Rule 3 a thread keeps, although they have ended."""
+
 
 class _Here(threading.local):
     """What is known of the calling thread."""
@@ -34,6 +39,11 @@ class _Here(threading.local):
     """The id of the one that it has changed last."""
     abandoned: tuple[tuple[int, Future[Any]], ...] = ()
     """The changes of Rule 2, each with the id of its database."""
+
+    def __init__(self) -> None:
+        self.sent: dict[str, Future[Any]] = {}
+        """The writes of Rule 3. Those that have ended go whenever there are twice as many."""
+        self.sent_max = 0
 
 
 _here = _Here()
@@ -125,6 +135,21 @@ def settle_abandoned(database: object, timeout_s: float) -> None:
     if here.abandoned:
         settle([change for owner, change in here.abandoned if owner == here.database], left_s(timeout_s))
         here.abandoned = tuple(each for each in here.abandoned if not each[1].done())
+
+
+def note_sent(place: str, write: Future[Any]) -> None:
+    """The calling thread goes on without waiting for `write`: see Rule 3. `place` begins with what `settle_sent` is to get."""
+    if not write.done():
+        sent = _here.sent
+        sent[place] = write
+        if len(sent) > SENT_FEW and len(sent) > _here.sent_max:
+            _here.sent = {each: last for each, last in sent.items() if not last.done()}
+            _here.sent_max = 2 * len(_here.sent)
+
+
+def settle_sent(table: str, timeout_s: float) -> None:
+    """The calling thread is to change `table` by what it reads there. Raises as `settle`."""
+    settle([write for place, write in _here.sent.items() if place.startswith(table)], left_s(timeout_s))
 
 
 class PendingWrites:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
@@ -26,6 +27,7 @@ CHANGES: dict[str, Change] = {
     "delete": lambda db, table, key: table.delete(key),
     "delete_range": lambda db, table, key: table.delete_range(between=(key, key)),
     "transaction": transact,
+    "sql": lambda db, table, key: db.sql(f"delete from {table.name} where id > {key - 1}"),
 }
 
 
@@ -52,6 +54,19 @@ def test_a_deletion_comes_after_writes_that_have_no_answer_yet(
         for each in written:
             each.result(WAIT_S)
         assert table.get(WRITES - 1) is None
+
+
+@pytest.mark.parametrize("through", ["table", "partitions", "partition"])
+def test_sql_reads_what_it_changes_when_those_writes_have_ended(through: str, tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=None if through == "table" else 1)
+        writer = table.partition(0) if through == "partition" else db.table("t")
+        large = rows(1000, 200_000)
+        for key in range(5):
+            written = [writer.write_async(each) for each in (large, rows(key, key + 1), rows(0, 0))]
+            db.sql(f"delete from t where id between {key} and {key}")
+            assert all(each.done() for each in written)
+            assert table.get(key) is None
 
 
 @pytest.mark.parametrize("partitions", [None, 3])
