@@ -8,6 +8,7 @@ any more, and with the database.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -64,6 +65,15 @@ class OwnStream:
 
     async def start(self) -> int | None:
         """Begin; the last entry of which it has all, None if a state comes first."""
+        try:
+            return await self._beginning()
+        except asyncio.CancelledError:
+            # Nobody will leave what he has not entered. A step that is cancelled keeps its place instead.
+            if self._begun is not None and self._begun.cancel():
+                self._begun = None
+            raise
+
+    async def _beginning(self) -> int | None:
         if self._begun is None:
             if self._closed:
                 raise UsageError("the changes are closed")
@@ -78,7 +88,7 @@ class OwnStream:
     async def step(self) -> tuple[Any, int | None]:
         """The next item, None after the last, and the index after it."""
         if self._changes is None:
-            await self.start()
+            await self._beginning()
         if self._taken is None:
             self._taken = Outcome()
             self._try_soon(self._taken)
@@ -98,6 +108,8 @@ class OwnStream:
         self._calls.at_end(self, None)
 
     def _start(self) -> None:
+        if self._closed:  # Thousands may have been cancelled while they waited for this thread.
+            raise UsageError("the changes are closed")
         changes = self._begin()
         changes._blocks = False
         self._index, self._changes = changes.index, changes

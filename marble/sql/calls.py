@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import CalledOff
+from marble.runtime.later import later
 from marble.runtime.main_thread import interruptible, is_main
-from marble.runtime.threads import Event, Thread
+from marble.runtime.threads import Event
 
 if TYPE_CHECKING:
     import duckdb
@@ -70,8 +71,7 @@ class Stop:
             if self._changes or self._stopped:
                 return self._stopped
             self._stopped = True
-        if not self._over.is_set():
-            Thread("marble-sql-stop", self._interrupt).start()
+        later.call(self._interrupt, INTERRUPT_S, surely=True)
         return True
 
     def check(self) -> None:
@@ -86,10 +86,11 @@ class Stop:
             self._changes = True
 
     def _interrupt(self) -> None:
-        while not self._over.wait(INTERRUPT_S):
+        if not self._over.is_set():
             for call in list(_calls):
                 if call.stop is self:
                     call.interrupt()
+            later.call(self._interrupt, INTERRUPT_S)
 
 
 class _Here(threading.local):

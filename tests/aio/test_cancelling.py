@@ -19,7 +19,7 @@ from aio.running import cancelled_at, next_turn, own_threads, run, standing, wai
 from server.cluster import SCHEMA, WAIT_S, rows
 
 import marble.aio
-from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX, Calls
+from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX, LONG_THREADS, Calls
 from marble.errors import MarbleError, UsageError
 from marble.runtime.later import later
 
@@ -347,5 +347,28 @@ def test_who_comes_after_many_that_were_cancelled_waits_once() -> None:
         assert waits.call_count == 1
         assert own.is_settled
         await own.close(lambda: None)
+
+    run(main)
+
+
+@pytest.mark.parametrize("how", ["entering is cancelled", "closed"])
+def test_changes_that_nobody_wants_any_more_do_not_begin(how: str) -> None:
+    async def main() -> None:
+        own, go_on, begun = Calls(), threading.Event(), []
+        busy = [own.submit_long(go_on.wait, WAIT_S) for _ in range(LONG_THREADS)]
+        changes = marble.aio.Changes(own, lambda: begun.append(1) or mock.Mock(index=7), None)
+        first = asyncio.ensure_future(anext(changes) if how == "closed" else changes.__aenter__())
+        await next_turn()
+        first.cancel()
+        await asyncio.wait([first])
+        if how == "closed":
+            await changes.close()
+        go_on.set()
+        await asyncio.gather(*map(own.wait, [*busy, own.submit_long(int)]))
+        if how != "closed":
+            async with changes:
+                assert changes.index == 7
+        await own.close(lambda: None)
+        assert len(begun) == (how != "closed")
 
     run(main)
