@@ -547,8 +547,8 @@ class Database:
     def close(self) -> None:
         """Give everything back. Idempotent; later calls on the database and its tables raise UsageError.
 
-        Leases that are still held are `Lease.lost` from now on, and free when their time is over. In a callback of a write it
-        returns at once, and a thread of its own closes.
+        It waits for writes that are under way; their futures tell what came of them. Leases that are still held are `Lease.lost` from
+        now on, and free when their time is over. In a callback of a write it returns at once, and a thread of its own closes.
         """
         if is_calling_back():
             set_aside("marble-close", self.close)

@@ -30,7 +30,6 @@ from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.errors import InvariantError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.logstore.log import Log
-from marble.node.handover import Handover
 from marble.node.inbox import Inbox
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
@@ -170,7 +169,7 @@ class Engine:
         """Whether entries were written without the log's knowledge; whether it is time that it heard of them."""
         self._owing: set[int] = set()
         """Groups in which somebody waits."""
-        self._handover: tuple[Handover, threading.Event] | None = None
+        self._last_work: tuple[Callable[[], bool], threading.Event] | None = None
         """What is done before a planned stop, and who waits for its end."""
         self._caught_up: set[int] = set()
         """Groups that have applied what there was since the last tick, and since somebody asked."""
@@ -265,12 +264,12 @@ class Engine:
         self._gave_up_space |= self._log.lacks_space
         self._log.wait_for_space(False)
 
-    def hand_over(self, handover: Handover, timeout_s: float) -> bool:
-        """Let others lead what this node leads. Whether that has ended within `timeout_s` seconds."""
+    def work_until(self, step: Callable[[], bool], timeout_s: float) -> bool:
+        """Before a stop: take `step` in each turn until it says that it has ended. Whether it has within `timeout_s` seconds."""
         ended = threading.Event()
 
         def begin() -> None:
-            self._handover = handover, ended
+            self._last_work = step, ended
 
         self._inbox.put(begin)
         return not self.is_running or ended.wait(timeout_s)
@@ -454,8 +453,8 @@ class Engine:
             with self.inbox.lock:
                 self.stopped.set()
             self._abandon()
-            if self._handover is not None:
-                self._handover[1].set()
+            if self._last_work is not None:
+                self._last_work[1].set()
 
     def _loop(self) -> None:
         tick_s = self._options.tick_ms / 1000
@@ -494,9 +493,9 @@ class Engine:
                         self._groups.use_alone(group)
                 if self.partitions is not None:
                     self.partitions.tick()
-            if self._handover is not None and self._handover[0].step():
-                self._handover[1].set()
-                self._handover = None
+            if self._last_work is not None and self._last_work[0]():
+                self._last_work[1].set()
+                self._last_work = None
             self._turn()
             if ticks and self._applier.outstanding > FEW_GROUPS:
                 # The ticks of many groups could take all the time, and Python's lock with it: then nothing would be applied.

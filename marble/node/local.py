@@ -77,6 +77,9 @@ ANSWER_MARGIN_S: Final = 2.0
 OPEN_TIMEOUT_MAX_S: Final = 86_400.0
 """Longer than a day nobody waits on purpose."""
 
+FINISH_S: Final = 10.0
+"""How long `close` waits for writes that are under way."""
+
 MOMENT_TIMEOUT_S: Final = 5.0
 """How far the log's time may be behind that of whoever wants the state of a moment."""
 
@@ -560,6 +563,7 @@ class LocalBackend:
         self._closed = True
         if self._watch is not None and not self.node.is_elsewhere:
             self._watch.stop()
+        self.node.finish_writes(FINISH_S)
         self.node.stop()
         if self.at_end is not None:
             self.at_end()

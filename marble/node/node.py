@@ -336,7 +336,16 @@ class Node:
             return [group for group in self._requests if group not in self._alone]
 
         handover = Handover(self._hosted, groups, self.is_there)
-        return self._engine.hand_over(handover, timeout_s)
+        return self._engine.work_until(handover.step, timeout_s)
+
+    def finish_writes(self, timeout_s: float) -> None:
+        """Wait until what was offered has its answer, unless the disk is full."""
+
+        def have_ended() -> bool:
+            return self._log.lacks_space or not any(each.owes_writes for each in self._requests.values())
+
+        if not (self.is_elsewhere or self._log.lacks_space):
+            self._engine.work_until(have_ended, timeout_s)
 
     def give_up_space(self) -> None:
         """It is about to stop: calls that wait for space on its disk are to end, and the engine with them."""

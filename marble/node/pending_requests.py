@@ -214,6 +214,11 @@ class PendingRequests:
     def _waits(self) -> bool:
         return bool(self._offers or self._held.waiting)
 
+    @property
+    def owes_writes(self) -> bool:
+        """Whether something was offered that has no answer yet."""
+        return self._waits or self.pending.has_writes
+
     def accepts_writes(self) -> bool:
         """Whether writes could come in that this does not hear of: nothing waits, lags or is limited."""
         machine, log = self._stored, self.driver.raft.log

@@ -210,6 +210,10 @@ class PendingFutures:
         """Whether anybody waits."""
         return bool(self._writes or self._reads)
 
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._writes)
+
     def applied(self, first: int, terms: Sequence[int], results: Sequence[Result]) -> None:
         """These entries were applied here: whoever waits at their indexes, or in an older term, gets an answer."""
         if not self._writes:

@@ -123,3 +123,14 @@ def test_who_hears_of_a_write_may_make_any_call_although_others_are_under_way(sh
         for each in written:
             each.result(WAIT_S)
         assert table.scan(columns=["id"]).to_table().num_rows == WRITES - 1
+
+
+@pytest.mark.parametrize("options", [{}, {"replicated": False}, {"partitions": 3}], ids=str)
+def test_closing_comes_after_them_too(options: dict[str, object], tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", SCHEMA, ["id"], **options)
+        table.write(rows(0, 100))
+        written = [table.write_async(rows(key * 1000, key * 1000 + 1000)) for key in range(50)]
+    assert [each.exception(0) for each in written] == [None] * 50
+    with marble.open(tmp_path) as db:
+        assert db.table("t").count_rows() == 50_000
