@@ -80,6 +80,8 @@ class JointChanges:
         late = [number for number, known in self.decided.items() if not known.groups and known.time_us < time_us]
         for number in late:
             del self.decided[number]
+        if step.kind not in (StepKind.DECIDE, StepKind.MAKE):
+            self.note_idle(index)
         if step.kind is StepKind.HOLD:
             return self._hold(step, data, time_us)
         if step.kind is StepKind.DECIDE:

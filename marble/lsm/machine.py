@@ -74,7 +74,9 @@ from marble.types import CREATIONS, EntryKind
 LEASE_HELD_US: Final = 10_000
 """When to ask again for a lease that a transaction demands which is still to be decided."""
 
-_IDLE_KINDS: Final = frozenset({EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.OPEN_SESSION, EntryKind.CLOSE_SESSION})
+_IDLE_KINDS: Final = frozenset(
+    {EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.OPEN_SESSION, EntryKind.CLOSE_SESSION, EntryKind.COMMAND}
+)
 """They change no table, and come also where nobody writes."""
 
 
@@ -655,10 +657,11 @@ class TableMachine:
         if self._store is None or not self.compaction_due:
             return None
         with self._lock:
-            trees, self._unplanned, time_us = list(self._trees.values()), False, self._history.present.time_us
-            self._expiry_us = self._store.next_expiry_us(trees, time_us)
+            trees, self._unplanned, time_us = self._trees_with_files(), False, self._history.present.time_us
         task = self._store.plan(trees, time_us)
-        if task is not None:
+        if task is None:
+            self._expiry_us = self._store.next_expiry_us(trees, time_us)
+        else:
             self._unplanned = True
         return task
 
@@ -708,6 +711,10 @@ class TableMachine:
         with self._lock:
             return list(self._trees.values())
 
+    def _trees_with_files(self) -> list[Tree]:
+        """Of thousands of tables most have none. Under the lock."""
+        return [tree for tree in self._trees.values() if any(tree.below.levels.levels)]
+
     def _edit(self, tree: Tree, change: Callable[[ImmutableLayers], ImmutableLayers | None]) -> bool:
         """Replace what lies below the memtable of `tree`, also for readers, whose content stays the same."""
         with self._lock:
@@ -729,7 +736,7 @@ class TableMachine:
         trees, self._live = self._trees.values(), None
         self._active_bytes = sum(tree.memory_bytes for tree in trees)
         self._frozen_bytes = sum(frozen.nbytes for tree in trees for frozen in tree.below.frozen)
-        self._debt_bytes = sum(store.backlog_bytes(tree.below.levels) for tree in trees)
+        self._debt_bytes = sum(store.backlog_bytes(tree.below.levels) for tree in self._trees_with_files())
         self._unplanned = True
 
     # -- entries -----------------------------------------------------------------------------------------------------

@@ -394,8 +394,8 @@ class LocalChanges:
         if not self._snapshot:
             raise UsageError(
                 f"changes after entry {self.index} {NOT_KEPT}, only those after entry {self._floor}: begin there, or with "
-                "snapshot=True, which gives the rows that are there first; changes_bytes_max says how much is kept, but a replica that "
-                "began with a snapshot has nothing older"
+                "snapshot=True, which gives the rows that are there first; changes_bytes_max and changes_age_max_s say how much is "
+                "kept, but a replica that began with a snapshot has nothing older"
             )
         self._state, self.index = self._steps_of(self._machine.read_all(self._tables, gone_ok=True)), None
 

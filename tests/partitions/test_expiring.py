@@ -73,6 +73,26 @@ def test_who_has_missed_only_such_entries_goes_on_when_the_log_has_lost_them(tmp
             list(table.changes(behind, timeout_s=0))
 
 
+def test_nor_do_a_scan_at_one_moment_and_a_failed_transaction_spoil_a_position(tmp_path: Path) -> None:
+    with marble.open(tmp_path, changes_bytes_max=0) as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2)
+        table.write([{"id": id_, "at": None} for id_ in range(20)])
+        with table.changes() as changes:
+            position = changes.index
+        assert table.scan(at="now").count_rows() == 20
+
+        def delete_unless_there(id_: int) -> None:
+            with db.transaction() as t:
+                t.require(table, id_, absent=True)
+                t.delete(table, list(range(20)))
+
+        for id_ in range(4):
+            with pytest.raises(marble.ConditionError):
+                delete_unless_there(id_)
+        db._backend.node.shorten_log(60)
+        assert list(table.changes(position, timeout_s=0)) == []
+
+
 class Partitions:
     """Led here, with one table each, and looked at each second."""
 
