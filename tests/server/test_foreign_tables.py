@@ -283,5 +283,8 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
                 assert (outcome, b"await_lease" in why) == (FAILED, True), why
         assert ask(calls, waited_s=10**400) == (0, 0, b"")
         assert ask(calls, name="free") == (1, 0, b"")
+    with calls_of(server, READER) as calls:
+        _, outcome, why = ask(calls)
+        assert (outcome, b"this call needs write access" in why) == (FAILED, True), why
     with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader, pytest.raises(ForbiddenError):
-        reader._backend._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
+        reader.lease("held").__enter__()
