@@ -269,7 +269,7 @@ def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftSer
 
 
 def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
-    server: marble.RaftServer, db: marble.Database
+    server: marble.RaftServer, db: marble.Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     def ask(calls: Calls, **fields: object) -> tuple[int, int, bytes]:
         body = json.dumps({"name": "held", "free_s": 60, "wait_s": 0.01} | fields).encode()
@@ -283,8 +283,10 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
                 assert (outcome, b"await_lease" in why) == (FAILED, True), why
         assert ask(calls, waited_s=10**400) == (0, 0, b"")
         assert ask(calls, name="free") == (1, 0, b"")
-    with calls_of(server, READER) as calls:
-        _, outcome, why = ask(calls)
-        assert (outcome, b"this call needs write access" in why) == (FAILED, True), why
-    with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader, pytest.raises(ForbiddenError):
-        reader.lease("held").__enter__()
+    with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader:
+        # The client asks again with its token of now.
+        with pytest.raises(marble.UnavailableError, match="by a call of its own"):
+            reader._backend._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
+        assert "this call needs write access" in caplog.text
+        with pytest.raises(ForbiddenError):
+            reader.lease("held").__enter__()
