@@ -80,7 +80,10 @@ def outcome(payload: bytearray, schema: pa.Schema) -> tuple[str, object]:
     except ProtocolError as error:
         return "refused", str(error)
     fault = fault_of(batch)
-    return ("faulty", fault) if fault else ("read", bytes(batch.serialize()))
+    try:
+        return ("faulty", fault) if fault else ("read", bytes(batch.serialize()))
+    except pa.ArrowCapacityError:  # Values without any width, which no table has, can be any number.
+        return "read", batch.num_rows
 
 
 def damage(rng: Random, payload: bytearray) -> None:
