@@ -103,7 +103,7 @@ class Snapshots:
         """Whether the machine was built anew, and no snapshot has its files yet: a start would look for those that were lacking."""
         self._update: WriteJob | None = None
         """What ends that."""
-        self._collect = self._collect_is_late = False
+        self._collect = False
         """Whether files may have become superfluous."""
         self._out: FileJob | None = None
         self._install: Message | None = None
@@ -209,9 +209,8 @@ class Snapshots:
         if self._out is not None:
             return None
         # Receiving goes first: without what is being received this node is of no use.
-        # Snapshots may follow each other for as long as somebody writes: files are removed after two at the latest.
-        late = self._take_collect if self._collect_is_late else lambda: None
-        self._out = self.transfer.take_job() or late() or self._write or self._take_collect()
+        # Removing goes before writing: snapshots may follow each other for as long as somebody writes.
+        self._out = self.transfer.take_job() or self._take_collect() or self._write
         return self._out
 
     @property
@@ -222,7 +221,7 @@ class Snapshots:
     def _take_collect(self) -> CollectJob | None:
         if not self._collect or self._stored is None or self.expects_files:
             return None
-        self._collect = self._collect_is_late = False
+        self._collect = False
         return CollectJob(self._group, self._store, self._stored)
 
     def finish_job(self, job: FileJob) -> None:
@@ -240,7 +239,7 @@ class Snapshots:
             self._write, self.renewing = None, False
             if job.error is None:
                 self.outdated &= not updates
-                self._collect, self._collect_is_late = True, self._collect
+                self._collect = True
                 self._raft.snapshot_taken(job.meta)
                 self.purger.purge()
             else:
