@@ -22,7 +22,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
+from marble.errors import ForbiddenError, MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.model.partitioning import partition_of
 
 CATALOG_GROUP: Final = 0
@@ -177,6 +177,8 @@ def carried_out(transaction: int, groups: Iterable[int]) -> Generator[Steps, Seq
             raise
         yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]
         if isinstance(error, OutcomeUnknownError):
+            if isinstance(error.__cause__, ForbiddenError | UnauthenticatedError):
+                raise error.__cause__ from None  # No repeat would help.
             raise UnavailableError(
                 f"nothing was done: a group that takes part did not answer ({error}); retry later"
             ) from error

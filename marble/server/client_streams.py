@@ -30,7 +30,7 @@ from marble.node.node import GROUP
 from marble.replica.futures import Committed, OfferStream
 from marble.server.call_changes import CallChanges, demand_leases
 from marble.server.call_reads import CallReads, or_elsewhere
-from marble.transport.port.authentication import demand, may
+from marble.transport.port.authentication import demand, demand_known, may
 from marble.transport.security.tokens import Access
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
@@ -54,9 +54,7 @@ class ClientStreams:
 
     def take_calls(self, context: Any, reader: Any, writer: Any) -> None:
         """Answer the calls of a client, until it ends the stream."""
-        may(
-            context, Access.READ, None
-        )  # Raises for an unknown certificate: its stream would outlast it, and be of no use.
+        demand_known(context)  # Else his stream would stay open, and be of no use.
         self._serve(ClientCalls(_Tables(self._backend, context)), reader, writer)
 
     def take_parts(self, context: Any, name: str, reader: Any, writer: Any) -> None:

@@ -265,16 +265,12 @@ def test_who_gets_a_token_with_more_rights_has_them_for_all_calls(node: Node, tm
             with db.lease("one"), db.transaction() as t:
                 t.write(table, rows(*range(10)))
 
-        def try_to_work() -> None:
-            with contextlib.suppress(marble.UnavailableError):  # Of a transaction that was under way.
-                work()
-
         work()
         node.tokens.write_text(STAYS + LEAVES.replace('"write"', '"read"'))
-        error_of(try_to_work, ForbiddenError)
+        error_of(work, ForbiddenError)
         for _ in range(10):  # The node has ended the streams, and there is a new one.
             assert table.get(1) is not None
-            error_of(try_to_work, ForbiddenError)
+            error_of(work, ForbiddenError)
         mine.write_text(ADMIN)
         work()
 

@@ -272,6 +272,13 @@ def demand(context: fl.ServerCallContext, access: Access, table: str | None) -> 
         identity.demand(context, access, table)
 
 
+def demand_known(context: fl.ServerCallContext) -> None:
+    """Raise UnauthenticatedError unless who makes the call is known by his token or certificate, whatever he may do."""
+    identity: CallIdentity | None = context.get_middleware(CallIdentity.KEY)
+    if identity is not None:
+        identity.principal(context)
+
+
 def demand_lasting(context: fl.ServerCallContext, access: Access, tables: Sequence[str]) -> Callable[[], None]:
     """As `demand`, for a stream: what is returned raises as soon as that holds no more, and is to be asked again and again."""
     for table in tables:
