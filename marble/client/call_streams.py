@@ -145,7 +145,7 @@ class CallStreams:
             with place.lock:
                 if place.stream is not None:
                     place.stream.cancel()
-                    place.stream = None  # It would keep the connection.
+                    place.stream = None
         deadline = time.monotonic() + END_S
         for thread in self._threads:
             if thread is not threading.current_thread():
@@ -183,6 +183,7 @@ def _hear(
         _log.exception("a stream that many share failed, and another one begins")
         stream.end()
     _end(writer, reader)
+    stream.let_go()
 
 
 def _end(writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> None:

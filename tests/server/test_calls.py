@@ -479,10 +479,16 @@ with marble.connect(sys.argv[1]) as db:
     table.write({"id": 1})
     table.delete(1)
     assert table.get(1) is None
+    try:
+        with db.transaction() as refused:
+            refused.require(table, 1)
+            refused.delete(table, 1)
+    except marble.ConditionError as error:
+        kept = error  # With its traceback.
     with table.changes() as closed:
         left_open = table.changes()
     assert sockets() > 0
-assert [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
+assert kept and [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
 """
 
 STOPPED = """

@@ -120,6 +120,9 @@ class CallStream:
     def end(self) -> None:
         """Ask nothing here any more: what has no answer is asked for elsewhere."""
 
+    def let_go(self) -> None:
+        """Give up the connection, after the end. For the thread that has called `hear`."""
+
     def cancel(self) -> None:
         """Break it off."""
 

@@ -120,6 +120,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         CNews Read()
         void End()
         void Cancel()
+        void LetGo()
         double silent_s()
 
     shared_ptr[CLineStream] LinesOf(const shared_ptr[CCallStream]& calls)
@@ -560,6 +561,10 @@ cdef class CallStream:
                 future.set_result(False)
         while self._resting:
             self._resting.popitem()[1]()
+
+    def let_go(self):
+        with nogil:
+            self.core.get().LetGo()
 
     def cancel(self):
         with nogil:

@@ -291,7 +291,16 @@ class CallStream final : public LineStream {
     NoteOwed();
     Tell(&lock);
   }
-  void Cancel() override { static_cast<arrow::flight::FlightStreamReader*>(reader_.get())->Cancel(); }
+  void Cancel() override {
+    if (const auto reader = Share(reader_)) static_cast<arrow::flight::FlightStreamReader*>(reader.get())->Cancel();
+  }
+  // For who has called `Read`, after `End`. The connection goes now: any traceback may keep this object.
+  void LetGo() {
+    const auto last = std::pair(Share(writer_), Share(reader_));
+    const std::lock_guard lock(ends_mutex_);
+    writer_.reset();
+    reader_.reset();
+  }
 
   // For how many seconds answers have been owed without any that came. Takes no lock, as `Hold`.
   double silent_s() const {
@@ -426,6 +435,7 @@ class CallStream final : public LineStream {
         unanswered_bytes_ += std::ssize(asked->payload);
       }
       NoteOwed();
+      auto writer = writer_;  // It is there until `End`.
       lock->unlock();
       for (const AskedRef& asked : together) {
         std::string keys;
@@ -438,10 +448,11 @@ class CallStream final : public LineStream {
       for (const auto& [head, payload] : following) AppendCall(head, payload, &message.heads);
       bool sent = true;
       for (auto& [head, payload] : written) {
-        if (message.full()) sent = sent && message.Write(writer_.get()).ok();
+        if (message.full()) sent = sent && message.Write(writer.get()).ok();
         AppendCall(head, std::move(payload), &message);
       }
-      sent = sent && message.Write(writer_.get()).ok();
+      sent = sent && message.Write(writer.get()).ok();
+      writer.reset();
       if (!sent) Cancel();
       lock->lock();
       if (!sent) break;
@@ -523,9 +534,15 @@ class CallStream final : public LineStream {
     answered_.insert(answered_.end(), asked->callers.begin(), asked->callers.end());
   }
   void Tell(std::unique_lock<std::mutex>* lock) { Caller::Tell(&answered_, lock); }
+  template <typename T>
+  std::shared_ptr<T> Share(const std::shared_ptr<T>& end) {
+    const std::lock_guard lock(ends_mutex_);
+    return end;
+  }
 
-  const std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
-  const std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
+  std::mutex ends_mutex_;  // for who takes these two at any time; nothing waits under it
+  std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
+  std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
   static inline thread_local Haste haste_{};
   std::mutex mutex_;
   std::deque<AskedRef> waiting_;
