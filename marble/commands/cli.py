@@ -35,6 +35,7 @@ from marble.commands.data_commands import add_data_commands
 from marble.commands.member_commands import add_member_commands
 from marble.commands.signals import Stopped, signals_raise
 from marble.commands.status_commands import add_status_commands
+from marble.commands.terminal import harmless
 from marble.errors import InvariantError, MarbleError, UsageError
 
 EXIT_OK: Final = 0
@@ -116,7 +117,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _complain(error: Exception) -> None:
-    print(f"marble: {error}", file=sys.stderr)
+    print(harmless(f"marble: {error}"), file=sys.stderr)
 
 
 def _parser() -> argparse.ArgumentParser:

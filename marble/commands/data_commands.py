@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from marble.commands.columns import as_lines
 from marble.commands.signals import signals_raise
 from marble.commands.silence import telling_of_silence
+from marble.commands.terminal import standard_output
 from marble.errors import UsageError
 
 if TYPE_CHECKING:
@@ -284,7 +285,7 @@ def _changes(options: argparse.Namespace) -> int:
             # They come in the columns of their time, which only the first of them tells.
             may_be_former = since is not None and table.info.lineage is not None
             first = list(itertools.islice(changes, int(may_be_former)))
-            with begin(sys.stdout.buffer, schema := changes.schema, False) as write:
+            with begin(standard_output(), schema := changes.schema, False) as write:
                 for batch in itertools.chain(first, changes):
                     if options.output == "csv" and batch.schema.names != schema.names:
                         raise UsageError(

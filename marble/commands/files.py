@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import itertools
 import json
 import math
 import os
@@ -48,6 +49,9 @@ def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch],
     """
     check_output(path)
     begin = _FORMATS[path.suffix.lower()]
+    if begin in (json_writer, _parquet_writer) and (names := _distinct(schema.names)) != schema.names:
+        schema = pa.schema(map(pa.Field.with_name, schema, names))
+        batches = (batch.rename_columns(names) for batch in batches)
     rows = 0
     with tempfile.NamedTemporaryFile("wb", dir=path.parent, prefix=f".{path.name[:100]}-", delete=False) as file:
         try:
@@ -68,6 +72,17 @@ def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch],
     return rows
 
 
+def _distinct(names: list[str]) -> list[str]:
+    """Where columns are found by their names, the second ``id`` of a join is ``id_1``."""
+    taken, found = set(names), dict[str, None]()
+    for name in names:
+        others = (other for number in itertools.count(1) if (other := f"{name}_{number}") not in taken)
+        free = next(others) if name in found else name
+        found[free] = None
+        taken.add(free)
+    return [*found]
+
+
 @contextlib.contextmanager
 def csv_writer(file: IO[bytes], schema: pa.Schema, plain: bool = False) -> Iterator[Write]:
     """Comma-separated UTF-8 with a header; lists, structs and intervals as JSON. Null is nothing, and empty text is ``""``."""
@@ -83,11 +98,17 @@ def csv_writer(file: IO[bytes], schema: pa.Schema, plain: bool = False) -> Itera
         return column if column.type == type_ else column.cast(type_)
 
     def marked(column: pa.Array) -> pa.Array:
+        column = column.dictionary_decode() if pt.is_dictionary(column.type) else column
         return column if plain or not is_text(column.type) else _no_formula(column)
 
     names = marked(pa.array(schema.names, pa.string())).to_pylist()
     written = pa.schema([(name, _csv_type(type_)) for name, type_ in zip(names, schema.types, strict=True)])
-    pyarrow.csv.CSVWriter(file, written).close()
+    try:
+        pyarrow.csv.CSVWriter(file, written).close()
+    except pa.ArrowInvalid as error:
+        raise UsageError(
+            f"CSV cannot hold all of these columns: cast them to text, or write an .arrow file ({error})"
+        ) from None
 
     def write(batch: pa.RecordBatch) -> None:
         """By its own types: a column may have been widened since the header."""
@@ -107,6 +128,7 @@ def _no_formula(column: pa.Array) -> pa.Array:
 
 
 def _csv_type(type_: pa.DataType) -> pa.DataType:
+    type_ = type_.value_type if pt.is_dictionary(type_) else type_
     local = pt.is_timestamp(type_) and type_.tz not in (None, "UTC")
     spelled = pt.is_nested(type_) or pt.is_interval(type_) or is_binary(type_) or pt.is_string_view(type_)
     return pa.string() if spelled or local else type_

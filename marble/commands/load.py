@@ -2,6 +2,7 @@
 
 Rule 1: a load that ended halfway can be run again: rows replace those with the same key. A table whose rows add up is refused, since
 nobody could say which were added already.
+Rule 2: each value of a file is converted once before a table is made or a row written, so that a wrong one leaves nothing half done.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -74,13 +76,19 @@ def load(
                         f"rows, or say it, as --type {untyped[0]}=int64"
                     )
                 wanted = pa.schema([pa.field(field.name, with_leaves(field.type, _plain)) for field in rows.schema])
-            batches = _fitted(rows, wanted, key or () if table is None else table.key, file)
-            first = next(batches, None)  # Whatever is wrong with it is said before a table is made.
+            fitted = partial(_fitted, rows, wanted, key or () if table is None else table.key, file)
+            schemas = [batch.schema for batch in fitted()]  # Rule 2.
             if table is None:
                 check_table(name, wanted, key or ())
                 table = open_().create_table(name, wanted, key=list(key or ()))
-            if first is not None:
-                _write(table, first, batches, progress)
+            if schemas:
+                table.write(pieces(schemas[0], progress.counted(fitted())))
+    except UsageError as error:
+        if not progress.rows:
+            raise
+        raise UsageError(
+            f"{error}\n{name}: up to {progress.rows:,} rows were loaded before that: loading them again does no harm"
+        ) from error
     finally:
         progress.end()
     assert table is not None
@@ -128,17 +136,6 @@ def _fitted(rows: Rows, wanted: pa.Schema, key: Sequence[str], file: str) -> Ite
         yield from pa.table(columns, names=names).to_batches()
 
 
-def _write(table: Table, first: pa.RecordBatch, batches: Iterator[pa.RecordBatch], progress: _Progress) -> None:
-    def counted() -> Iterator[pa.RecordBatch]:
-        yield first
-        progress.add(first.num_rows)
-        for batch in batches:
-            yield batch
-            progress.add(batch.num_rows)
-
-    table.write(pieces(first.schema, counted()))
-
-
 def _plain(type_: pa.DataType) -> pa.DataType:
     """The type of a new table's column for what a file holds: text, if that has no value."""
     found = storable(type_)
@@ -157,6 +154,11 @@ class _Progress:
     @property
     def seconds(self) -> float:
         return max(time.monotonic() - self._start, 1e-3)
+
+    def counted(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            yield batch
+            self.add(batch.num_rows)
 
     def add(self, rows: int) -> None:
         self.rows += rows

@@ -463,12 +463,24 @@ def to_batches(data: object) -> Iterator[pa.RecordBatch]:
             # Where a column is shorter than its table says, `to_batches` reads beyond its end.
             data.validate()
             yield from data.to_batches()
+        elif isinstance(data, pa.RecordBatchReader):
+            yield from _read(data)
         elif hasattr(data, "__arrow_c_stream__"):
             yield from pa.RecordBatchReader.from_stream(data)
         else:
             yield pa.record_batch(data)
     except (pa.ArrowException, TypeError) as error:
         raise UsageError(f"the {type(data).__name__} did not give a stream of rows: {error}") from error
+
+
+def _read(reader: pa.RecordBatchReader) -> Iterator[pa.RecordBatch]:
+    """Not through the C interface, which makes a text of whatever its producer raises, also of Ctrl-C."""
+    try:
+        yield from reader
+    except (UsageError, OSError):
+        raise
+    except Exception as error:
+        raise UsageError(f"the {type(reader).__name__} did not give a stream of rows: {error!r}") from error
 
 
 def check_rows(batch: pa.RecordBatch, table: TableInfo) -> None:

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble.commands.reading.inference import DATE, Spelling, is_no_value, plain_numbers, trimmed
+from marble.commands.reading.inference import DATE, PATTERNS, Spelling, is_no_value, plain_numbers, trimmed
 from marble.database.values import TICKS_PER_S, cast, is_binary, is_number, is_text
 
 _ZONE: Final = r"(Z|[+-]\d{2}:?\d{2})"
@@ -24,6 +24,11 @@ _DURATION: Final = re.compile(r"(?:(-?\d+) days?,? \+?)?(\d+):(\d\d):(\d\d)(?:\.
 
 _FAR_YEAR: Final = r"^(?P<year>-\d{4,5}|[1-9]\d{4})-"
 """Before 0 and after 9999: Arrow writes these, and does not read them."""
+
+_DAY: Final = r"^((?:1[6-9]|2\d|99)\d\d)(0[1-9]|1[0-2])([0-3]\d)$"
+
+_RECENT_S: Final = 10**8, 10**11
+"""From 1973 to 5138: a count of ticks is in there for one unit alone."""
 
 _CYCLE_YEARS: Final = 400
 _CYCLE_S: Final = 146_097 * 86_400
@@ -71,7 +76,7 @@ def values_of(texts: pa.Array, spelling: Spelling) -> pa.Array:
         none = pc.and_(none, pc.not_equal(texts, "nan").fill_null(True))
     texts = pc.if_else(none, pa.scalar(None, texts.type), texts)
     if spelling.how in ("int", "point", "comma"):
-        texts = plain_numbers(texts, spelling.how)
+        texts = _as_programs_write(texts, spelling.how)
     if is_number(type_):
         return _numbers(texts, type_)
     if pt.is_boolean(type_):
@@ -81,8 +86,38 @@ def values_of(texts: pa.Array, spelling: Spelling) -> pa.Array:
     if pt.is_time(type_):
         return _times(texts, type_)
     if spelling.how == "int":
-        return texts.cast(pa.int64()).cast(type_)
+        return _counted_moments(texts, type_)
     return _moments(plain_times(texts, spelling.how), type_)
+
+
+def respelled(texts: pa.Array, how: str) -> pa.Array:
+    """Numbers or times that are written so, as programs write them."""
+    texts = trimmed(texts)
+    plain = plain_times(texts, how) if how in ("dmy", "mdy") else _as_programs_write(texts, how)
+    return pc.if_else(is_no_value(texts), texts, plain)
+
+
+def _as_programs_write(numbers: pa.Array, how: str) -> pa.Array:
+    if how != "int":
+        grouped = numbers.filter(pc.match_substring(numbers, "," if how == "point" else "."))
+        if pc.match_substring_regex(grouped, PATTERNS[how]).false_count:
+            raise pa.ArrowInvalid("a sign that parts thousands stands elsewhere")
+    return plain_numbers(numbers, how)
+
+
+def _counted_moments(texts: pa.Array, type_: pa.DataType) -> pa.Array:
+    """Integers as dates or timestamps: 20240131, or ticks since 1970 that cannot be those of another unit."""
+    is_day = pc.match_substring_regex(texts, _DAY)
+    days = _moments(pc.replace_substring_regex(pc.if_else(is_day, texts, None), _DAY, r"\1-\2-\3"), type_)
+    ticks = pc.if_else(is_day, None, texts).cast(pa.int64())
+    if ticks.null_count == len(ticks):
+        return days
+    if type_ == pa.date32():
+        raise pa.ArrowInvalid("programs count days from different ones")
+    counts, per_s = ticks.drop_null().to_numpy(), TICKS_PER_S[getattr(type_, "unit", "ms")]
+    if (((counts >= _RECENT_S[0]) & (counts // per_s < _RECENT_S[0])) | (counts // per_s >= _RECENT_S[1])).any():
+        raise pa.ArrowInvalid("these are ticks of another unit")
+    return pc.coalesce(days, ticks.cast(type_))
 
 
 def _from_hex(texts: pa.Array, type_: pa.DataType) -> pa.Array:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import itertools
 import re
 import threading
 from collections import Counter
@@ -85,11 +86,11 @@ def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUO
         raise UsageError(f"{name}: only an ASCII character can part cells: replace {delimiter!r} in the file by one")
     choices = (delimiter,) if delimiter else DELIMITERS
     delimiter = max(choices, key=lambda each: _fit(text, each, quote)) if len(choices) > 1 else choices[0]
-    rows = list(_rows(text, delimiter, quote))
+    padded = _is_padded(text, delimiter, quote)
+    rows = list(_rows(text, delimiter, quote, padded))
     width = _width(rows)
     if width == 0:
         raise UsageError(f"{name}: there is no row in it")
-    padded = _is_padded(text, delimiter, quote)
     lines = list(io.StringIO(text, newline=""))
     for place, (line, row) in enumerate(rows):
         title = width > 1 and not any(cell.strip() for cell in row[1:])
@@ -99,7 +100,7 @@ def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUO
             cells.pop()
         elif len(row) == width - 1 and below and len(rows[place + 1][1]) == width:
             quoted = bool(quote) and lines[line].lstrip().startswith(quote)
-            cells = _completed(cells, below, f"{name}, line {line}", quoted=quoted)
+            cells = _completed(cells, below, f"{name}, line {line}", quoted=quoted, commas=delimiter == ",")
         # A title stands alone in its row, or in the first of cells that are empty otherwise.
         if len(cells) != width or (title and len(row) == width) or _is_above_header(cells, rows[place + 1 : place + 2]):
             continue
@@ -111,23 +112,25 @@ def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUO
 
 def _is_padded(text: str, delimiter: str, quote: str) -> bool:
     """Whether a space follows delimiters. That of a text in quotes is its own, and rows above the header may have none."""
-    if quote:
-        text = re.sub(f"{quote}[^{quote}]*{quote}", quote, text)
+    if mark := re.escape(quote):
+        text = re.sub(rf"{mark}[^{mark}]*(?:{mark}|\Z)", quote, text)  # The last one may have been cut.
     count = len(re.findall(rf"{re.escape(delimiter)}[^{re.escape(delimiter)}\r\n]", text))
     return 0 < PADDED_SHARE * count <= text.count(f"{delimiter} ")
 
 
-def _completed(cells: list[str], below: Sequence[list[str]], where: str, *, quoted: bool) -> list[str]:
+def _completed(cells: list[str], below: Sequence[list[str]], where: str, *, quoted: bool, commas: bool) -> list[str]:
     """The names in `cells`, one less than the rows `below` have cells, with an empty one; or `cells`, if it is a title.
 
-    `quoted`: the rows begin with a text in quotes, as those of R do, which have names.
+    `quoted`: the rows begin with a text in quotes, as those of R do, which have names. `commas`: these part the cells.
     """
     if not all(cells) or any(map(_is_written_number, cells)):
         return cells
     if not any(row[-1].strip() for row in below):
         return [*cells, ""]
     first = [row[0].strip() for row in below]
-    if any(first == [str(number) for number in range(start, start + len(first))] for start in (0, 1)):
+    if any(first == [str(number) for number in range(start, start + len(first))] for start in (0, 1)) and (
+        quoted or len(cells) == 1 or not (commas and _may_be_cut_numbers(below))
+    ):
         return ["", *cells]
     values = [cell for cell in below[0] if _is_written_number(cell) and not re.fullmatch(r"(?:19|20)\d\d", cell)]
     if len(cells) == 1 or not values:
@@ -137,6 +140,15 @@ def _completed(cells: list[str], below: Sequence[list[str]], where: str, *, quot
     raise UsageError(
         f"{where}: the header has {len(cells)} names, and the rows below have {len(below[0])} cells: name each column, and put quotes "
         f"around a cell that has a delimiter in it"
+    )
+
+
+def _may_be_cut_numbers(rows: Sequence[list[str]]) -> bool:
+    """Whether two columns behind the first may be one of numbers with a decimal comma."""
+    columns = [*zip(*rows, strict=True)][1:]
+    return any(
+        all(cell.strip().lstrip("+-").isdigit() for cell in whole) and all(map(str.isdigit, fraction))
+        for whole, fraction in itertools.pairwise(columns)
     )
 
 
@@ -151,11 +163,16 @@ def _is_above_header(cells: Sequence[str], following: Sequence[tuple[int, list[s
     return named and cells.count("") >= 2
 
 
-def _names(cells: Sequence[str], where: str) -> tuple[str, ...]:
-    names = tuple(cell or f"column_{number}" for number, cell in enumerate(cells, start=1))
+def check_distinct(names: Sequence[str], where: str) -> None:
+    """Raise UsageError if two columns have one name."""
     twice = [name for name, count in Counter(names).items() if count > 1]
     if twice:
         raise UsageError(f"{where}: more than one column is called {twice[0]!r}: rename one")
+
+
+def _names(cells: Sequence[str], where: str) -> tuple[str, ...]:
+    names = tuple(cell or f"column_{number}" for number, cell in enumerate(cells, start=1))
+    check_distinct(names, where)
     if all(map(_is_written_number, cells)):
         raise UsageError(f"{where}: these are numbers, and no names of columns: put a header above the first row")
     return names
@@ -163,15 +180,23 @@ def _names(cells: Sequence[str], where: str) -> tuple[str, ...]:
 
 def numbered_rows(text: io.TextIOBase, layout: Layout) -> Iterator[tuple[int, int]]:
     """For each row below the header the number of its last line, and of its cells."""
-    return ((line, len(row)) for line, row in _rows(text, layout.delimiter, layout.quote) if line > layout.lines)
+    return (
+        (line, len(row))
+        for line, row in _rows(text, layout.delimiter, layout.quote, layout.padded)
+        if line > layout.lines
+    )
 
 
-def _rows(text: str | io.TextIOBase, delimiter: str, quote: str) -> Iterator[tuple[int, list[str]]]:
+def _rows(text: str | io.TextIOBase, delimiter: str, quote: str, padded: bool) -> Iterator[tuple[int, list[str]]]:
     """Rows that are not blank, each with the number of its last line."""
     csv.field_size_limit(CELL_CHARS_MAX)
     lines = io.StringIO(text, newline="") if isinstance(text, str) else text
     reader = csv.reader(
-        lines, delimiter=delimiter, quotechar=quote or None, quoting=csv.QUOTE_MINIMAL if quote else csv.QUOTE_NONE
+        lines,
+        delimiter=delimiter,
+        quotechar=quote or None,
+        quoting=csv.QUOTE_MINIMAL if quote else csv.QUOTE_NONE,
+        skipinitialspace=padded,
     )
     try:
         for row in reader:
@@ -189,7 +214,7 @@ def _width(rows: Sequence[tuple[int, list[str]]]) -> int:
 
 def _fit(text: str, delimiter: str, quote: str) -> tuple[float, int]:
     """How well `delimiter` makes a table: how many rows are alike, then how many columns there are."""
-    rows = list(_rows(text, delimiter, quote))
+    rows = list(_rows(text, delimiter, quote, _is_padded(text, delimiter, quote)))
     width = _width(rows)
     if width < 2:
         return 0.0, width

@@ -1,4 +1,4 @@
-"""Quotes within quoted text that a backslash marks, as Spark writes them, made the doubled ones of everybody else.
+"""Quotes as pyarrow reads them: doubled within a text, where Spark marks them by a backslash, and right behind the delimiter.
 
 A backslash may as well be the end of a text, as of a directory's path. So a file has such marks only if what follows the quote could not
 follow the end of a text, and if it makes no sense without them: in ``"a\\"",b"`` a backslash, a quote and a comma are text.
@@ -15,6 +15,9 @@ from typing import Final
 from marble.commands.reading.encoding import Blocks
 
 BLOCK_CHARS: Final = 1 << 20
+
+OPEN_CHARS_MAX: Final = 1 << 24
+"""A quote that is open for so long is not closed, which the reader will say."""
 
 _ENDS: Final = r"[,;\t|\r\n]"
 """What follows a cell."""
@@ -83,3 +86,33 @@ def with_doubled(file: io.BufferedReader, quote: str) -> io.BufferedReader:
         yield before.encode()
 
     return io.BufferedReader(Blocks(iter(filter(None, blocks()))), BLOCK_CHARS)
+
+
+def with_tight_quotes(file: io.BufferedReader, delimiter: str, quote: str) -> io.BufferedReader:
+    """A file of UTF-8 without the spaces between a delimiter and a quote that opens a cell."""
+    end, mark = re.escape(delimiter), re.escape(quote)
+    cell = re.compile(rf"(?:(?<={end}) *+|(?<![^\r\n]))({mark}(?:[^{mark}]++|{mark}{mark})*+({mark})?)")
+
+    def blocks() -> Iterator[bytes]:
+        text = io.TextIOWrapper(file, "utf-8", newline="")
+        before = ""
+        while block := "".join(text.readlines(max(BLOCK_CHARS, len(before)))):
+            *done, before = _tightened(cell, before + block)
+            yield "".join(done).encode()
+            if len(before) > OPEN_CHARS_MAX:
+                yield before.encode()
+                before = ""
+        yield before.encode()
+
+    return io.BufferedReader(Blocks(iter(filter(None, blocks()))), BLOCK_CHARS)
+
+
+def _tightened(cell: re.Pattern[str], text: str) -> Iterator[str]:
+    """The parts of `text` without those spaces. The last one is a cell whose quote is not closed yet, or empty."""
+    place = 0
+    for found in cell.finditer(text):
+        yield from (text[place : found.start()], found[1])
+        if found[2] is None:
+            return
+        place = found.end()
+    yield from (text[place:], "")

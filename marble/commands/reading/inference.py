@@ -7,6 +7,7 @@ only mean that there is none.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -89,6 +90,8 @@ class Column:
         What its numbers need, by spelling.
     first
         The first row, from 0, whose value could leave a question open between two spellings, and that value.
+    marked
+        How many such values there are; no more are counted than could be slips.
     """
 
     seen: int = 0
@@ -99,6 +102,7 @@ class Column:
     negative: bool = False
     digits: dict[str, Digits] = field(default_factory=lambda: {"point": Digits(), "comma": Digits()})
     first: tuple[int, str] | None = None
+    marked: int = 0
     misfits: dict[str, Misfits] = field(default_factory=lambda: {name: Misfits() for name in PATTERNS})
 
     @property
@@ -157,10 +161,11 @@ class Column:
         for how in ("point", "comma"):
             if how in self.may_be:
                 self._look_at_numbers(present, how)
-        if self.first is None:
+        if self.marked <= 2 * _allowed(self.seen):
             marked = pc.match_substring_regex(values, r"\d[.,/-]\d").fill_null(False)
+            self.marked += marked.true_count
             place = pc.index(marked, True).as_py()
-            if place >= 0:
+            if place >= 0 and self.first is None:
                 self.first = row + place, values[place].as_py()
 
     def _look_at_numbers(self, present: pa.Array, how: str) -> None:
@@ -206,6 +211,14 @@ class Outlier(Exception):
         self.row, self.value = first
 
 
+class Contrary(Outlier):
+    """One value alone would have a column read in another way than the user says, which is `how`."""
+
+    def __init__(self, column: int, first: tuple[int, str], how: str) -> None:
+        super().__init__(column, first)
+        self.how = how
+
+
 class Undecided(Exception):
     """A column can be read in two ways, and nothing in the file says which."""
 
@@ -233,14 +246,24 @@ def decide(columns: Sequence[Column], decimal: str | None, dates: str | None, li
 
     Raises
     ------
-    Outlier
+    Outlier, Contrary
         Naming the value.
     Undecided
         Naming the option that decides.
     """
-    decimal = decimal or _told(columns, ("point", "comma")) or likely
+    for said, (number, column) in itertools.product(filter(None, (decimal, dates)), enumerate(columns)):
+        misfits = column.misfits.get(said)
+        if misfits and misfits.first and column.may_be and misfits.count < column.marked:
+            raise Contrary(number, misfits.first, said)
+    told = _told(columns, ("point", "comma"))
     dates = dates or _told(columns, ("dmy", "mdy"))
-    return [_spelling(number, column, decimal, dates) for number, column in enumerate(columns)]
+
+    def sign_of(column: Column) -> str | None:
+        # Where commas part the cells, "1,2" in another column may be a list, and 1.250 is not to become a thousand by that.
+        is_open = told == "comma" and likely == "point" and "." in column.signs
+        return decimal or (None if is_open else told or likely)
+
+    return [_spelling(number, column, sign_of(column), dates) for number, column in enumerate(columns)]
 
 
 def _told(columns: Iterable[Column], ways: tuple[str, str]) -> str | None:

@@ -10,13 +10,13 @@ import contextlib
 import io
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.commands.reading.converting import WrongValue, converted
+from marble.commands.reading.converting import WrongValue, converted, respelled
 from marble.commands.reading.json_types import MixedKinds, Values
 from marble.commands.reading.json_values import DECODER, as_array, as_text
 from marble.database.arguments import with_default
@@ -40,12 +40,16 @@ _SHAPE: Final = "it should have one JSON object a line, or one list of objects"
 
 
 class JsonRows:
-    """The rows of what `open_` opens, with the types in `known` for columns of these names. Errors call it `name`."""
+    """The rows of what `open_` opens, with the types in `known` for columns of these names. Errors call it `name`.
 
-    def __init__(self, name: str, open_: OpenText, known: dict[str, pa.DataType]) -> None:
+    `nulls`: values that are written so are none.
+    """
+
+    def __init__(self, name: str, open_: OpenText, known: dict[str, pa.DataType], nulls: Sequence[str] = ()) -> None:
         self._name = name
         self._open = open_
         self._known = known
+        self._nulls = frozenset(nulls)
         columns: dict[str, Values] = {}
         row = 0
         for rows in self._blocks(checked=False):
@@ -89,16 +93,23 @@ class JsonRows:
         return pa.schema(list(self._types.items()))
 
     def batches(
-        self, schema: pa.Schema, complain: Callable[[int, pa.Field, Any], UsageError], defaults: pa.RecordBatch | None
+        self,
+        schema: pa.Schema,
+        complain: Callable[[int, pa.Field, Any], UsageError],
+        defaults: pa.RecordBatch | None,
+        spelling_of: Callable[[pa.DataType], str],
     ) -> Iterator[pa.RecordBatch]:
-        """All rows with the columns of `schema`. `complain` makes the error about a value that its column does not hold."""
+        """All rows with the columns of `schema`. `complain` makes the error about a value that its column does not hold.
+
+        `spelling_of` says how strings write the values of a type.
+        """
         row = 0
         for rows in self._blocks(checked=True):
             columns = []
             for field in schema:
                 values = [each.get(field.name) for each in rows]
                 try:
-                    column = converted(values, partial(as_array, type_=field.type))
+                    column = converted(values, partial(_as_column, type_=field.type, how=spelling_of(field.type)))
                 except WrongValue as wrong:
                     with self._nesting(field.name):
                         raise complain(row + wrong.place, field, values[wrong.place]) from None
@@ -122,7 +133,7 @@ class JsonRows:
                 if not checked and _ESCAPED_HALF.search(rest, 0, place):
                     self._check_characters(rows, before)
                 if rows:
-                    yield rows
+                    yield [*map(self._without_nulls, rows)] if self._nulls else rows
                 before += len(rows)
                 wrong = lines + 1 + rest.count("\n", 0, getattr(error, "pos", place))
                 lines += rest.count("\n", 0, place)
@@ -133,6 +144,14 @@ class JsonRows:
                 rest += more
             if rest.strip() and not (listed and rest.strip() == "]"):
                 raise UsageError(f"{self._name}, line {wrong}: {_SHAPE}: {getattr(error, 'msg', error)}")
+            if listed and not rest.strip():
+                raise UsageError(f"{self._name}, line {wrong}: its list has no end: the file is cut off")
+
+    def _without_nulls(self, row: dict[str, Any]) -> dict[str, Any]:
+        return {
+            name: None if not isinstance(value, dict | list) and as_text(value) in self._nulls else value
+            for name, value in row.items()
+        }
 
     def _check_characters(self, rows: list[dict[str, Any]], before: int) -> None:
         if not _has_half(rows):
@@ -144,6 +163,13 @@ class JsonRows:
                     raise UsageError(
                         f"{self.where(number, column)}: {shown} has half a character (a lone surrogate) in it: correct it"
                     )
+
+
+def _as_column(values: Sequence[Any], type_: pa.DataType, how: str) -> pa.Array:
+    if how != "text":
+        texts = respelled(pa.array([each if type(each) is str else None for each in values], pa.string()), how)
+        values = [each if text is None else text for each, text in zip(values, texts.to_pylist(), strict=True)]
+    return as_array(values, type_)
 
 
 def _has_half(value: object) -> bool:

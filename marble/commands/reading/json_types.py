@@ -91,6 +91,8 @@ class Values:
             return self._type_of_numbers()
         if kind is str:
             return pa.string() if self._strings.outlier else decide([self._strings], None, None, None)[0].type
+        if kind is dict and not self._fields:
+            return pa.string()
         if kind is dict:
             return pa.struct([(name, values.type() or pa.string()) for name, values in self._fields.items()])
         if kind is list:

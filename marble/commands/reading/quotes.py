@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import io
+import itertools
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -21,6 +22,25 @@ SHOWN_CHARS: Final = 40
 def has_line_break(texts: pa.Array) -> bool:
     """Whether some text has one, as each has that took in the end of its line."""
     return any(pc.any(pc.match_substring(texts, end)).as_py() for end in "\n\r")
+
+
+def early_quote(text: io.TextIOBase, delimiter: str, quote: str) -> int | None:
+    """The line, from 1, of the first cell that goes on behind the quote that closes it; None if there is none."""
+    number = 0
+
+    def counted() -> Iterator[str]:
+        nonlocal number
+        for number, line in enumerate(text, start=1):  # noqa: B007
+            yield line
+
+    lines = counted()
+    try:
+        for line in lines:
+            if quote in line:
+                next(csv.reader(itertools.chain([line], lines), delimiter=delimiter, quotechar=quote, strict=True))
+    except csv.Error:
+        return number
+    return None
 
 
 def open_quote(text: io.TextIOBase, delimiter: str, quote: str) -> tuple[int, str] | None:

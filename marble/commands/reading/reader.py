@@ -28,17 +28,18 @@ from marble.commands.reading.delimited import (
     SAMPLE_BYTES,
     Layout,
     RaggedRow,
+    check_distinct,
     find_layout,
     numbered_rows,
     read_cells,
 )
 from marble.commands.reading.encoding import check_utf8, decompressed, utf8
-from marble.commands.reading.escapes import doubled, has_escaped_quotes, with_doubled
-from marble.commands.reading.inference import Column, Outlier, Spelling, Undecided, decide
+from marble.commands.reading.escapes import doubled, has_escaped_quotes, with_doubled, with_tight_quotes
+from marble.commands.reading.inference import TEXT, Column, Contrary, Outlier, Spelling, Undecided, decide
 from marble.commands.reading.json_values import as_array, as_text, parsed
 from marble.commands.reading.lending import RETURN_S, Lent
-from marble.commands.reading.quotes import has_line_break, open_quote
-from marble.commands.reading.types import what_to_do
+from marble.commands.reading.quotes import early_quote, has_line_break, open_quote
+from marble.commands.reading.types import is_one_of, what_to_do
 from marble.database.rows import stored
 from marble.database.values import cast, is_number, is_text
 from marble.errors import UsageError
@@ -84,6 +85,11 @@ class Hints:
         """The types of all columns of which the user says them."""
         return dict.fromkeys(self.texts, pa.string()) | dict(self.types)
 
+    def spelling_of(self, type_: pa.DataType) -> str:
+        """How the user says that values of `type_` are written; "text": as programs do."""
+        said = self.decimal if is_number(type_) else self.dates if pt.is_date(type_) or pt.is_timestamp(type_) else None
+        return said or "text"
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rows:
@@ -105,22 +111,25 @@ class Rows:
 
 def check_file(path: Path) -> None:
     """Raise UsageError if `read_file` would find no file at `path`."""
-    if not path.is_file():
+    if not (path.is_file() or path.is_fifo()):
         raise UsageError(f"{path}: no such file")
 
 
 def read_file(path: Path, hints: Hints = Hints(), wanted: pa.Schema | None = None) -> Rows:
     """The rows of the file at `path`. `wanted`: the columns of the table that they are for, which says their types."""
     check_file(path)
+    if path.is_fifo():
+        with path.open("rb") as pipe:
+            return read_stream(pipe, hints, wanted, str(path))
     return read_rows(str(path), lambda: path.open("rb"), hints, wanted)
 
 
-def read_stream(stream: IO[bytes], hints: Hints, wanted: pa.Schema | None) -> Rows:
+def read_stream(stream: IO[bytes], hints: Hints, wanted: pa.Schema | None, name: str = "standard input") -> Rows:
     """The rows of a stream that can be read only once, such as standard input: it is kept in a temporary file meanwhile."""
     spool = tempfile.NamedTemporaryFile(prefix="marble-")  # noqa: SIM115  (it goes with the last reader)
     shutil.copyfileobj(stream, spool, 1 << 20)
     spool.flush()
-    return read_rows("standard input", lambda: open(spool.name, "rb"), hints, wanted)
+    return read_rows(name, lambda: open(spool.name, "rb"), hints, wanted)
 
 
 def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema | None = None) -> Rows:
@@ -131,6 +140,11 @@ def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema 
         raise UsageError(f"{name}: the file is empty")
     if start.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise UsageError(f"{name}: this is a workbook or an archive: save it as CSV, or unpack it")
+    if start.startswith((b"PAR1", b"ARROW1", b"\xff\xff\xff\xff")):
+        with open_() as file:
+            if file.read(len(start)) != start:  # Compressed: their readers want to seek.
+                file.seek(0)
+                return read_stream(decompressed(file, name), hints, wanted, name)
     if start.startswith(b"PAR1"):
         return _as_said(_parquet(name, open_), name, hints, wanted)
     if start.startswith((b"ARROW1", b"\xff\xff\xff\xff")):
@@ -193,11 +207,13 @@ class _Delimited:
             self._wanted = wanted
         columns = self._look({name for name, type_ in types.items() if is_text(type_)})
         for name, column in zip(names, columns, strict=True):
-            if name in types and column.outlier is not None and _holds(types[name], column.outlier[1]):
+            if name in types and column.outlier is not None and is_one_of(types[name], column.outlier[1]):
                 column.forgive()
         likely = "point" if self._layout.delimiter == "," else None
         try:
             spellings = decide(columns, self._hints.decimal, self._hints.dates, likely)
+        except Contrary as slip:
+            raise _not_written_so(self._where(slip.row, names[slip.column]), slip.value, slip.how) from None
         except Outlier as slip:
             raise UsageError(
                 f"{self._where(slip.row, names[slip.column])}: {slip.value!r} is neither number nor date, as the others are: correct or "
@@ -208,7 +224,9 @@ class _Delimited:
             ways = " or ".join(f"{question.option} {way}" for way in question.ways)
             raise UsageError(f"{where}: {question.value!r} can be read in two ways: say {ways}") from None
         spellings = [
-            Spelling(each.how, types[name]) if name in types else each
+            Spelling(self._hints.spelling_of(types[name]) if each == TEXT else each.how, types[name])
+            if name in types
+            else each
             for name, each in zip(names, spellings, strict=True)
         ]
         fields = [pa.field(name, spelling.type) for name, spelling in zip(names, spellings, strict=True)]
@@ -245,6 +263,8 @@ class _Delimited:
             raise
         if broken:
             self._check_quotes()
+        if self._layout.delimiter == "\t" and self._layout.quote:
+            self._check_inner_quotes()
         return columns
 
     def _check_quotes(self) -> None:
@@ -259,6 +279,16 @@ class _Delimited:
             raise UsageError(
                 f"{self._name}, line {line}: the quote that opens {start!r} is not closed, so that the rows below would be part of this "
                 f"text: close it, or say --quote '' if quotes are only text in this file"
+            )
+
+    def _check_inner_quotes(self) -> None:
+        """Who parts cells by tabs often encloses none, and a text that begins with a quotation would lose its quotes."""
+        with self._text() as text:
+            line = early_quote(text, self._layout.delimiter, self._layout.quote)
+        if line is not None:
+            raise UsageError(
+                f"{self._name}, line {line}: a cell begins with a quote that ends before the cell does: say --quote '' if quotes are "
+                "only text in this file, or enclose all of the cell and double those within"
             )
 
     def _cells(self) -> Iterator[pa.RecordBatch]:
@@ -296,8 +326,8 @@ class _Delimited:
         try:
             return converted(texts, convert)
         except WrongValue as wrong:
-            where = self._where(row + wrong.place, field.name)
-            raise _no_such_value(where, texts[wrong.place].as_py(), field, self._wanted) from None
+            where, value = self._where(row + wrong.place, field.name), texts[wrong.place].as_py()
+            raise _no_such_value(where, value, field, self._wanted, spelling.how) from None
 
     def _where(self, row: int, column: str) -> str:
         return f"{self._name}, line {self._line(lambda number, _: number == row)}, column {column!r}"
@@ -311,20 +341,18 @@ class _Delimited:
     @contextlib.contextmanager
     def _utf8(self) -> Iterator[io.BufferedReader]:
         with opened_utf8(self._name, self._open, self._hints.encoding) as text:
-            yield with_doubled(text, self._hints.quote) if self._escaped else text
+            layout = self._layout
+            doubled_ = with_doubled(text, layout.quote) if self._escaped else text
+            yield (
+                with_tight_quotes(doubled_, layout.delimiter, layout.quote)
+                if layout.padded and layout.quote
+                else doubled_
+            )
 
     @contextlib.contextmanager
     def _text(self) -> Iterator[io.TextIOWrapper]:
         with self._utf8() as text:
             yield io.TextIOWrapper(text, "utf-8", newline="")
-
-
-def _holds(type_: pa.DataType, text: str) -> bool:
-    try:
-        converted(pa.array([text]), lambda texts: values_of(texts, Spelling("text", type_)))
-    except WrongValue:
-        return False
-    return True
 
 
 def _without(batch: pa.RecordBatch, nulls: pa.Array) -> pa.RecordBatch:
@@ -337,7 +365,7 @@ def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Row
     from marble.commands.reading.json_lines import JsonRows
 
     known = hints.types_by_name() | ({} if wanted is None else {field.name: field.type for field in wanted})
-    found = JsonRows(name, lambda: opened_text(name, open_, hints.encoding), known)
+    found = JsonRows(name, lambda: opened_text(name, open_, hints.encoding), known, hints.nulls)
     _check_named(found.names, name, hints, wanted)
     # An object may leave out what it has no value for, and so may all.
     schema = pa.schema(
@@ -345,13 +373,26 @@ def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Row
     )
 
     def complain(row: int, field: pa.Field, value: object) -> UsageError:
-        return _no_such_value(found.where(row, field.name), as_text(value), field, wanted)
+        how = hints.spelling_of(field.type)
+        return _no_such_value(found.where(row, field.name), as_text(value), field, wanted, how)
 
     untyped = tuple(field.name for field in schema if pt.is_null(field.type))
-    return Rows(schema, lambda: found.batches(schema, complain, hints.defaults), found.where, untyped)
+    return Rows(
+        schema, lambda: found.batches(schema, complain, hints.defaults, hints.spelling_of), found.where, untyped
+    )
 
 
-def _no_such_value(where: str, value: str, field: pa.Field, wanted: pa.Schema | None) -> UsageError:
+def _not_written_so(where: str, value: str, how: str) -> UsageError:
+    written = {"dmy": "the day first", "mdy": "the month first"}.get(how, f"a decimal {how}")
+    option = "--dates" if how in ("dmy", "mdy") else "--decimal"
+    return UsageError(
+        f"{where}: {value!r:.200} is not written with {written}, as the others are: correct it, or say another {option}"
+    )
+
+
+def _no_such_value(where: str, value: str, field: pa.Field, wanted: pa.Schema | None, how: str) -> UsageError:
+    if how in ("point", "comma") and is_one_of(field.type, value):
+        return _not_written_so(where, value, how)
     advice = what_to_do(value, field, of_table=wanted is not None and field.name in wanted.names)
     return UsageError(f"{where}: {value!r:.200} is no {field.type}: {advice}")
 
@@ -366,6 +407,7 @@ def _by_row(name: str) -> Callable[[int, str], str]:
 def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> Rows:
     """`rows` with the types that the user says, where no table has others."""
     _check_named(rows.schema.names, name, hints, wanted)
+    check_distinct(rows.schema.names, name)
     types = {each: type_ for each, type_ in hints.types_by_name().items() if wanted is None or each not in wanted.names}
     untyped = tuple(field.name for field in rows.schema if pt.is_null(field.type) and field.name not in types)
     schema = pa.schema([field.with_type(types.get(field.name, field.type)) for field in rows.schema])

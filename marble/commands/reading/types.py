@@ -7,7 +7,8 @@ import re
 import pyarrow as pa
 import pyarrow.types as pt
 
-from marble.commands.reading.inference import Column, Undecided, decide
+from marble.commands.reading.converting import WrongValue, converted, values_of
+from marble.commands.reading.inference import Column, Spelling, Undecided, decide
 from marble.database.values import is_number
 from marble.errors import UsageError
 from marble.model.alteration import is_wider
@@ -32,12 +33,25 @@ def parse_type(text: str) -> pa.DataType:
         ) from None
 
 
+def is_one_of(type_: pa.DataType, text: str) -> bool:
+    """Whether `text` is a value of `type_`, as programs write it."""
+    try:
+        converted(pa.array([text]), lambda texts: values_of(texts, Spelling("text", type_)))
+    except WrongValue:
+        return False
+    return True
+
+
 def what_to_do(value: str, field: pa.Field, *, of_table: bool) -> str:
     """What helps if `value` does not fit `field`. `of_table`: a table has the column so already, else the user says so."""
     type_ = _type_of(value, field.type)
     called = "float64" if type_ == pa.float64() else "text" if type_ == pa.string() else str(type_)
     option = f"--type '{field.name}={called}'"
     correct = f"correct it, or say --null {value!r} if it means that there is no value"
+    if type_ == field.type:
+        return correct
+    if pt.is_integer(type_) and (pt.is_date(field.type) or pt.is_timestamp(field.type)):
+        return "write it as 2024-01-31 or 2024-01-31T12:00:00, since a number can count from any day, in any unit"
     if not of_table:
         return f"{correct}, or {option}"
     if is_wider(field.type, type_):
