@@ -14,7 +14,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble.commands.reading.inference import DATE, PATTERNS, Spelling, is_no_value, plain_numbers, trimmed
+from marble.commands.reading.inference import (
+    DATE,
+    MONTH,
+    MONTHS,
+    PATTERNS,
+    Spelling,
+    is_no_value,
+    plain_numbers,
+    trimmed,
+)
+from marble.commands.reading.letters import may_have
 from marble.database.values import TICKS_PER_S, cast, is_binary, is_number, is_text
 
 _ZONE: Final = r"(Z|[+-]\d{2}:?\d{2})"
@@ -24,6 +34,10 @@ _DURATION: Final = re.compile(r"(?:(-?\d+) days?,? \+?)?(\d+):(\d\d):(\d\d)(?:\.
 
 _FAR_YEAR: Final = r"^(?P<year>-\d{4,5}|[1-9]\d{4})-"
 """Before 0 and after 9999: Arrow writes these, and does not read them."""
+
+_ISO: Final = r"^\d{4}-\d\d-\d\d(?:$|[T ]\d\d)"
+
+_MONTH_LETTERS: Final = "JFMASONDjfmasond"
 
 _DAY: Final = r"^((?:1[6-9]|2\d|99)\d\d)(0[1-9]|1[0-2])([0-3]\d)$"
 
@@ -98,8 +112,8 @@ def respelled(texts: pa.Array, how: str) -> pa.Array:
 
 
 def _as_programs_write(numbers: pa.Array, how: str) -> pa.Array:
-    if how != "int":
-        grouped = numbers.filter(pc.match_substring(numbers, "," if how == "point" else "."))
+    if how != "int" and may_have(numbers, thousands := "," if how == "point" else "."):
+        grouped = numbers.filter(pc.match_substring(numbers, thousands))
         if pc.match_substring_regex(grouped, PATTERNS[how]).false_count:
             raise pa.ArrowInvalid("a sign that parts thousands stands elsewhere")
     return plain_numbers(numbers, how)
@@ -131,7 +145,7 @@ def _from_hex(texts: pa.Array, type_: pa.DataType) -> pa.Array:
 def _numbers(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     if pt.is_floating(type_):
         return cast(texts, type_)
-    if pt.is_integer(type_):
+    if pt.is_integer(type_) and may_have(texts, "."):
         texts = pc.replace_substring_regex(texts, r"^([+-]?\d+)\.0*$", r"\1")
     try:
         return cast(texts, type_)
@@ -145,14 +159,29 @@ def plain_times(texts: pa.Array, how: str) -> pa.Array:
     """Dates and times as ISO 8601 has them."""
     if how in ("dmy", "mdy"):
         texts = pc.replace_substring_regex(texts, "^" + DATE, r"\3-\2-\1" if how == "dmy" else r"\3-\1-\2")
+    if not pc.match_substring_regex(texts, _ISO).false_count:
+        return texts
+    if may_have(texts, _MONTH_LETTERS):
+        texts = _with_numbered_months(texts)
     texts = pc.replace_substring(texts, "/", "-")
     texts = pc.replace_substring_regex(texts, r"^(\d{4})-(\d)-", r"\1-0\2-")
     texts = pc.replace_substring_regex(texts, r"^(\d{4}-\d{2})-(\d)($|[T ])", r"\1-0\2\3")
     return pc.replace_substring_regex(texts, r"([T ])(\d):", r"\10\2:")
 
 
+def _with_numbered_months(texts: pa.Array) -> pa.Array:
+    """``31 Jan 2024`` and ``January 31, 2024`` as ``2024-1-31``."""
+    texts = pc.replace_substring_regex(texts, rf"^(\d{{1,2}})[ -]({MONTH})[ -](\d{{4}})", r"\3-\2-\1")
+    texts = pc.replace_substring_regex(texts, rf"^({MONTH}) (\d{{1,2}}),? (\d{{4}})", r"\3-\1-\2")
+    for number, month in enumerate(MONTHS, start=1):
+        texts = pc.replace_substring_regex(texts, rf"(?i)-{month[:3]}(?:{month[3:]})?-", f"-{number}-")
+    return texts
+
+
 def _without_zeros(texts: pa.Array) -> pa.Array:
     """Times without zeros at their end, which Arrow would take for more than a second, or a part of one, holds."""
+    if not may_have(texts, "."):
+        return texts
     texts = pc.replace_substring_regex(texts, rf"(\.\d*[1-9])0+{_ZONE}?$", r"\1\2")
     return pc.replace_substring_regex(texts, rf"\.0+{_ZONE}?$", r"\1")
 

@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.commands.reading.digits import Digits
+from marble.commands.reading.letters import may_have
 
 NO_VALUE: Final = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "NaN", "nan", "-", "?")
 """What programs and people write where a number or a date is missing."""
@@ -23,7 +24,7 @@ NO_VALUE: Final = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "NaN"
 FITS_MIN: Final = 3
 """Of fewer values nobody could say that one is a slip."""
 
-_GROUP: Final = "[ '’\u00a0\u202f]"
+_GROUP: Final = " '’\u00a0\u202f"
 """What separates thousands besides point and comma."""
 
 _DIALLED: Final = r"^\+[1-9](?: ?\d){6,14}$"
@@ -33,12 +34,14 @@ _SIGN: Final = "[+−-]?"
 """The second is the typographic minus."""
 
 DATE: Final = r"(\d{1,2})[/.-](\d{1,2})[/.-](\d{4})"
+MONTHS: Final = ["january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december"]
+MONTH: Final = "(?i:" + "|".join(f"{each[:3]}(?:{each[3:]})?" for each in MONTHS) + ")"
 _TIME: Final = r"(?:[T ]\d{1,2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)"
 
 
 def _number(sign: str, group: str) -> str:
     """Numbers with this decimal sign, and thousands apart by `group` or a space; of which both spellings have some, as 12."""
-    apart = rf"[1-9]\d{{0,2}}(?:(?:{group}\d{{3}})+|(?:{_GROUP}\d{{3}})+)(?:{sign}\d+)?"
+    apart = rf"[1-9]\d{{0,2}}(?:(?:{group}\d{{3}})+|(?:[{_GROUP}]\d{{3}})+)(?:{sign}\d+)?"
     return rf"^{_SIGN}(?:(?:0|[1-9]\d*)?{sign}\d+|(?:0|[1-9]\d{{0,17}}){sign}?|{apart})(?:[eE][+-]?\d+)?$|^-?inf$"
 
 
@@ -51,6 +54,7 @@ PATTERNS: Final = {
     "zoned": rf"^\d{{4}}-\d{{2}}-\d{{2}}{_TIME}(?:Z|[+-]\d{{2}}:?\d{{2}})$",
     "dmy": rf"^(?:0?[1-9]|[12]\d|3[01])[/.-](?:0?[1-9]|1[0-2])[/.-]\d{{4}}{_TIME}?$",
     "mdy": rf"^(?:0?[1-9]|1[0-2])[/-](?:0?[1-9]|[12]\d|3[01])[/-]\d{{4}}{_TIME}?$",
+    "named": rf"^(?:\d{{1,2}}[ -]{MONTH}[ -]|{MONTH} \d{{1,2}},? )\d{{4}}{_TIME}?$",
 }
 """By spelling, in the order in which they are preferred."""
 
@@ -155,7 +159,7 @@ class Column:
                 if misfits.count > 2 * _allowed(self.seen):
                     # It is text, and need not be asked any more.
                     del self.misfits[name]
-        if {"ymd", "dmy", "mdy", "zoned"} & set(self.may_be):
+        if {"ymd", "dmy", "mdy", "zoned", "named"} & set(self.may_be):
             self.timed = self.timed or _any(pc.match_substring_regex(present, _HAS_TIME))
             self.fine = self.fine or _any(pc.match_substring_regex(present, _IS_FINE))
         for how in ("point", "comma"):
@@ -170,7 +174,7 @@ class Column:
 
     def _look_at_numbers(self, present: pa.Array, how: str) -> None:
         for sign in ".,ei":
-            if sign not in self.signs and _any(pc.match_substring(present, sign, ignore_case=True)):
+            if sign not in self.signs and may_have(present, (sign, sign.upper())):
                 self.signs += sign
         self.digits[how].look(plain_numbers(present, how))
 
@@ -181,7 +185,7 @@ def _any(found: pa.Array) -> bool:
 
 def trimmed(texts: pa.Array) -> pa.Array:
     """`texts` without space around them. What accounting formats of spreadsheets write for zero, a dash with space behind it, is zero."""
-    if _any(pc.match_substring(texts, "- ")):
+    if may_have(texts, ["- "]):
         texts = pc.replace_substring_regex(texts, r"^\s*-\s+$", "0")
     return pc.utf8_trim_whitespace(texts)
 
@@ -282,8 +286,8 @@ def _spelling(number: int, column: Column, decimal: str | None, dates: str | Non
         return Spelling(may_be[0], pa.bool_() if may_be[0] == "bool" else pa.int64())
     if may_be[0] == "zoned":
         return Spelling("zoned", pa.timestamp(unit, "UTC"))
-    if may_be[0] == "ymd":
-        return Spelling("ymd", pa.timestamp(unit) if column.timed else pa.date32())
+    if may_be[0] in ("ymd", "named"):
+        return Spelling(may_be[0], pa.timestamp(unit) if column.timed else pa.date32())
     numbers = may_be[0] in ("point", "comma")
     known, option = (decimal, "--decimal") if numbers else (dates, "--dates")
     ways = [way for way in may_be if way in (("point", "comma") if numbers else ("dmy", "mdy"))]
@@ -299,8 +303,8 @@ def _spelling(number: int, column: Column, decimal: str | None, dates: str | Non
 
 def plain_numbers(texts: pa.Array, how: str) -> pa.Array:
     """Numbers as programs write them."""
-    texts = pc.replace_substring(texts, "−", "-")
-    texts = pc.replace_substring_regex(
-        texts, rf"^\+|{_GROUP}" + ("|," if how == "point" else r"|\." if how == "comma" else ""), ""
-    )
+    thousands = {"point": ",", "comma": "."}.get(how, "")
+    if may_have(texts, f"−+{_GROUP}{thousands}"):
+        texts = pc.replace_substring(texts, "−", "-")
+        texts = pc.replace_substring_regex(texts, rf"^\+|[{_GROUP}{thousands}]", "")
     return pc.replace_substring(texts, ",", ".") if how == "comma" else texts

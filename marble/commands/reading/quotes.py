@@ -14,14 +14,15 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import pyarrow as pa
-import pyarrow.compute as pc
+
+from marble.commands.reading.letters import may_have
 
 SHOWN_CHARS: Final = 40
 
 
 def has_line_break(texts: pa.Array) -> bool:
-    """Whether some text has one, as each has that took in the end of its line."""
-    return any(pc.any(pc.match_substring(texts, end)).as_py() for end in "\n\r")
+    """Whether some text may have one, as each has that took in the end of its line."""
+    return may_have(texts, "\n\r")
 
 
 def early_quote(text: io.TextIOBase, delimiter: str, quote: str) -> int | None:
