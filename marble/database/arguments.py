@@ -6,7 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 from uuid import UUID
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.types as pt
 
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
@@ -24,6 +26,9 @@ from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
 from marble.model.selection import take_rows
 from marble.types import INDEX_MAX, EntryKind
+
+_SINGLE: Final = (Mapping, str, bytes, bytearray)
+"""What can be gone through, and is one key all the same."""
 
 _PLAIN: Final = frozenset({int, str, bytes})
 """Types of values of which a list is a list of keys, if the key has one column: no value is a tuple or a dict."""
@@ -133,7 +138,7 @@ def is_one_key(table: TableInfo, keys: object) -> bool:
     """Whether `keys` is a key of `table` and not several: a value, a dict, or a tuple of values for several columns."""
     if isinstance(keys, tuple):
         return len(table.key) > 1 and not any(isinstance(part, tuple | Mapping) for part in keys)
-    return not is_arrow(keys) and (isinstance(keys, Mapping | str | bytes) or not isinstance(keys, Iterable))
+    return not is_arrow(keys) and (isinstance(keys, _SINGLE) or not isinstance(keys, Iterable))
 
 
 def key_values(table: TableInfo, key: dict[str, object]) -> tuple[object, ...] | None:
@@ -157,8 +162,12 @@ def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
     if is_arrow(keys):
         batch = one_batch(keys)
         return conform_keys(batch, table) if batch.num_rows else _no_keys(table)
-    if not isinstance(keys, Iterable) or isinstance(keys, str | bytes | Mapping):
+    if not isinstance(keys, Iterable) or isinstance(keys, _SINGLE):
         raise UsageError(f"table {table.name!r}: keys must be a list of keys or Arrow data, got {keys!r}")
+    if isinstance(keys, np.ndarray) and keys.dtype == bool and not pt.is_boolean(table.key_schema.types[0]):
+        raise UsageError(
+            f"table {table.name!r}: an array of truths is no keys: give those that it selects, as keys[mask]"
+        )
     if len(table.key) == 1 and isinstance(keys, Sequence) and _type_of(keys) in _PLAIN:
         batch = batch_of([_checked_column(table, table.key_schema.field(0), keys)], table.key_schema)
         check_keys(batch, table)
@@ -328,7 +337,7 @@ def _compared(table: TableInfo, keys: pa.RecordBatch, equals: object, word: str)
     """
     where = f"table {table.name!r}"
     if is_arrow(equals):
-        row = one_batch(equals)
+        row = one_batch(of_frame(equals, table) if is_frame(equals) else equals)
         if row.num_rows != 1:
             raise UsageError(f"{where}: {word} must be one row, not {row.num_rows}")
         given = dict(zip(row.schema.names, row.columns, strict=True))
@@ -344,9 +353,7 @@ def _compared(table: TableInfo, keys: pa.RecordBatch, equals: object, word: str)
             raise UsageError(f"{where} has no column {name!r}{nearest(str(name), table.schema.names)}")
         field = table.schema.field(name)
         column = (
-            conform_column(value, field, where)
-            if isinstance(value, pa.Array)
-            else _checked_column(table, field, [value])
+            conform_column(value, field, where) if isinstance(value, pa.Array) else _column_of(table, field, [value])
         )
         if name not in table.key:
             values[name] = column

@@ -57,11 +57,11 @@ def as_of_now(data: object) -> object:
 
 
 def with_exact_objects(keys: object, table: TableInfo) -> object:
-    """`keys` as they are, unless they are pandas' and have times or numbers among Python's objects: then as `of_frame` gives them."""
+    """`keys` as they are; as `of_frame` gives them if they are a DataFrame, or a Series with times or numbers among Python's objects."""
+    if is_frame(keys):
+        return of_frame(keys, table)
     if not _has_objects(keys) or not any(map(_may_be_misread, table.key_schema.types)):
         return keys
-    if keys.ndim == 2:
-        return of_frame(keys, table)
     return of_frame(keys.to_frame(table.key[0]).reset_index(drop=True), table) if len(table.key) == 1 else keys
 
 

@@ -246,7 +246,7 @@ def _may_lose(type_: pa.DataType, wanted: pa.DataType) -> bool:
     if pt.is_fixed_size_binary(wanted):
         return type_ in _BINARIES
     if is_number(type_) and is_number(wanted):
-        return not (pt.is_floating(type_) and pt.is_floating(wanted))
+        return not _represents_same(type_, wanted)
     if is_midnight(type_, wanted) or is_midnight(wanted, type_):
         return True
     kinds = (pt.is_time, pt.is_duration, pt.is_date)

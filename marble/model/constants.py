@@ -10,6 +10,9 @@ def exactly(value: pa.Scalar | pa.Array, type_: pa.DataType) -> pa.Scalar | pa.A
     # Arrow would compare the column as floats, and so find numbers equal that are not.
     if pa.types.is_floating(value.type) and not pa.types.is_floating(type_):
         return None
+    # It compares these two as float64, and its cast to fewer bits misses the nearest one.
+    if pa.types.is_decimal(value.type) and pa.types.is_floating(type_) and type_.bit_width < 64:
+        return None
     try:
         cast = _as(value, type_)
         valid = cast.is_valid if isinstance(cast, pa.Scalar) else not cast.null_count
