@@ -5,6 +5,7 @@ Thread safety: a `Database` may be used from many threads at once.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import os
@@ -26,15 +27,16 @@ from marble.database.history import Replay, present_name, with_history
 from marble.database.indexes import index_in
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
-from marble.database.partitions import PartitionPlace, Partitions
+from marble.database.partitions import DROP_S, PartitionPlace, Partitions
 from marble.database.table import Table, database_of
 from marble.database.transaction import Transaction
-from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options, unit_ns
+from marble.runtime.deadlines import within
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
 
@@ -356,7 +358,10 @@ class Database:
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
         Table._redefined += 1
-        index = self._partitions.drop_table(self.table(name).info)
+        table = self.table(name)
+        with contextlib.suppress(MarbleError), within(DROP_S):  # A table whose writes hang can be dropped, too.
+            table._settle_sent()
+        index = self._partitions.drop_table(table.info)
         self._kept.pop(name, None)
         return index
 

@@ -112,7 +112,7 @@ TOGETHER_KEYS_MAX: Final = 16_384
 """So many are looked up in all partitions at once. For more, threads and messages of their own pay."""
 
 DROP_S: Final = 2.0
-"""How long a dropped table's partitions are told of that: one that has lost its leader gets no other."""
+"""How long a dropped table's partitions are told of that, and its last writes waited for: one that has lost its leader gets no other."""
 
 TABLES_FEW: Final = 16
 """Who has used no more does not ask whether they are still there."""
@@ -1184,9 +1184,10 @@ class Partitions:
 
     def _end_gatherings(self) -> None:
         with self._lock:
-            gatherings, self._gatherings = list(self._gatherings.values()), {}
-        for gathering in gatherings:
+            gatherings = dict(self._gatherings)
+        for id_, gathering in gatherings.items():
             gathering.close()
+            self._gatherings.pop(id_, None)  # Only now: who closes at the same time is to wait for it, too.
 
     def _end_pool(self) -> None:
         with self._lock:

@@ -18,7 +18,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble.database.backend import Backend, HoldingBackend, PromptBackend
-from marble.database.partitions import Partitions
 from marble.database.rows import OtherTypeError
 from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
 from marble.database.sql_columns import OTHER_COLUMNS, alike, in_sql, scan_for_sql
@@ -128,8 +127,6 @@ def _run_change(
 def _change(backend: Backend, table: Table, statement: Insert | Update | Delete, asking: Asking) -> int | None:
     table._settle_abandoned()
     table._settle_sent()
-    if table.partitions and isinstance(backend, Partitions):
-        backend.settle_unawaited(table.info)  # The last one says nothing of other partitions.
     if isinstance(statement, Delete):
         return delete(backend, table, statement, asking)
     if isinstance(statement, Update):

@@ -409,7 +409,10 @@ class Table:
         settle_abandoned(self._database, self._timeout_s or self._answer_s)
 
     def _settle_sent(self) -> None:
+        """Wait for this thread's writes that nobody has waited for."""
         settle_sent(self._sent_to, self._timeout_s or self._answer_s)
+        if self.partitions and isinstance(self._backend, Partitions):
+            self._backend.settle_unawaited(self.info)  # The last one says nothing of other partitions.
 
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None

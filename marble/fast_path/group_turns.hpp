@@ -146,7 +146,7 @@ class GroupTurns {
     for (size_t i = 0; i < turns.size(); ++i) {
       Replicator* group = turns[i];
       // What found no room in this segment begins the next one.
-      const bool full = outcomes[i].ok() && *outcomes[i] == FrameAppender::Outcome::kFull;
+      const bool full = waits && outcomes[i].ok() && *outcomes[i] == FrameAppender::Outcome::kFull;
       const auto written = full ? group->Write(runs[i], waits) : outcomes[i].Map([](auto each) { return each == FrameAppender::Outcome::kWritten; });
       const Bell::Later later;
       std::unique_lock lock(group->mutex_);

@@ -944,11 +944,12 @@ class Replicator final : public GroupEnd {
     lock->lock();
   }
 
-  // False: there is no space on the disk, and the caller does not wait for it.
+  // False: there is no space on the disk or in the segment, and the caller does not wait for it.
   Result<bool> Write(const std::vector<EntryRun>& runs, bool waits) {
     while (true) {
       ARROW_ASSIGN_OR_RAISE(const auto outcome, segment_->Write(runs, waits));
       if (outcome != FrameAppender::Outcome::kFull) return outcome == FrameAppender::Outcome::kWritten;
+      if (!waits) return false;  // To begin a segment may wait for space.
       if (!callbacks_.roll(callbacks_.self)) return Status::IOError("no further segment of the log could be begun");
     }
   }

@@ -74,11 +74,13 @@ class FrameAppender {
     ++locking_;
     free_.wait(lock, [&] { return !taken_; });
     --locking_;
-    taken_ = true;
+    Take();
   }
   bool TryLock() {
     std::unique_lock lock(mutex_);
-    return !std::exchange(taken_, true);
+    if (taken_) return false;
+    Take();
+    return true;
   }
   void Unlock() {
     const std::lock_guard lock(mutex_);
@@ -94,7 +96,7 @@ class FrameAppender {
 
   enum class Outcome { kWritten, kFull, kNoSpace };
   // Writes `runs`, which follow each other, and returns when they are durable. kFull: they need another segment; nothing was written.
-  // kNoSpace: nothing either, the disk is full, and the caller is not one who `waits`.
+  // kNoSpace: nothing either, the disk is full or keeps somebody else for long, and the caller is not one who `waits`.
   Result<Outcome> Write(const std::vector<EntryRun>& runs, bool waits) {
     Asked mine{&runs, waits};
     Write({&mine, 1});
@@ -163,9 +165,11 @@ class FrameAppender {
     std::vector<Asked*> together;
     std::unique_lock lock(mutex_);
     for (Asked& each : mine) asked_.push_back(&each);
-    free_.wait(lock, [&] { return mine.back().done || (!taken_ && locking_ == 0); });
+    const auto may_go_on = [&] { return mine.back().done || (!taken_ && locking_ == 0); };
+    if (!waits && !AwaitTurn(&lock, may_go_on) && Withdraw(mine)) return;
+    free_.wait(lock, may_go_on);
     if (mine.back().done) return;
-    taken_ = true;
+    Take();
     // Who does not wait for space on the disk is not to wait with others.
     const auto others = std::stable_partition(asked_.begin(), asked_.end(), [&](const Asked* each) { return each->waits == waits; });
     together.assign(asked_.begin(), others);
@@ -186,6 +190,30 @@ class FrameAppender {
     free_.notify_all();
   }
 
+  void Take() {
+    taken_ = true;
+    taken_at_ = std::chrono::steady_clock::now();
+  }
+  // False: somebody has had his turn for so long that he may be waiting for space.
+  bool AwaitTurn(std::unique_lock<std::mutex>* lock, const auto& may_go_on) {
+    while (!may_go_on()) {
+      const auto now = std::chrono::steady_clock::now(), until = (taken_ ? taken_at_ : now) + kTurnLong;
+      if (until <= now) return false;
+      free_.wait_until(*lock, until);
+    }
+    return true;
+  }
+  // False: somebody is writing them, who does not wait for space either.
+  bool Withdraw(std::span<Asked> mine) {
+    if (std::ranges::find(asked_, &mine.front()) == asked_.end()) return false;
+    for (Asked& each : mine) {
+      std::erase(asked_, &each);
+      each.outcome = Outcome::kNoSpace;
+    }
+    return true;
+  }
+
+  static constexpr auto kTurnLong = std::chrono::milliseconds(250);
   static constexpr size_t kPartsMax = 512;  // of one call; the system takes 1,024
 
   // Whether a write with RWF_DSYNC is known to be on the disk when it returns, as after fdatasync: that is quicker than two calls.
@@ -308,6 +336,7 @@ class FrameAppender {
   std::condition_variable free_;
   std::condition_variable space_, arrived_;
   bool taken_ = false, waits_for_space_ = false, lacks_space_ = false;
+  std::chrono::steady_clock::time_point taken_at_;
   int locking_ = 0;  // They come first: writes that follow each other leave no time to wake up in.
   std::vector<Asked*> asked_;
   SegmentEnd end_;

@@ -169,7 +169,7 @@ class Engine:
         """Whether entries were written without the log's knowledge; whether it is time that it heard of them."""
         self._owing: set[int] = set()
         """Groups in which somebody waits."""
-        self._last_work: tuple[Callable[[], bool], threading.Event] | None = None
+        self._last_work: list[tuple[Callable[[], bool], threading.Event]] = []
         """What is done before a planned stop, and who waits for its end."""
         self._caught_up: set[int] = set()
         """Groups that have applied what there was since the last tick, and since somebody asked."""
@@ -267,11 +267,7 @@ class Engine:
     def work_until(self, step: Callable[[], bool], timeout_s: float) -> bool:
         """Before a stop: take `step` in each turn until it says that it has ended. Whether it has within `timeout_s` seconds."""
         ended = threading.Event()
-
-        def begin() -> None:
-            self._last_work = step, ended
-
-        self._inbox.put(begin)
+        self._inbox.put(lambda: self._last_work.append((step, ended)))
         return not self.is_running or ended.wait(timeout_s)
 
     @property
@@ -453,8 +449,8 @@ class Engine:
             with self.inbox.lock:
                 self.stopped.set()
             self._abandon()
-            if self._last_work is not None:
-                self._last_work[1].set()
+            for _, done in self._last_work:
+                done.set()
 
     def _loop(self) -> None:
         tick_s = self._options.tick_ms / 1000
@@ -493,9 +489,9 @@ class Engine:
                         self._groups.use_alone(group)
                 if self.partitions is not None:
                     self.partitions.tick()
-            if self._last_work is not None and self._last_work[0]():
-                self._last_work[1].set()
-                self._last_work = None
+            for step, done in self._last_work:
+                if not done.is_set() and step():
+                    done.set()
             self._turn()
             if ticks and self._applier.outstanding > FEW_GROUPS:
                 # The ticks of many groups could take all the time, and Python's lock with it: then nothing would be applied.

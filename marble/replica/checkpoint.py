@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from marble.errors import CorruptionError, UsageError
+from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore import contents, segment, snapshot_directory
 from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_path
@@ -201,6 +201,8 @@ class Checkpoints:
 
     def _write(self, partitions: Collection[int] | None = None) -> tuple[str, dict[str, int]]:
         """A new checkpoint, which is the caller's to keep or remove. Called under the lock."""
+        if self._log.lacks_space:  # It would wait for the log's write, and needs some space itself.
+            raise UnavailableError("the disk of this node is full, and a copy begins there: free some space, and retry")
         self._made += 1
         name = f"{self._made:08x}"
         try:

@@ -274,7 +274,7 @@ class PendingFutures:
                     write.future.set_exception(
                         OutcomeUnknownError(
                             f"entry {index} of term {write.term} was not decided within {self._write_timeout_s:g} s: "
-                            "it may still be committed"
+                            "it may still be committed (no majority of the nodes, or a disk that is full or hangs?)"
                         )
                     )
         for request, read in list(self._reads.items()):

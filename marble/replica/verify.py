@@ -42,6 +42,7 @@ from marble.replica.refounding import read_refounding
 from marble.runtime.env import Files
 
 _TABLE_FILE: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{32})\.arrow")
+_INDEX_FILE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{32}\.[0-9a-f]{32}\.index")
 _OUTCOMES: Final = re.compile(rf"[0-9a-f]{{8}}-{OUTCOMES}(-[0-9a-f]{{16}}-[0-9a-f]{{16}})?")
 _UNFINISHED: Final = (".tmp", ".part")
 _STRANGER: Final = "it is none of marble's files, and was not looked at"
@@ -278,7 +279,9 @@ class _Verifier:
         for folder in DIRECTORIES:
             for name in self._names(folder):
                 path = f"{folder}/{name}"
-                known = folder == contents.DIRECTORY and (_TABLE_FILE.fullmatch(name) or _OUTCOMES.fullmatch(name))
+                known = folder == contents.DIRECTORY and any(
+                    kind.fullmatch(name) for kind in (_TABLE_FILE, _INDEX_FILE, _OUTCOMES)
+                )
                 if path not in ours and not known:
                     self._note(path)
         for name in self._files.list(""):

@@ -14,7 +14,7 @@ from node.ring import Ring
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
 from marble.logstore.snapshot_file import FileReader
-from marble.replica.checkpoint import write_checkpoint
+from marble.replica.checkpoint import put, write_checkpoint
 from marble.replica.identity import IDENTITY_FILE, seal
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.replica.verify import Verified, verify
@@ -166,3 +166,10 @@ def test_on_a_real_disk(tmp_path: Path) -> None:
     assert verify(SystemFiles(tmp_path)).findings == []
     assert sorted(tmp_path.rglob("*")) == before
     assert not verify(SystemFiles(tmp_path / "log")).sound
+
+
+def test_the_file_of_an_index_is_no_stranger() -> None:
+    files = DIRECTORY.copy()
+    table = next(path for path in paths_of(files) if path.startswith("tables/") and path.endswith(".arrow"))
+    put(files, table.replace(".arrow", f".{1:032x}.index"), b"made anew where it is damaged")
+    assert verify(files).findings == []

@@ -34,7 +34,20 @@ _SIGN: Final = "[+−-]?"
 """The second is the typographic minus."""
 
 DATE: Final = r"(\d{1,2})[/.-](\d{1,2})[/.-](\d{4})"
-MONTHS: Final = ["january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december"]
+MONTHS: Final = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+]
 MONTH: Final = "(?i:" + "|".join(f"{each[:3]}(?:{each[3:]})?" for each in MONTHS) + ")"
 _TIME: Final = r"(?:[T ]\d{1,2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)"
 

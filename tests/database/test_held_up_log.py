@@ -1,0 +1,87 @@
+"""Calls of an embedded database that meet a log which somebody keeps, as one does who waits for space; and its last calls."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import marble
+
+SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
+WAIT_S = 60
+LAYOUTS: list[dict[str, Any]] = [{}, {"partitions": 4}, {"partitions": 4, "partition_by": marble.ranges}]
+each_layout = pytest.mark.parametrize("layout", LAYOUTS, ids=["plain", "hash", "ranges"])
+
+
+def rows(n: int) -> pa.RecordBatch:
+    return pa.record_batch([range(40), [n] * 40], schema=SCHEMA)
+
+
+@pytest.fixture
+def db(tmp_path: Path) -> Iterator[marble.Database]:
+    with marble.open(tmp_path / "db") as opened:
+        yield opened
+
+
+@each_layout
+def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database, layout: dict[str, Any]) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], **layout)
+    for _ in range(20):  # Until callers append by themselves.
+        table.write(rows(0))
+    hurried = db.table("t")
+    hurried.write(rows(0))
+    hurried._answer_s = 1
+    with ThreadPoolExecutor(1) as thread, db._backend.node._log.appender:
+        assert isinstance(thread.submit(hurried.write, rows(1)).exception(WAIT_S / 3), marble.OutcomeUnknownError)
+    table.write({"id": 40, "n": 1})
+    deadline = time.monotonic() + WAIT_S
+    while table.scan().to_table()["n"].to_pylist() != [1] * 41:
+        assert time.monotonic() < deadline
+
+
+def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: Path) -> None:
+    space = db._backend.node._log._space
+    space.is_short = True
+    with pytest.raises(marble.UnavailableError, match="disk of this node is full"):
+        db.checkpoint(tmp_path / "copy")
+    space.found()
+    assert db.checkpoint(tmp_path / "copy") > 0
+
+
+@each_layout
+def test_two_who_close_both_wait_for_the_writes(db: marble.Database, layout: dict[str, Any]) -> None:
+    table = db.create_table("t", SCHEMA, ["id"], merge={"n": "sum"}, **layout)
+    written = [table.write_async({"id": key, "n": 1}) for key in range(2000)]
+    other = threading.Thread(target=db.close)
+    other.start()
+    db.close()
+    other.join(WAIT_S)
+    assert [each.exception(0) for each in written] == [None] * 2000
+
+
+def test_the_engine_tells_each_who_waits_for_its_last_work(db: marble.Database) -> None:
+    engine, both = db._backend.node._engine, set[int]()
+
+    def wait(number: int) -> bool:
+        return bool(engine.work_until(lambda: both.add(number) or len(both) == 2, WAIT_S / 3))
+
+    with ThreadPoolExecutor(2) as threads:
+        assert [*threads.map(wait, (1, 2))] == [True, True]
+
+
+@each_layout
+def test_a_drop_comes_after_the_writes_from_before_it(
+    db: marble.Database, layout: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.database.database.DROP_S", WAIT_S)
+    table = db.create_table("t", SCHEMA, ["id"], merge={"n": "sum"}, **layout)
+    written = [table.write_async({"id": key, "n": 1}) for key in range(300)]
+    db.drop_table("t")
+    assert [each.exception(WAIT_S) for each in written] == [None] * 300
