@@ -151,8 +151,7 @@ def conform_column(column: pa.Array, field: pa.Field, where: str, respell: Respe
             return _conform_parts(column, field, where, respell)
     if not _represents_same(column.type, field.type):
         raise OtherTypeError(
-            f"{where}: column {field.name!r} must be {field.type}, got {column.type}: "
-            f"cast it, e.g. with pyarrow.compute.cast(column, {_named(field)})"
+            f"{where}: column {field.name!r} must be {field.type}, got {column.type}: {_cast_advice(field)}"
         )
     try:
         return column.cast(field.type)
@@ -262,10 +261,15 @@ def _exactly(column: pa.Array, field: pa.Field, where: str) -> pa.Array:
         problem = "a value has more than this type holds"
     except pa.ArrowException as error:
         problem = str(error)
+    are_floats = pt.is_floating(column.type) and pt.is_floating(field.type)
+    advice = _cast_advice(field) if are_floats else "round it yourself, or make a table whose column holds it"
     raise UsageError(
-        f"{where}: column {field.name!r} must be {field.type}, and what came as {column.type} would lose something: {problem}: "
-        "round it yourself, or make a table whose column holds it"
+        f"{where}: column {field.name!r} must be {field.type}, and what came as {column.type} would lose something: {problem}: {advice}"
     )
+
+
+def _cast_advice(field: pa.Field) -> str:
+    return f"cast it, e.g. with pyarrow.compute.cast(column, {_named(field)})"
 
 
 def _decoded(column: pa.DictionaryArray, field: pa.Field, where: str) -> pa.Array:

@@ -203,7 +203,7 @@ def test_conform_casts_between_representations_of_the_same_values(got: pa.DataTy
         (pa.timestamp("s"), 1, pa.timestamp("ms", "UTC")),
         (pa.dictionary(pa.int8(), pa.int64()), 1, pa.string()),
         (pa.float64(), 0.5, pa.string()),
-        (pa.float64(), 0.5, pa.float32()),
+        (pa.float64(), 0.1, pa.float32()),
     ],
     ids=str,
 )
@@ -411,7 +411,7 @@ def test_keys_of_any_ordered_type_conform(value: object) -> None:
 @pytest.mark.parametrize(
     ("wanted", "given"),
     [
-        (pa.float32(), pa.array([1.0, 2.0])),
+        (pa.float32(), pa.array([0.1, 2.0])),
         (pa.timestamp("us", "UTC"), pa.array([1, 2], pa.timestamp("us"))),
         (pa.bool_(), pa.array([1, 2], pa.int8())),
         (pa.list_(pa.int64()), pa.array([["1"], []])),
