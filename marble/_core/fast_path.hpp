@@ -3,10 +3,10 @@
 // What is decided here is arithmetic on positions of the log. Who leads, who takes part, what a rejected append means, is the
 // Raft core's (marble/raft), which lends this state out and takes it back (marble/raft/lending.py).
 //
-// Ownership: a run of entries is kept until the disk, the core and every peer in step have been given it.
+// Ownership: a run of entries is kept until it is on the disk, and the core and every peer in step have been given it.
 // Thread safety: none, and no thread, lock, clock, file or socket: threads (marble/fast_path) and the simulator drive the same code.
 // Invariants:
-//  1. persisted <= given_to_disk <= last; of each peer match <= sent <= last; commit <= last. None of them falls.
+//  1. persisted <= given_to_disk <= last; of each peer match <= sent <= last; commit <= last. None of them falls but given_to_disk, by `TakeBack`.
 //  2. commit is at most what a majority of the voters has on its disks. This leader counts by `Persisted` alone.
 //  3. The disk gets every entry once, in the order of the log; so does the core, by `TakeNew`.
 //  4. A read is confirmed by answers of a majority of the voters to a question that was asked after it came. A follower asks its leader, who says
@@ -96,9 +96,9 @@ class FastPathLog {
       visit(*run, std::max(first, run->first), std::min(last, run->end - 1));
     }
   }
-  // Nobody but the disk and the core will ask for entries below `index` any more.
+  // Nobody but the disk and the core will ask for entries below `index` any more. What the disk was only given may be taken back.
   void Forget(uint64_t index) {
-    index = std::min({index, given_ + 1, told_ + 1});
+    index = std::min({index, persisted_ + 1, told_ + 1});
     for (; !runs_.empty() && runs_.front().end <= index; runs_.pop_front()) bytes_ -= runs_.front().bytes;
   }
 

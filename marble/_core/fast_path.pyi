@@ -112,6 +112,9 @@ class FastPathLeader:
     def next_write(self) -> list[tuple[int, pa.RecordBatch]]:
         """Bytes and entries of what the disk is to have next, in order; nothing while it has not reported the last."""
 
+    def take_back(self) -> None:
+        """What the disk was given last could not be written: it is to be given again."""
+
     def persisted(self, index: int) -> None:
         """The disk here has everything up to `index`."""
 
@@ -177,6 +180,9 @@ class FastPathFollower:
     def last_question(self) -> int: ...
     def next_write(self) -> list[tuple[int, pa.RecordBatch]]:
         """See `FastPathLeader.next_write`."""
+
+    def take_back(self) -> None:
+        """What the disk was given last could not be written: it is to be given again."""
 
     def persisted(self, index: int) -> None:
         """The disk here has everything up to `index`."""

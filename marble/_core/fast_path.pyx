@@ -29,6 +29,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
 
     cdef cppclass CFastPathLog "marble::FastPathLog":
         vector[CEntryRun] NextWrite()
+        void TakeBack()
         void Persisted(uint64_t index)
         CResult[vector[CEntryRun]] TakeNew()
         uint64_t last()
@@ -155,6 +156,9 @@ cdef class _Log:
         self.cut()
         cdef vector[CEntryRun] runs = self.log.NextWrite()
         return batches_of(runs)
+
+    def take_back(self):
+        self.log.TakeBack()
 
     def persisted(self, uint64_t index):
         self.log.Persisted(index)

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pytest
 
 import marble
+from marble.node.options import NodeOptions
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
 WAIT_S = 60
@@ -44,6 +45,19 @@ def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database
     deadline = time.monotonic() + WAIT_S
     while table.scan().to_table()["n"].to_pylist() != [1] * 41:
         assert time.monotonic() < deadline
+
+
+@each_layout
+def test_writes_that_leave_the_disk_to_others_are_in_the_log(
+    tmp_path: Path, layout: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Callers do so at each end of a segment, as on a full disk, while the engine looks at the same entries."""
+    monkeypatch.setattr(NodeOptions, "log_segment_bytes", 4096)
+    with marble.open(tmp_path / "db") as db, ThreadPoolExecutor(8) as threads:
+        table = db.create_table("t", SCHEMA, ["id"], **layout)
+        assert all(threads.map(lambda key: table.write({"id": key, "n": 1}), range(3000)))
+    with marble.open(tmp_path / "db") as db:
+        assert db.table("t").count_rows() == 3000
 
 
 def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: Path) -> None:
