@@ -229,9 +229,8 @@ class LeaderClient:
                         f"{name} was sent, has no answer, and cannot be repeated: {error}"
                     ) from error
                 if failed or client is None or not is_of_stranger(error):
-                    client = (
-                        None  # Who keeps the refusal would keep the connection with its frames, also after `close`.
-                    )
+                    # Who keeps the refusal would keep the connection with its frames, also after `close`.
+                    client = None
                     raise error.with_traceback(None) from error.__cause__
                 why = error  # Nobody has asked yet whether it still leads.
             if unresolved:

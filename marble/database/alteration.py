@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
-from marble.database.python_values import array_of
+from marble.database.python_values import array_of, without_uuid
 from marble.errors import UsageError
 from marble.model.alteration import Alteration, altered, column_numbers, is_wider
 from marble.model.schema import TableInfo, check_columns, nearest, shown
@@ -215,4 +215,4 @@ def _default(value: object, type_: pa.DataType) -> pa.Array:
     if isinstance(value, pa.Scalar):
         # Python has no values for nanoseconds.
         value = value if value.type == type_ else value.as_py()
-    return array_of([value], type_)
+    return array_of([without_uuid(value, type_)], type_)

@@ -15,9 +15,8 @@ from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
 from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.indexes import GroupIndexes, is_integer
-from marble.database.python_values import array_of
+from marble.database.python_values import array_of, without_uuid
 from marble.database.rows import conform_column, conform_keys, conform_rows
-from marble.database.values import is_text
 from marble.errors import UsageError
 from marble.model.additions import addend_field
 from marble.model.conditions import BOUNDS, ConditionKind, has_bounds, same_values
@@ -109,19 +108,14 @@ def with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.
 def _column_of(table: TableInfo, field: pa.Field, values: Sequence[Any]) -> pa.Array:
     if _type_of(values) not in (None, UUID) or not any(type(value) is UUID for value in values):
         return _checked_column(table, field, values)
-    return _checked_column(table, field, [_spelled(each, field.type) for each in values])
-
-
-def _spelled(value: object, type_: pa.DataType) -> object:
-    """`value`; or, of a UUID, what a column of `type_` has for it."""
-    return (str(value) if is_text(type_) else value.bytes) if type(value) is UUID else value
+    return _checked_column(table, field, [without_uuid(each, field.type) for each in values])
 
 
 def without_uuids(table: TableInfo, key: tuple[object, ...]) -> tuple[object, ...]:
     """The values of `key` as its columns have them; `key` itself if that is so already."""
     if UUID not in map(type, key) or len(key) != len(table.key):
         return key
-    return tuple(map(_spelled, key, table.key_schema.types))
+    return tuple(map(without_uuid, key, table.key_schema.types))
 
 
 def row_batch(table: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:

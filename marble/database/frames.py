@@ -40,7 +40,11 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
     may_have_objects = b'"numpy_type": "object"' in rows.schema.metadata[b"pandas"]  # Quicker than asking pandas.
     columns = []
     for place, (name, column) in enumerate(zip(rows.column_names, rows.columns, strict=True)):
-        if (
+        if name in fields and pt.is_dictionary(column.type) and _may_be_misread(column.type.value_type):
+            series = frame.iloc[:, place]
+            if str(series.dtype) == "category" and _has_objects(series.cat.categories.to_series()):
+                column = _of_objects(series.astype(object), column.cast(column.type.value_type), fields[name], where)
+        elif (
             may_have_objects
             and name in fields
             and _may_be_misread(column.type)

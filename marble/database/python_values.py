@@ -15,6 +15,7 @@ from decimal import Decimal
 from functools import partial
 from types import NoneType
 from typing import Any, Final
+from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
@@ -22,7 +23,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble._core.small_batches import column_of
-from marble.database.values import with_leaves
+from marble.database.values import is_text, with_leaves
 from marble.model.decimals import check_decimals, check_rescaling, decimals_of
 from marble.model.schema import nearest
 
@@ -59,6 +60,11 @@ def array_of(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
             if infinite > _count_infinite(pa.array(values, wide)):
                 raise pa.ArrowInvalid("a number is too large for it")
     return column
+
+
+def without_uuid(value: object, type_: pa.DataType) -> object:
+    """`value`; or, of a UUID, what a column of `type_` has for it."""
+    return (str(value) if is_text(type_) else value.bytes) if type(value) is UUID else value
 
 
 def _count_infinite(column: pa.Array) -> int:

@@ -176,3 +176,14 @@ def test_no_stored_text_commands_a_terminal(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert r"\u001b[31mrød\u009b" in run(capfd, "changes", tmp_path, "t", "--output", output)[1]
     assert r"\u001b[31mrød\u009b" in run(capfd, "query", tmp_path, "select v::int from t")[2]
+
+
+@pytest.mark.parametrize(
+    "type_", [pa.string(), pa.large_string(), pa.string_view(), pa.dictionary(pa.int8(), pa.string())], ids=str
+)
+def test_text_means_no_value_in_files_with_types_too(tmp_path: Path, type_: pa.DataType) -> None:
+    table, out = pa.table({"id": [1, 2], "v": pa.array(["NA", "7"]).cast(type_)}), io.BytesIO()
+    with pa.ipc.new_stream(out, table.schema) as writer:
+        writer.write(table)
+    assert read(tmp_path, out.getvalue(), Hints(nulls=("NA",))).to_pydict() == {"id": [1, 2], "v": [None, "7"]}
+    assert read(tmp_path, out.getvalue(), Hints(nulls=("NA",), types=(("v", pa.int8()),)))["v"].to_pylist() == [None, 7]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import math
 import uuid
 from collections.abc import Iterator
@@ -79,3 +80,18 @@ def test_what_a_write_takes_is_a_key_and_a_condition_too(db: marble.Database) ->
         t.require(table, key, equals={"v": value})
         t.delete(table, key)
     assert table.count_rows() == 0
+
+
+def test_a_uuid_is_a_default(db: marble.Database) -> None:
+    table, value = made(db, pa.int64()), uuid.UUID(int=1)
+    table.write({"k": 1, "v": 1})
+    table.alter(add={"text": pa.string(), "bytes": pa.binary(16)}, default={"text": value, "bytes": value})
+    assert table.get(1) == {"k": 1, "v": 1, "text": str(value), "bytes": value.bytes}
+
+
+def test_categories_lose_no_time_of_day_behind_a_date(db: marble.Database) -> None:
+    table, moment = made(db, pa.timestamp("us")), datetime.datetime(2024, 1, 2, 3, 4)
+    with pytest.raises(marble.UsageError, match="'v' must be timestamp"):
+        table.write(pd.DataFrame({"k": [1, 2], "v": pd.Categorical([datetime.date(2024, 1, 1), moment])}))
+    table.write(pd.DataFrame({"k": [3, 4], "v": pd.Categorical([moment.date(), None])}))
+    assert table.scan().to_table()["v"].to_pylist() == [datetime.datetime(2024, 1, 2), None]

@@ -41,7 +41,7 @@ from marble.commands.reading.lending import RETURN_S, Lent
 from marble.commands.reading.quotes import early_quote, has_line_break, open_quote
 from marble.commands.reading.types import is_one_of, what_to_do
 from marble.database.rows import stored
-from marble.database.values import cast, is_number, is_text
+from marble.database.values import cast, is_number, is_text, storable
 from marble.errors import UsageError
 from marble.model.schema import nearest
 
@@ -293,10 +293,9 @@ class _Delimited:
 
     def _cells(self) -> Iterator[pa.RecordBatch]:
         with self._utf8() as text:
-            nulls = pa.array([check_utf8("--null", each) for each in self._hints.nulls], pa.string())
             try:
                 for batch in read_cells(text, self._name, self._layout):
-                    yield batch if len(nulls) == 0 else _without(batch, nulls)
+                    yield _without(batch, self._hints.nulls)
             except RaggedRow as row:
                 width, delimiter = len(self._layout.names), self._layout.delimiter
                 raise UsageError(
@@ -355,10 +354,19 @@ class _Delimited:
             yield io.TextIOWrapper(text, "utf-8", newline="")
 
 
-def _without(batch: pa.RecordBatch, nulls: pa.Array) -> pa.RecordBatch:
-    none = pa.scalar(None, pa.string())
-    columns = [pc.if_else(pc.is_in(column, nulls), none, column) for column in batch.columns]
-    return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
+def _without(batch: pa.RecordBatch, nulls: Sequence[str]) -> pa.RecordBatch:
+    """`batch` without these values in its columns of text."""
+    if not nulls:
+        return batch
+    texts = pa.array([check_utf8("--null", each) for each in nulls], pa.large_string())
+
+    def without(column: pa.Array) -> pa.Array:
+        if not is_text(storable(column.type)) or isinstance(column.type, pa.BaseExtensionType):
+            return column
+        plain = column.cast(pa.large_string())
+        return pc.if_else(pc.is_in(plain, texts), None, plain).cast(column.type)
+
+    return pa.RecordBatch.from_arrays([*map(without, batch.columns)], schema=batch.schema)
 
 
 def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Rows:
@@ -405,13 +413,13 @@ def _by_row(name: str) -> Callable[[int, str], str]:
 
 
 def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> Rows:
-    """`rows` with the types that the user says, where no table has others."""
+    """`rows` without the texts that mean no value, and with the types that the user says, where no table has others."""
     _check_named(rows.schema.names, name, hints, wanted)
     check_distinct(rows.schema.names, name)
     types = {each: type_ for each, type_ in hints.types_by_name().items() if wanted is None or each not in wanted.names}
     untyped = tuple(field.name for field in rows.schema if pt.is_null(field.type) and field.name not in types)
     schema = pa.schema([field.with_type(types.get(field.name, field.type)) for field in rows.schema])
-    if schema == rows.schema:
+    if schema == rows.schema and not hints.nulls:
         return dataclasses.replace(rows, untyped=untyped)
 
     def convert(column: pa.Array, field: pa.Field) -> pa.Array:
@@ -427,7 +435,9 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
 
     def batches() -> Iterator[pa.RecordBatch]:
         for batch in rows.batches():
-            yield pa.RecordBatch.from_arrays(list(map(convert, batch.columns, schema)), schema=schema)
+            yield pa.RecordBatch.from_arrays(
+                list(map(convert, _without(batch, hints.nulls).columns, schema)), schema=schema
+            )
 
     return Rows(schema, batches, rows.where, untyped)
 
