@@ -296,8 +296,11 @@ class FrameAppender {
         }
         // What found no room has written nothing, so it can be tried again.
         if (error == ENOSPC || error == EDQUOT) {
-          if (!waits && NoteFullDisk()) return false;
-          if (waits && StillWaits()) continue;
+          if (!waits && NoteFullDisk()) {
+            ARROW_ASSIGN_OR_RAISE(const bool is_cut, CutBack(at));
+            if (is_cut) return false;
+          }
+          if (StillWaits()) continue;
         }
         return Status::IOError("pwritev2: ", std::strerror(error));
       }
@@ -313,6 +316,16 @@ class FrameAppender {
     }
     const std::lock_guard lock(mutex_);
     lacks_space_ = false;
+    return true;
+  }
+
+  // Takes away what a write that is given up has left, up to `at`: the segment may end here, or go on with a shorter frame.
+  // False: this file system needs space for that, too.
+  Result<bool> CutBack(uint64_t at) {
+    if (at == end_.end) return true;
+    if (ftruncate(end_.descriptor, static_cast<off_t>(end_.end)) != 0) return false;
+    end_.file_end = end_.end;
+    if (fdatasync(end_.descriptor) != 0) return Status::IOError("fdatasync: ", std::strerror(errno));
     return true;
   }
 

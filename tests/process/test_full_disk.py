@@ -70,6 +70,48 @@ with marble.open(sys.argv[1]) as db:
 print("whole")
 """
 
+TORN_FRAME = """
+import sys
+import pyarrow as pa
+from marble._core.plain_table import PlainTable
+from marble.fast_path._replicator import Replicator, write_own
+from marble.logstore.log import Log
+from marble.runtime.env import SystemFiles
+
+def ask(word):
+    print(word, flush=True)
+    assert sys.stdin.readline() == "done\\n"
+
+class Owner:
+    def news(self):
+        pass
+
+def write(nbytes):
+    rows = pa.record_batch({"id": [1], "text": ["x" * nbytes]})
+    ((_, _, committed),) = write_own([(replicator, ((PlainTable(1, rows.schema, [0]), rows),), 0)], 16 << 20)
+    return committed
+
+files = SystemFiles(sys.argv[1])
+files.make_directory("")
+log = Log.open(files)
+log.appender.wait_for_space(True)
+replicator = Replicator(0, 1, log.appender, Owner())
+replicator.hold()
+replicator.lead(1, 0, 0, 1, 1 << 20)
+replicator.accept(True, 5)
+replicator.release()
+assert write(2 << 20)  # So large that the segment ends with it.
+log.sync()
+ask("fill")
+assert not write(4 << 20)  # Its caller gives up when a part is written.
+ask("empty")
+log.roll()
+assert replicator.sync()
+log.close()
+assert Log.open(files).last_index(0) == 2
+print("whole")
+"""
+
 CLUSTER = """
 import contextlib, pathlib, sys, time
 import marble
@@ -147,7 +189,9 @@ print("whole")
 
 
 @pytest.mark.parametrize(
-    "program", [PROGRAM, ONE_FULL, ALL_FULL], ids=["a database", "one of three nodes", "all nodes"]
+    "program",
+    [PROGRAM, TORN_FRAME, ONE_FULL, ALL_FULL],
+    ids=["a database", "a torn frame", "one of three nodes", "all nodes"],
 )
 def test_they_go_on_when_there_is_space_again(tmp_path: Path, program: str) -> None:
     try:
