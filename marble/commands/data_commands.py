@@ -7,6 +7,7 @@ import contextlib
 import functools
 import itertools
 import json
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -173,6 +174,10 @@ def _check_meant(place: str) -> None:
 
     if not place:
         raise UsageError("the name of the database is empty: write grpc://host:port, or a directory (. is this one)")
+    if "://" not in place and re.match(r"(?i)grpc(\+tls)?(:/|//)", place) and not Path(place).is_dir():
+        raise UsageError(
+            f"{place} looks like the address of a cluster: write grpc://host:port, or ./{place} for a new directory"
+        )
     try:
         parse_url(f"grpc://{place}")
     except UsageError:
@@ -238,6 +243,7 @@ def _load(options: argparse.Namespace) -> int:
 
 def _query(options: argparse.Namespace) -> int:
     from marble.commands.files import check_output, csv_writer, write_file
+    from marble.commands.query_values import typed
     from marble.commands.reading.encoding import check_utf8
     from marble.database.sql_columns import with_durations
 
@@ -245,7 +251,7 @@ def _query(options: argparse.Namespace) -> int:
     if options.output is not None:
         check_output(options.output)  # Before the statement changes anything.
     with open_place(options.url) as db:
-        found = with_durations(db.sql(options.query, options.parameters or None))
+        found = with_durations(db.sql(options.query, typed(options.query, options.parameters, db.tables)))
     if options.output is not None:
         rows = write_file(options.output, found.schema, iter(found.to_batches()), plain=options.plain)
         print(f"{options.output}: {rows:,} rows")

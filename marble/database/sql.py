@@ -6,7 +6,6 @@ Rule 1: all reads of one query are of one index.
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -201,7 +200,6 @@ class _Asker:
 
     def __init__(self, backend: Backend, tables: Sequence[TableInfo], meant: Sequence[TableInfo], ask: Ask) -> None:
         self.tables, self.meant = list(tables), list(meant)
-        self.process = os.getpid()
         self.reads = _Reads(tables)
         self._datasets = {
             info.name: Table(cast(Backend, self.reads), in_sql(info)).dataset(
@@ -211,6 +209,10 @@ class _Asker:
         }
         self._ask = ask
         self._session = Session(self._datasets) if ask is query else None
+
+    @property
+    def is_usable(self) -> bool:
+        return self._session is None or self._session.is_usable
 
     def ask(self, text: str, parameters: Parameters) -> pa.Table:
         if self._session is None:
@@ -239,8 +241,7 @@ def _take(backend: Backend, tables: Sequence[TableInfo], meant: Sequence[TableIn
     """One that nobody uses, for these tables."""
     idle = _idle.get(backend, []) if ask is query else []
     for asker in list(idle):
-        # A forked child has none of the threads that its parent's connections need.
-        if (asker.tables, asker.meant) == (tables, meant) and asker.process == os.getpid():
+        if (asker.tables, asker.meant) == (tables, meant) and asker.is_usable:
             with contextlib.suppress(ValueError):  # Another thread was faster.
                 idle.remove(asker)
                 return asker

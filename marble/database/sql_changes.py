@@ -358,6 +358,10 @@ def new_values(
     info: TableInfo, columns: Sequence[str], values: Sequence[pa.ChunkedArray]
 ) -> dict[str, pa.ChunkedArray]:
     """`values` as those of these columns. Raises UsageError if one does not fit."""
+    if len(values) != len(columns):
+        raise UsageError(
+            f"table {info.name!r}: {len(values)} values are given for the columns {[*columns]}: give one for each"
+        )
     return {
         name: stored(given, info.schema.field(name), f"table {info.name!r}")
         for name, given in zip(columns, values, strict=True)

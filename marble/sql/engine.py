@@ -74,7 +74,8 @@ def load_duckdb() -> Any:
     return duckdb
 
 
-def _cursor(limits: Limits | None = None) -> duckdb.DuckDBPyConnection:
+def _cursor(limits: Limits | None = None) -> tuple[duckdb.DuckDBPyConnection, object]:
+    """A new connection, and its engine."""
     module = load_duckdb()
     with _lock:
         key = os.getpid(), limits
@@ -85,8 +86,18 @@ def _cursor(limits: Limits | None = None) -> duckdb.DuckDBPyConnection:
             engine.execute("set global timezone = 'UTC'")
             engine.execute(f"set global lock_configuration = {limits is not None}")
             _engines[key] = engine
-        own: duckdb.DuckDBPyConnection = engine.cursor()
-        return own
+        return engine.cursor(), engine
+
+
+def _forget_broken_engines() -> None:
+    """After an internal error DuckDB refuses all queries of that engine. The next one gets a new engine."""
+    with _lock:
+        for key in [key for key in _engines if key[0] == os.getpid()]:
+            try:
+                with _engines[key].cursor() as probe:
+                    probe.execute("select 1")
+            except load_duckdb().FatalException:
+                del _engines[key]
 
 
 @contextlib.contextmanager
@@ -94,16 +105,20 @@ def _refusals() -> Iterator[None]:
     """What DuckDB raises comes out as a UsageError."""
     try:
         yield
-    except load_duckdb().Error as error:
-        if calls.is_exiting() and isinstance(error, load_duckdb().InterruptException):
+    except (load_duckdb().Error, pa.ArrowException, OSError) as error:
+        if not calls.is_exiting():
+            _forget_broken_engines()
+        elif isinstance(error, load_duckdb().InterruptException):
             raise UnavailableError("the program ends") from None
-        raise UsageError(str(error)) from None
+        if not isinstance(error, load_duckdb().Error):  # As a reader of its answer raises it.
+            raise
+        raise UsageError(str(error).partition("\n\nStack Trace:")[0]) from None
 
 
 @contextlib.contextmanager
 def connection(limits: Limits | None = None) -> Iterator[duckdb.DuckDBPyConnection]:
     """A connection with views of its own. What DuckDB raises comes out as a UsageError."""
-    own = _cursor(limits)
+    own, _ = _cursor(limits)
     try:
         with calls.under_way(own), _refusals():
             yield own
@@ -123,8 +138,13 @@ class Session:
     """
 
     def __init__(self, tables: Mapping[str, object]) -> None:
-        self._own = _cursor()
+        self._own, self._engine = _cursor()
         self._untold = dict(tables)
+
+    @property
+    def is_usable(self) -> bool:
+        """False in a forked child, and when a query has broken the engine."""
+        return _engines.get((os.getpid(), None)) is self._engine
 
     def query(self, text: str, parameters: Parameters) -> pa.Table:
         """The rows of a query."""

@@ -17,7 +17,7 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.model.decimals import EXACT
 from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
-from marble.sql.statements import Insert, Select, Update, read_statement, readable, remembered, syntax_tree
+from marble.sql.statements import Delete, Insert, Select, Update, read_statement, readable, remembered, syntax_tree
 
 DIGITS_MAX: Final = 38
 """Of DuckDB's decimals."""
@@ -90,6 +90,10 @@ def _held(value: Any) -> object:
         return value if {*map(type, value)} <= _AS_THEY_ARE else type(value)(map(_held, value))
     if type(value) is dict:
         return {name: _held(each) for name, each in value.items()}
+    if type(value) is int and 2**127 <= value < 2**128:  # It would come back as a negative one.
+        raise UsageError(
+            f"the parameter {value} has more than the {DIGITS_MAX} digits of SQL's decimals: pass it as text"
+        )
     if isinstance(value, Decimal) and value.is_finite() and _digits(value) > DIGITS_MAX:
         return _shortened(value)
     if isinstance(value, datetime | timedelta) and getattr(value, "nanosecond", getattr(value, "nanoseconds", 0)) > 0:
@@ -141,23 +145,31 @@ def parameter_schema(text: str, tables: Mapping[str, pa.Schema]) -> pa.Schema:
     columns: dict[str, pa.DataType] = {}
     for schema in folded.values():
         columns.update({field.name.lower(): field.type for field in schema})
-    targets: list[pa.DataType | None] = []
-    if not isinstance(statement, Select):
-        own = folded.get(statement.table.lower(), pa.schema([]))
-        columns.update({field.name.lower(): field.type for field in own})
-        if isinstance(statement, Insert):
-            targets = [columns.get(name.lower()) for name in statement.columns or own.names]
-        elif isinstance(statement, Update):
-            targets = [None, *(columns.get(name.lower()) for name in statement.columns)]
-    if isinstance(statement, Select):
-        text = statement.text
-    else:
-        text = statement.query if isinstance(statement, Insert) else statement.rows.query("1")
-    tree = syntax_tree(text)
-    found = dict(_of_targets(tree, targets))
-    for name, type_ in _beside(tree, columns):
-        found.setdefault(name, type_)
+    own = pa.schema([]) if isinstance(statement, Select) else folded.get(statement.table.lower(), pa.schema([]))
+    columns.update({field.name.lower(): field.type for field in own})
+    found: dict[str, pa.DataType] = {}
+    for query, targets in _queries(statement, own.names):
+        tree = syntax_tree(query)
+        found |= _of_targets(tree, [columns.get(name.lower()) for name in targets])
+        for name, type_ in _beside(tree, columns):
+            found.setdefault(name, type_)
     return pa.schema([(name, found.get(name, pa.string())) for name in names])
+
+
+def _queries(
+    statement: Select | Insert | Update | Delete, columns: Sequence[str]
+) -> Iterator[tuple[str, Sequence[str]]]:
+    """The parts of a statement as queries, each with those of its table's `columns` that its values are for."""
+    if isinstance(statement, Select):
+        yield statement.text, ()
+    elif isinstance(statement, Delete):
+        yield statement.rows.query("1"), ()
+    elif isinstance(statement, Update):
+        yield statement.rows.query(), statement.columns
+    else:
+        yield statement.query, () if statement.by_name else statement.columns or columns
+        if statement.conflict and statement.conflict.rows:
+            yield statement.conflict.rows.query(), statement.conflict.columns
 
 
 def _of_targets(tree: dict[str, Any], targets: list[pa.DataType | None]) -> Iterator[tuple[str, pa.DataType]]:

@@ -475,9 +475,14 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
         raise UsageError(
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
+    stars = [*_of_class(node, "STAR")]
+    if any(map(_may_mean_row_number, stars)):
+        raise UsageError(
+            f"{what}: name the table in `columns(*)`, as in `columns({quoted(table)}.*)`, or name the columns"
+        )
     paths = [each["column_names"] for each in _of_class(node, "COLUMN_REF")]
     named = tuple(name for path in paths for name in path)
-    is_whole_named = any(len(path) == 1 and path[0].lower() == table.lower() for path in paths)
+    is_whole_named = bool(stars) or any(len(path) == 1 and path[0].lower() == table.lower() for path in paths)
     used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
     if isinstance(parameters, Sequence) and len(used) < len(parameters):
         # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
@@ -486,6 +491,17 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
     return Rows(table, values, condition, equal, named, compared, sums, is_whole_named)
+
+
+def _may_mean_row_number(star: dict[str, Any]) -> bool:
+    """Whether `ROW`, which stands beside the table's columns, may be among those that ``columns(...)`` chooses."""
+    chosen = star["expr"] or {}
+    if chosen.get("class") != "CONSTANT":
+        return not (star["relation_name"] or chosen)
+    try:
+        return re.search(chosen["literal"]["text"], ROW) is not None
+    except (re.error, KeyError):
+        return True
 
 
 def _parsed(query: str, what: str) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import datetime
 import re
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
+from itertools import takewhile
 from typing import Final
 
 import pyarrow as pa
@@ -43,6 +44,11 @@ def alike_rows(
         if type_ is not None and _may_be_rounded(type_)
     ]
     kinds = [_kinds([row[place] for row in rows], parameters, is_moment, ask) for place, is_moment in judged]
+    kinds += [
+        _leading_texts([row[place] for row in rows], parameters)
+        for place, type_ in enumerate(types)
+        if type_ is not None and (pt.is_temporal(type_) or pt.is_boolean(type_))
+    ]
     mixed = [column for column in kinds if len({*column} - {_NULL}) > 1]
     groups: dict[tuple[str, ...], list[int]] = {}
     for place, kind in enumerate(zip(*mixed, strict=True)):
@@ -68,6 +74,13 @@ def _kinds(cells: Sequence[str], parameters: Parameters, is_moment: bool, ask: C
     return [kinds[cell] or _NULL for cell in cells]
 
 
+def _leading_texts(cells: Sequence[str], parameters: Parameters) -> list[str]:
+    """Kinds that set apart texts before the first other value: DuckDB reads those behind it as of its type, and refuses these."""
+    leading = [*takewhile({"str", _NULL}.__contains__, (_kind(cell, parameters, False) for cell in cells))]
+    count = len(leading) if "str" in leading else 0
+    return ["leading"] * count + ["other"] * (len(cells) - count)
+
+
 def _shape(cell: str, parameters: Parameters) -> str:
     """The same for cells that are computed alike from values of the same kinds: DuckDB is asked for the type of one."""
     without_texts = _TEXT.sub("''", cell)
@@ -79,13 +92,21 @@ def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str | None:
     if _PARAMETER.fullmatch(cell):
         value = value_of(parameters, cell[1:])
         value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value
-        if value is None:
-            return _NULL
-        if is_moment:
+        if is_moment and value is not None:
             return "day" if type(value) is datetime.date else "moment"
-        return "exact" if isinstance(value, int | Decimal) else type(value).__name__
+        return _kind_of_value(value)
     if cell.lower() == "null":
         return _NULL
     if _TEXT.fullmatch(cell):
         return "moment" if is_moment else "str"
     return "exact" if _EXACT.fullmatch(cell) else None
+
+
+def _kind_of_value(value: object) -> str:
+    if isinstance(value, dict):
+        # By name, unless all are alike: these may be the many keys of maps.
+        kinds = {name: kind for name, each in value.items() if (kind := _kind_of_value(each))}
+        return f"dict of {kinds if len({*kinds.values()}) > 1 else {*kinds.values()}}"
+    if isinstance(value, list | tuple):
+        return f"list of {sorted({*map(_kind_of_value, value)} - {_NULL})}"
+    return _NULL if value is None else "exact" if isinstance(value, int | Decimal) else type(value).__name__

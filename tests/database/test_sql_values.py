@@ -7,6 +7,7 @@ import re
 import uuid
 from collections.abc import Iterator
 from decimal import Decimal
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -14,8 +15,10 @@ import pyarrow as pa
 import pytest
 
 import marble
+from marble.database.sql import run
 from marble.errors import UsageError
-from marble.sql.engine import value_of
+from marble.sql.engine import Limits, query, value_of
+from marble.sql.limited import limited_query
 
 ID = uuid.UUID(int=1)
 NS = 1_700_000_000_123_456_789
@@ -300,3 +303,60 @@ def test_one_of_many_parameters_is_found_without_going_through_all() -> None:
             raise AssertionError("each cell of an insert asks for one")
 
     assert value_of(Many([7, 8, 9]), "2") == 8
+
+
+@pytest.mark.parametrize(
+    ("type_", "values"),
+    [
+        (pa.list_(pa.int64()), [[2**53 + 1], [1.0], [], None]),
+        (pa.struct([("a", pa.decimal128(38, 18))]), [{"a": Decimal("12345678901234567.89")}, {"a": 2.5}, {"a": None}]),
+        (pa.struct([("a", pa.int64()), ("b", pa.int64())]), [{"a": 2**53 + 1, "b": 1.0}, {"a": 1.0, "b": 2**53 + 1}]),
+    ],
+    ids=["list", "struct", "fields"],
+)
+def test_nested_values_of_one_row_round_none_of_another(
+    db: marble.Database, type_: pa.DataType, values: list[object]
+) -> None:
+    table = table_of(db, type_)
+    db.sql("insert into t (id, v) values " + ", ".join(f"({key}, ?)" for key in range(len(values))), values)
+    assert table.scan().to_table()["v"].to_pylist() == values
+
+
+@pytest.mark.parametrize(
+    ("type_", "value"), [(pa.timestamp("us"), DAY), (pa.date32(), DAY.date()), (pa.time64("us"), dt.time(3))], ids=str
+)
+def test_text_may_stand_beside_a_time(db: marble.Database, type_: pa.DataType, value: object) -> None:
+    table = table_of(db, type_)
+    db.sql(f"insert into t (id, v) values (1, '{value}'), (2, ?), (3, ?)", [value, str(value)])
+    assert table.scan().to_table()["v"].to_pylist() == [value] * 3
+
+
+def test_no_integer_becomes_a_negative_one(db: marble.Database) -> None:
+    table_of(db, pa.int64())
+    with pytest.raises(UsageError, match="pass it as text"):
+        db.sql("update t set v = ?", [2**128 - 1])
+
+
+def test_all_columns_are_those_of_the_table(db: marble.Database) -> None:
+    table = table_of(db, pa.int64())
+    table.write([{"id": 2, "v": None, "n": None}, {"id": 3, "v": 1, "n": 1}])
+    for columns in ("* exclude (id)", "'^v|^n|row'"):
+        with pytest.raises(UsageError, match=r'as in `columns\("t"\.\*\)`'):
+            db.sql(f"delete from t where columns({columns}) is null")
+    with pytest.raises(UsageError, match="give one for each"):
+        db.sql("update t set v = columns(t.*)")
+    assert db.sql("delete from t where columns(t.* exclude (id)) is null returning id").to_pylist() == [{"id": 2}]
+    assert db.sql("delete from t where columns('^[vn]$') = 1 returning id").to_pylist() == [{"id": 3}]
+
+
+@pytest.mark.parametrize("limited", [False, True])
+def test_an_internal_error_of_the_engine_ends_only_its_query(db: marble.Database, limited: bool) -> None:
+    limits = Limits(60, 1 << 28, 1 << 20)
+    ask = partial(limited_query, limits=limits, cancelled=lambda: False) if limited else query
+    table_of(db, pa.timestamp("s")).write(pa.table({"id": [1], "v": pa.array([10**15], pa.timestamp("s")), "n": [0]}))
+    db.create_table("other", pa.schema([("id", pa.int64())]), key=["id"])
+    for _ in range(2):  # The second time with a connection that was kept.
+        assert run(db._partitions, "select id from other", None, ask).num_rows == 0
+        with pytest.raises(UsageError):
+            run(db._partitions, "select v::varchar from t", None, ask)
+    assert run(db._partitions, "select id from t", None, ask).num_rows == 1

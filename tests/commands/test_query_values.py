@@ -1,0 +1,63 @@
+"""A value at the terminal does what it would do if it stood in the statement."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from commands.test_load import run
+
+import marble
+
+ID = uuid.UUID(int=5)
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> Path:
+    with marble.open(tmp_path / "db") as db:
+        schema = pa.schema([("id", pa.int64()), ("qty", pa.int64()), ("code", pa.string()), ("u", pa.binary(16))])
+        db.create_table("stock", schema, ["id"]).write(
+            [
+                {"id": n, "qty": n, "code": code, "u": ID if n == 1 else None}
+                for n, code in enumerate(["07", "7", "x"], 1)
+            ]
+        )
+        db.create_table("numbered", pa.schema([("code", pa.int64())]), ["code"])
+    return tmp_path / "db"
+
+
+@pytest.mark.parametrize(
+    ("statement", "values", "expected"),
+    [
+        ("select id from stock where qty >= ?", ["2.4"], ["3"]),
+        ("select id from stock where qty between $2 and $1", ["25e-1", "+1.4"], ["2"]),
+        ("select id from stock where qty = ?", ["002"], ["2"]),
+        ("delete from stock where qty >= ? returning id", ["2.4"], ["3"]),
+        ("delete from stock where id in (?) and qty > 0 returning id", ["2.6"], []),
+        ("update stock set qty = qty * ? where id = ? returning qty", ["2", "3"], ["6"]),
+        ("insert into stock (id) values (?) on conflict do update set qty = qty * ? returning qty", ["2", "4"], ["8"]),
+        ("update stock set code = ? where id = 1 returning code", ["1.50"], ['"1.50"']),
+        ("select id from stock where code = ? and not exists (from numbered)", ["7"], ["2"]),
+        ("select id from stock where u = ?", [str(ID)], ["1"]),
+    ],
+)
+def test_it_is_not_rounded(
+    capfd: pytest.CaptureFixture[str], data: Path, statement: str, values: list[str], expected: list[str]
+) -> None:
+    status, out, err = run(capfd, "query", data, statement, *values)
+    assert (status, out.splitlines()[1:], err) == (0, expected, "")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["update stock set qty = qty + ?", "insert into stock (id) values (1) on conflict do update set qty = qty + ?"],
+)
+def test_a_fraction_is_not_added_to_an_integer(capfd: pytest.CaptureFixture[str], data: Path, statement: str) -> None:
+    status, _, err = run(capfd, "query", data, statement, "0.6")
+    assert (status, "column 'qty' is int64" in err) == (2, True)
+
+
+def test_a_statement_with_values_can_be_explained(capfd: pytest.CaptureFixture[str], data: Path) -> None:
+    assert run(capfd, "query", data, "explain select id from stock where qty = ?", "1")[0] == 0
