@@ -24,6 +24,7 @@ import pyarrow.types as pt
 from marble.database.shown_values import as_python, local_times
 from marble.database.values import is_binary, is_text
 from marble.errors import UsageError
+from marble.replica.identity import IDENTITY_FILE
 
 FORMULA: Final = "^'*[=+\\-@\t\r＝＋－＠]"
 """Text that a spreadsheet takes for a formula. An apostrophe before it says that it is none; so that it can be taken away again, text
@@ -40,6 +41,8 @@ def check_output(path: Path) -> None:
         raise UsageError(f"{path}: there is no directory {path.parent}")
     if path.is_dir() and not path.is_symlink():
         raise UsageError(f"{path} is a directory: name a file")
+    if path.name == IDENTITY_FILE and (path.parent / "log").is_dir():
+        raise UsageError(f"{path} belongs to a database: name a file outside of {path.parent}")
 
 
 def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch], *, plain: bool = False) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import tomllib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +13,7 @@ from marble.config.endpoints import addresses_of, canonical_endpoint, format_end
 from marble.config.http import HttpConfig
 from marble.config.security import SecurityConfig
 from marble.config.sql import SqlConfig
-from marble.config.values import check_bool, check_int, check_keys, read_table, shown
+from marble.config.values import check_bool, check_int, check_keys, check_written_out, read_table, shown
 from marble.errors import UsageError
 from marble.runtime.logs import check_format, check_level
 from marble.runtime.memory_shares import MEMORY_BYTES_MIN, MemoryShares
@@ -169,11 +169,19 @@ def parse_config(text: str, directory: Path) -> NodeConfig:
         raise UsageError(f"not valid TOML: {str(error)[:200]}") from None
     for key in tables:
         if key not in ("node", "cluster"):
-            near = difflib.get_close_matches(key, ("node", "cluster"), n=1, cutoff=0.0)[0]
+            near = difflib.get_close_matches(key.lower(), ("node", "cluster"), n=1, cutoff=0.0)[0]
+            if key in _KEYS:
+                near = f"node.{key}" if isinstance(tables[key], dict) else "node"
             raise UsageError(f"unknown key {key!r} outside of [node] and [cluster]: did you mean [{near}]?")
     for key in ("node", "cluster"):
         if key not in tables:
             raise UsageError(f"the table [{key}] is missing")
+    for here, there, keys in (
+        ("cluster", "node", _KEYS),
+        ("node", "cluster", [each.name for each in fields(RaftClusterConfig)]),
+    ):
+        if isinstance(tables[here], dict) and (astray := [key for key in tables[here] if key in keys]):
+            raise UsageError(f"unknown key {astray[0]!r} in [{here}]: it belongs in [{there}]")
     cluster = RaftClusterConfig.from_mapping(tables["cluster"])
     node = tables["node"]
     check_keys(node, _KEYS, required=("data_dir",), where="node")
@@ -184,6 +192,7 @@ def parse_config(text: str, directory: Path) -> NodeConfig:
         raise UsageError("[node] needs one of 'id' and 'endpoint': which node of the cluster this is")
     if not isinstance(node["data_dir"], str) or not node["data_dir"]:
         raise UsageError(f"[node] data_dir must name a directory, not {shown(node['data_dir'])}")
+    check_written_out("[node] data_dir", node["data_dir"], directory)
     return NodeConfig(
         id=node["id"] if "id" in node else cluster.find_node(node["endpoint"]),
         data_dir=directory / node["data_dir"],

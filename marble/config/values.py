@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, fields
+from pathlib import Path
 from typing import Any, TypeVar
 
 from marble.errors import UsageError
@@ -41,14 +43,25 @@ def check_bool(name: str, value: object) -> None:
         raise UsageError(f"{name} must be true or false, not {shown(value)}")
 
 
+def check_written_out(name: str, path: str, directory: Path = Path()) -> None:
+    """Raise UsageError if `path`, from `directory` on, would make one that is called ``~`` or ``$HOME``: only a shell knows these."""
+    if "\0" in path:
+        raise UsageError(f"{name} must name a directory, not {shown(path)}")
+    if re.match(r"~(/|$)|\$\{?[A-Z]", path) and not (directory / path).exists():
+        raise UsageError(
+            f"{name} is {shown(path)}: write the directory out, since ~ and variables are not replaced here"
+        )
+
+
 def check_keys(values: object, names: Sequence[str], required: Sequence[str], where: str) -> None:
     """Raise UsageError unless `values` is a table with all `required` keys and none but `names`."""
     if not isinstance(values, Mapping):
         raise UsageError(f"[{where}] must be a table of keys, not {shown(values)}")
     for key in values:
         if key not in names:
-            near = difflib.get_close_matches(str(key), names, n=1, cutoff=0.0)
-            raise UsageError(f"unknown key {key!r} in [{where}]: did you mean {near[0]!r}?")
+            near = difflib.get_close_matches(str(key).lower(), names, n=1, cutoff=0.5)
+            hint = f"did you mean {near[0]!r}?" if near else f"it has {', '.join(names)}"
+            raise UsageError(f"unknown key {key!r} in [{where}]: {hint}")
     for key in required:
         if key not in values:
             raise UsageError(f"[{where}] has no {key!r}: it must be given")

@@ -23,7 +23,7 @@ from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
 from marble._core.sstable import BlockCache
 from marble.config import HttpConfig
-from marble.config.values import check_int, check_seconds
+from marble.config.values import check_int, check_seconds, check_written_out
 from marble.database import Backend, Database, check_scan
 from marble.database.backend import Begun
 from marble.database.partitions import Partitions
@@ -727,6 +727,7 @@ def _files_at(path: str | os.PathLike[str], timeout_s: float) -> Files:
         return MemoryFiles()
     if "://" in text and not os.path.exists(text):
         raise UsageError(f"{text[:200]!r} is an address, no directory: use marble.connect to reach a cluster")
+    check_written_out("the path", text)
     return SystemFiles(path, lock_timeout_s=timeout_s)
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from marble.client.client import ClientOptions, RemotePartition
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.config.endpoints import addresses_of
+from marble.config.values import check_written_out
 from marble.database import Consistency, Database
 from marble.errors import UnavailableError, UsageError
 from marble.model.alteration import Alteration
@@ -196,6 +197,7 @@ def serve(
     options = ClientOptions(check_timeout(timeout_s))
     security = security or SecurityConfig()
     config.check_security(security)
+    check_written_out("data_dir", os.fspath(data_dir))
     here = nodes_here(config)
     if node is not None:
         check_own(node, here, config, Path(data_dir))

@@ -37,6 +37,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (["load", "127.0.0.1:7401", "t", "a.csv", "--key", "k"], "write grpc://127.0.0.1:7401"),
         (["load", "localhost:7401,[::1]:7402", "t", "a.csv"], "looks like the address of a cluster"),
+        (["load", "grpc:/127.0.0.1:7401", "t", "a.csv", "--key", "k"], "write grpc://host:port"),
+        (["load", "~/shop", "t", "a.csv", "--key", "k"], "write the directory out"),
+        (["export", "db", "t", "db/identity.json"], "belongs to a database"),
         (["load", "", "t", "a.csv", "--key", "k"], "the name of the database is empty"),
         (["load", "db", "t", "a.csv", "missing.csv"], "missing.csv: no such file"),
         (["load", "new", "t", "missing.csv", "--key", "k"], "missing.csv: no such file"),
@@ -87,7 +90,18 @@ def test_a_mistake_is_told_and_nothing_is_done(
 
 def test_what_only_looks_like_a_mistake_is_done() -> None:
     Path("there:1").mkdir()
-    for place in ("there:1", "./host:1", "host:1", "host:2/db", "2026-12-22T10:30:00", ":memory:"):
+    Path("~/old").mkdir(parents=True)
+    for place in (
+        "~/old",
+        "./~/new",
+        "grpc/data",
+        "there:1",
+        "./host:1",
+        "host:1",
+        "host:2/db",
+        "2026-12-22T10:30:00",
+        ":memory:",
+    ):
         assert main(["load", place, "t", "a.csv", "--key", "k"]) == 0, place
     # Options for text mean nothing to other files, nor a name to a CA that is there.
     pyarrow.parquet.write_table(pa.table({"k": [1], "v": ["a"]}), "a.parquet")

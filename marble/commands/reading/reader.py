@@ -293,9 +293,10 @@ class _Delimited:
 
     def _cells(self) -> Iterator[pa.RecordBatch]:
         with self._utf8() as text:
+            nulls = [check_utf8("--null", each) for each in self._hints.nulls]
             try:
                 for batch in read_cells(text, self._name, self._layout):
-                    yield _without(batch, self._hints.nulls)
+                    yield _without(batch, nulls)
             except RaggedRow as row:
                 width, delimiter = len(self._layout.names), self._layout.delimiter
                 raise UsageError(
@@ -358,13 +359,13 @@ def _without(batch: pa.RecordBatch, nulls: Sequence[str]) -> pa.RecordBatch:
     """`batch` without these values in its columns of text."""
     if not nulls:
         return batch
-    texts = pa.array([check_utf8("--null", each) for each in nulls], pa.large_string())
+    texts = pa.array([each.encode(errors="surrogateescape") for each in nulls], pa.large_binary())
 
     def without(column: pa.Array) -> pa.Array:
         if not is_text(storable(column.type)) or isinstance(column.type, pa.BaseExtensionType):
             return column
         plain = column.cast(pa.large_string())
-        return pc.if_else(pc.is_in(plain, texts), None, plain).cast(column.type)
+        return pc.if_else(pc.is_in(plain.cast(texts.type), texts), None, plain).cast(column.type)
 
     return pa.RecordBatch.from_arrays([*map(without, batch.columns)], schema=batch.schema)
 
