@@ -13,6 +13,7 @@ from marble.database.sql_columns import check_told_apart, in_sql, rows_in_sql
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 from marble.sql.engine import Ask
+from marble.sql.parameters import parameter_names
 from marble.sql.statements import quoted
 
 
@@ -36,6 +37,8 @@ class Returned:
         self._info = info
         self._schema = in_sql(info).schema
         self._text = f"select {expressions} from {quoted(info.name)}"
+        if parameter_names(self._text):
+            raise UsageError("`returning` takes no parameters: return the columns, and compute with them afterwards")
         self._ask = ask
         self._bytes_max = bytes_max
         self._found = [self._asked(self._schema.empty_table())]

@@ -360,3 +360,10 @@ def test_an_internal_error_of_the_engine_ends_only_its_query(db: marble.Database
         with pytest.raises(UsageError):
             run(db._partitions, "select v::varchar from t", None, ask)
     assert run(db._partitions, "select id from t", None, ask).num_rows == 1
+
+
+def test_returning_says_that_it_takes_no_parameters(db: marble.Database) -> None:
+    table = table_of(db, pa.int64())
+    with pytest.raises(UsageError, match="takes no parameters"):
+        db.sql("update t set n = ? returning n + ?", [1, 2])
+    assert table.get(1)["n"] == 0
