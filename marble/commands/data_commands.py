@@ -243,7 +243,7 @@ def _load(options: argparse.Namespace) -> int:
 
 def _query(options: argparse.Namespace) -> int:
     from marble.commands.files import check_output, csv_writer, write_file
-    from marble.commands.query_values import typed
+    from marble.commands.query_values import run_with_texts
     from marble.commands.reading.encoding import check_utf8
     from marble.database.sql_columns import with_durations
 
@@ -251,7 +251,7 @@ def _query(options: argparse.Namespace) -> int:
     if options.output is not None:
         check_output(options.output)  # Before the statement changes anything.
     with open_place(options.url) as db:
-        found = with_durations(db.sql(options.query, typed(options.query, options.parameters, db.tables)))
+        found = with_durations(run_with_texts(db, options.query, options.parameters))
     if options.output is not None:
         rows = write_file(options.output, found.schema, iter(found.to_batches()), plain=options.plain)
         print(f"{options.output}: {rows:,} rows")

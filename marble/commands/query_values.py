@@ -1,49 +1,95 @@
-"""The values of ``marble query``. A terminal has nothing but text, and beside an integer DuckDB would round ``'2.4'``."""
+"""The values of ``marble query``. A terminal has nothing but text, which DuckDB casts to what stands beside it: ``'2.4'`` to 2.
+
+Rule 1: a value stays text wherever that keeps it as it is. Which type a column has is only guessed here, by its name.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import re
 import uuid
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from typing import Final
+from typing import Any, Final
 
 import pyarrow as pa
+import pyarrow.types as pt
 
-from marble.database.values import is_number, is_text
+from marble.database.database import Database
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
-from marble.sql.parameters import parameter_schema
+from marble.sql.parameters import DIGITS_MAX, nodes_of, queries_of
+from marble.sql.statements import explained, read_statement, syntax_tree
 
-_WHOLE: Final = re.compile(r"0|-?[1-9][0-9]{0,37}")
-_FRACTION: Final = re.compile(
-    r"[+-]?([0-9]{1,19}\.[0-9]{0,19}|\.[0-9]{1,19}|[0-9]{1,19}(?=[eE]-))([eE][+-]?[0-9]{1,2})?"
-)
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?")
+_ARITHMETIC: Final = ("+", "-", "*", "/", "//", "%")
+_ORDERING: Final = ("LESSTHAN", "GREATERTHAN", "BETWEEN")
 
 
-def typed(statement: str, texts: Sequence[str], tables: Callable[[], Sequence[TableInfo]]) -> list[object] | None:
-    """`texts` as parameters of `statement`: numbers beside a column of numbers, bytes of a UUID beside one of 16 bytes, else text."""
+def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Table:
+    """What `Database.sql` returns, with numbers for those of `texts` that are reckoned or compared with numbers."""
     if not texts:
-        return None
-    schemas = {info.name: info.schema for info in tables() if info.name.lower() in statement.lower()}
-    # Columns are told by their names alone. Beside one of text, a number would make numbers of all its values.
-    doubtful = {field.name.lower() for schema in schemas.values() for field in schema if is_text(field.type)}
-    sure = {
-        name: pa.schema(field.with_type(pa.string()) if field.name.lower() in doubtful else field for field in schema)
-        for name, schema in schemas.items()
-    }
+        return db.sql(statement)
+    uses = _uses(statement, len(texts), db.tables())
+    surely, likely = (
+        [_value(text, uses[str(number)], guesses=guesses) for number, text in enumerate(texts, start=1)]
+        for guesses in (False, True)
+    )
     try:
-        types = {field.name: field.type for field in parameter_schema(statement, sure)}
-    except UsageError:  # Such as `explain`. If anything is wrong with it, running it says so.
-        return [*texts]
-    return [_value(text, types.get(str(number), pa.string())) for number, text in enumerate(texts, start=1)]
+        return db.sql(statement, likely)
+    except UsageError as error:
+        # DuckDB refuses to order text by a number, before anything is done.
+        if likely == surely or not str(error).startswith("Binder Error"):
+            raise
+    return db.sql(statement, surely)
 
 
-def _value(text: str, type_: pa.DataType) -> object:
-    if type_ == pa.binary(16):
+def _uses(statement: str, count: int, tables: Sequence[TableInfo]) -> Mapping[str, set[str]]:
+    """For each parameter what is done with it, by the words of `_use`."""
+    read = read_statement(statement, [None] * count)
+    nodes = [node for query, _ in queries_of(read, ()) for node in nodes_of(syntax_tree(explained(query)))]
+    named = {str(node.get("table_name")).lower() for node, _ in nodes}
+    kinds: dict[str, set[str]] = defaultdict(set)
+    for field in (field for info in tables if info.name.lower() in named for field in info.schema):
+        kinds[field.name.lower()].add(_kind(field.type))
+    for node, _ in nodes:
+        kinds[str(node.get("alias")).lower()].add("unknown")
+    uses: dict[str, set[str]] = defaultdict(set)
+    for node, operands in nodes:
+        if "class" in node:
+            columns = [each["column_names"][-1].lower() for each in operands if each["class"] == "COLUMN_REF"]
+            use = _use(node, {kind for name in columns for kind in kinds[name]})
+            for each in operands:
+                if each["class"] == "PARAMETER":
+                    uses[each["identifier"]].add(use)
+    return uses
+
+
+def _kind(type_: pa.DataType) -> str:
+    return "exact" if pt.is_integer(type_) or pt.is_decimal(type_) else "uuid" if type_ == pa.binary(16) else "other"
+
+
+def _use(expression: dict[str, Any], kinds: set[str]) -> str:
+    """What it does with its operands: "reckoned", "ordered", "other", or the one kind of the columns that it compares."""
+    if expression.get("function_name") in _ARITHMETIC:
+        return "reckoned"
+    if not expression["type"].startswith("COMPARE_"):
+        return "other"
+    if len(kinds) == 1 and kinds != {"unknown"}:
+        return kinds.pop()
+    return "ordered" if any(word in expression["type"] for word in _ORDERING) else "other"
+
+
+def _value(text: str, uses: set[str], *, guesses: bool) -> object:
+    if uses == {"uuid"}:
         with contextlib.suppress(ValueError):
-            return uuid.UUID(text).bytes
-    if is_number(type_) and _WHOLE.fullmatch(text):
-        return int(text)
-    return Decimal(text) if is_number(type_) and _FRACTION.fullmatch(text) else text
+            return uuid.UUID(text)
+    if not uses or not _NUMBER.fullmatch(text) or not uses <= {"reckoned", "exact", "ordered" if guesses else "exact"}:
+        return text
+    number = Decimal(text)
+    if "reckoned" not in uses and number == number.to_integral_value():
+        return text
+    if "e" in text.lower() or len(text) > DIGITS_MAX:  # As in a statement.
+        return float(text)
+    return number if "." in text else int(text)

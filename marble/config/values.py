@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, fields
@@ -47,7 +48,7 @@ def check_written_out(name: str, path: str, directory: Path = Path()) -> None:
     """Raise UsageError if `path`, from `directory` on, would make one that is called ``~`` or ``$HOME``: only a shell knows these."""
     if "\0" in path:
         raise UsageError(f"{name} must name a directory, not {shown(path)}")
-    if re.match(r"~(/|$)|\$\{?[A-Z]", path) and not (directory / path).exists():
+    if re.match(r"~(/|$)|\$\{?[A-Z]", path) and not os.path.exists(directory / path):
         raise UsageError(
             f"{name} is {shown(path)}: write the directory out, since ~ and variables are not replaced here"
         )

@@ -24,13 +24,14 @@ _GUESSED_RIGHTLY: Final[tuple[set[type], ...]] = ({int, float, Decimal, NoneType
 """Types that may share a column: PyArrow keeps their values, or refuses them."""
 
 
-def of_frame(frame: Any, table: TableInfo) -> pa.Table:
+def of_frame(frame: Any, table: TableInfo, *, keys: bool = False) -> pa.Table:
     """The rows of a `pandas.DataFrame` for `table`. NaN and NaT are null, and an index that has the name of a column is that column.
 
-    Raises UsageError for a column of values of several types, and for numbers that do not fit.
+    `keys`: only of a column of the key. Raises UsageError for a column of values of several types, and for numbers that do not fit.
     """
     where = f"table {table.name!r}"
-    named = [name for name in frame.index.names if name in table.schema.names and name not in frame.columns]
+    wanted = table.key if keys else table.schema.names
+    named = [name for name in frame.index.names if name in wanted and name not in frame.columns]
     frame = frame.reset_index(named) if named else frame
     try:
         rows = pa.Table.from_pandas(frame, preserve_index=False)
@@ -43,7 +44,10 @@ def of_frame(frame: Any, table: TableInfo) -> pa.Table:
         if name in fields and pt.is_dictionary(column.type) and _may_be_misread(column.type.value_type):
             series = frame.iloc[:, place]
             if str(series.dtype) == "category" and _has_objects(series.cat.categories.to_series()):
-                column = _of_objects(series.astype(object), column.cast(column.type.value_type), fields[name], where)
+                decoded = pa.chunked_array(
+                    [chunk.dictionary_decode() for chunk in column.chunks], column.type.value_type
+                )
+                column = _of_objects(series.astype(object), decoded, fields[name], where)
         elif (
             may_have_objects
             and name in fields
@@ -63,7 +67,7 @@ def as_of_now(data: object) -> object:
 def with_exact_objects(keys: object, table: TableInfo) -> object:
     """`keys` as they are; as `of_frame` gives them if they are a DataFrame, or a Series with times or numbers among Python's objects."""
     if is_frame(keys):
-        return of_frame(keys, table)
+        return of_frame(keys, table, keys=True)
     if not _has_objects(keys) or not any(map(_may_be_misread, table.key_schema.types)):
         return keys
     return of_frame(keys.to_frame(table.key[0]).reset_index(drop=True), table) if len(table.key) == 1 else keys

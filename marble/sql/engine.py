@@ -91,27 +91,40 @@ def _cursor(limits: Limits | None = None) -> tuple[duckdb.DuckDBPyConnection, ob
 
 def _forget_broken_engines() -> None:
     """After an internal error DuckDB refuses all queries of that engine. The next one gets a new engine."""
-    with _lock:
-        for key in [key for key in _engines if key[0] == os.getpid()]:
-            try:
-                with _engines[key].cursor() as probe:
+    for key, engine in [*_engines.items()]:
+        try:
+            if key[0] == os.getpid():
+                with engine.cursor() as probe:
                     probe.execute("select 1")
-            except load_duckdb().FatalException:
-                del _engines[key]
+        except load_duckdb().FatalException:
+            with _lock:
+                if _engines.get(key) is engine:
+                    del _engines[key]
+
+
+def _renew_lock() -> None:
+    global _lock
+    _lock = threading.Lock()
+
+
+os.register_at_fork(after_in_child=_renew_lock)
 
 
 @contextlib.contextmanager
 def _refusals() -> Iterator[None]:
     """What DuckDB raises comes out as a UsageError."""
+    module = load_duckdb()
     try:
         yield
-    except (load_duckdb().Error, pa.ArrowException, OSError) as error:
+    except (pa.ArrowException, OSError):  # As a reader of its answer raises it.
         if not calls.is_exiting():
             _forget_broken_engines()
-        elif isinstance(error, load_duckdb().InterruptException):
+        raise
+    except module.Error as error:
+        if calls.is_exiting() and isinstance(error, module.InterruptException):
             raise UnavailableError("the program ends") from None
-        if not isinstance(error, load_duckdb().Error):  # As a reader of its answer raises it.
-            raise
+        if isinstance(error, module.InternalException | module.FatalException):
+            _forget_broken_engines()
         raise UsageError(str(error).partition("\n\nStack Trace:")[0]) from None
 
 

@@ -91,9 +91,7 @@ def _held(value: Any) -> object:
     if type(value) is dict:
         return {name: _held(each) for name, each in value.items()}
     if type(value) is int and 2**127 <= value < 2**128:  # It would come back as a negative one.
-        raise UsageError(
-            f"the parameter {value} has more than the {DIGITS_MAX} digits of SQL's decimals: pass it as text"
-        )
+        return str(value)
     if isinstance(value, Decimal) and value.is_finite() and _digits(value) > DIGITS_MAX:
         return _shortened(value)
     if isinstance(value, datetime | timedelta) and getattr(value, "nanosecond", getattr(value, "nanoseconds", 0)) > 0:
@@ -148,7 +146,7 @@ def parameter_schema(text: str, tables: Mapping[str, pa.Schema]) -> pa.Schema:
     own = pa.schema([]) if isinstance(statement, Select) else folded.get(statement.table.lower(), pa.schema([]))
     columns.update({field.name.lower(): field.type for field in own})
     found: dict[str, pa.DataType] = {}
-    for query, targets in _queries(statement, own.names):
+    for query, targets in queries_of(statement, own.names):
         tree = syntax_tree(query)
         found |= _of_targets(tree, [columns.get(name.lower()) for name in targets])
         for name, type_ in _beside(tree, columns):
@@ -156,7 +154,7 @@ def parameter_schema(text: str, tables: Mapping[str, pa.Schema]) -> pa.Schema:
     return pa.schema([(name, found.get(name, pa.string())) for name in names])
 
 
-def _queries(
+def queries_of(
     statement: Select | Insert | Update | Delete, columns: Sequence[str]
 ) -> Iterator[tuple[str, Sequence[str]]]:
     """The parts of a statement as queries, each with those of its table's `columns` that its values are for."""
@@ -184,16 +182,7 @@ def _of_targets(tree: dict[str, Any], targets: list[pa.DataType | None]) -> Iter
 
 def _beside(tree: Any, columns: Mapping[str, pa.DataType]) -> Iterator[tuple[str, pa.DataType]]:
     """Parameters that are compared or reckoned with a column, and numbers of rows."""
-    pending = [tree]
-    while pending:
-        node = pending.pop()
-        if isinstance(node, list):
-            pending.extend(node)
-            continue
-        if not isinstance(node, dict):
-            continue
-        pending.extend(node.values())
-        operands = list(_operands(list(node.values())))
+    for node, operands in nodes_of(tree):
         type_ = None
         if node.get("type") == "LIMIT_MODIFIER":
             type_ = pa.int64()
@@ -202,6 +191,18 @@ def _beside(tree: Any, columns: Mapping[str, pa.DataType]) -> Iterator[tuple[str
             type_ = next((each for each in types if each is not None), None)
         if type_ is not None:
             yield from ((each["identifier"], type_) for each in operands if each["class"] == "PARAMETER")
+
+
+def nodes_of(tree: Any) -> Iterator[tuple[dict[str, Any], list[dict[str, Any]]]]:
+    """All parts of a syntax tree, each with the expressions that stand next below it."""
+    pending = [tree]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, list):
+            pending.extend(node)
+        elif isinstance(node, dict):
+            pending.extend(node.values())
+            yield node, list(_operands(list(node.values())))
 
 
 def _type_of(names: list[str], columns: Mapping[str, pa.DataType]) -> pa.DataType | None:

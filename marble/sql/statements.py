@@ -478,7 +478,8 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     stars = [*_of_class(node, "STAR")]
     if any(map(_may_mean_row_number, stars)):
         raise UsageError(
-            f"{what}: name the table in `columns(*)`, as in `columns({quoted(table)}.*)`, or name the columns"
+            f"{what}: `columns` would take in `{ROW}`, a column of marble's own: name the columns, or the table, "
+            f"as in `columns({quoted(table)}.*)`"
         )
     paths = [each["column_names"] for each in _of_class(node, "COLUMN_REF")]
     named = tuple(name for path in paths for name in path)
@@ -497,7 +498,7 @@ def _may_mean_row_number(star: dict[str, Any]) -> bool:
     """Whether `ROW`, which stands beside the table's columns, may be among those that ``columns(...)`` chooses."""
     chosen = star["expr"] or {}
     if chosen.get("class") != "CONSTANT":
-        return not (star["relation_name"] or chosen)
+        return bool(star["columns"]) and not (star["relation_name"] or chosen)
     try:
         return re.search(chosen["literal"]["text"], ROW) is not None
     except (re.error, KeyError):

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from itertools import takewhile
 from typing import Final
@@ -49,6 +50,11 @@ def alike_rows(
         for place, type_ in enumerate(types)
         if type_ is not None and (pt.is_temporal(type_) or pt.is_boolean(type_))
     ]
+    kinds += [
+        _inner_kinds([row[place] for row in rows], parameters)
+        for place, type_ in enumerate(types)
+        if type_ is not None and type_.num_fields and _may_be_rounded(type_)
+    ]
     mixed = [column for column in kinds if len({*column} - {_NULL}) > 1]
     groups: dict[tuple[str, ...], list[int]] = {}
     for place, kind in enumerate(zip(*mixed, strict=True)):
@@ -81,6 +87,25 @@ def _leading_texts(cells: Sequence[str], parameters: Parameters) -> list[str]:
     return ["leading"] * count + ["other"] * (len(cells) - count)
 
 
+def _inner_kinds(cells: Sequence[str], parameters: Parameters) -> list[str]:
+    """Kinds that set apart lists and dicts among the parameters by the places where they have values of different kinds."""
+    values = (value_of(parameters, cell[1:]) if _PARAMETER.fullmatch(cell) else None for cell in cells)
+    leaves = [{*_leaves(value, "")} for value in values]
+    count = Counter(path for path, _ in set().union(*leaves))
+    return [str(sorted(leaf for leaf in each if count[leaf[0]] > 1)) for each in leaves]
+
+
+def _leaves(value: object, path: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, dict):
+        for name, each in value.items():
+            yield from _leaves(each, f"{path}.{name}")
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _leaves(each, path)
+    elif value is not None:
+        yield path, _kind_of_value(value)
+
+
 def _shape(cell: str, parameters: Parameters) -> str:
     """The same for cells that are computed alike from values of the same kinds: DuckDB is asked for the type of one."""
     without_texts = _TEXT.sub("''", cell)
@@ -92,7 +117,9 @@ def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str | None:
     if _PARAMETER.fullmatch(cell):
         value = value_of(parameters, cell[1:])
         value = value.as_py() if isinstance(value, pa.Scalar) and not pt.is_timestamp(value.type) else value
-        if is_moment and value is not None:
+        if value is None:
+            return _NULL
+        if is_moment:
             return "day" if type(value) is datetime.date else "moment"
         return _kind_of_value(value)
     if cell.lower() == "null":
@@ -103,10 +130,4 @@ def _kind(cell: str, parameters: Parameters, is_moment: bool) -> str | None:
 
 
 def _kind_of_value(value: object) -> str:
-    if isinstance(value, dict):
-        # By name, unless all are alike: these may be the many keys of maps.
-        kinds = {name: kind for name, each in value.items() if (kind := _kind_of_value(each))}
-        return f"dict of {kinds if len({*kinds.values()}) > 1 else {*kinds.values()}}"
-    if isinstance(value, list | tuple):
-        return f"list of {sorted({*map(_kind_of_value, value)} - {_NULL})}"
-    return _NULL if value is None else "exact" if isinstance(value, int | Decimal) else type(value).__name__
+    return "exact" if isinstance(value, int | Decimal) else type(value).__name__

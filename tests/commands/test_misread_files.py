@@ -63,7 +63,11 @@ def test_what_would_be_another_value_is_refused(
         read(tmp_path, data, hints, wanted)
 
 
-NEW_YEAR = datetime.datetime(2024, 1, 1)
+NEW_YEAR, EPOCH = datetime.datetime(2024, 1, 1), datetime.datetime(1970, 1, 1)
+
+
+def after(seconds: int) -> datetime.datetime:
+    return EPOCH + datetime.timedelta(seconds=seconds)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +75,19 @@ NEW_YEAR = datetime.datetime(2024, 1, 1)
     [
         (column("1.250", "2.500", "0123", "0124"), COMMA, FLOATS, [1250, 2500, 123, 124]),
         (column("52.5", "13.4", 7), COMMA, None, [52.5, 13.4, 7]),
-        (column(20240101, 1704067200, 0), Hints(), of(pa.timestamp("s")), [NEW_YEAR] * 2 + [NEW_YEAR.replace(1970)]),
+        (column(20240101, 0, 0), Hints(), of(pa.timestamp("s")), [NEW_YEAR, EPOCH, EPOCH]),
+        (
+            column(20010100, 1704067200, 1704067200),
+            Hints(),
+            of(pa.timestamp("s")),
+            [after(20010100), NEW_YEAR, NEW_YEAR],
+        ),
+        (column(44582400000, 1704067200000), Hints(), of(pa.timestamp("ms")), [after(44582400), NEW_YEAR]),
+        (column(253402300799), Hints(), of(pa.timestamp("s")), [datetime.datetime(9999, 12, 31, 23, 59, 59)]),
+        ('id, v, w\n1, a, 2\n2, ", 3\n3, ", 4\n4, b, 5\n', Hints(), None, ["a", '"', '"', "b"]),
+        ('"Report" 2024\nid\tv\tw\n1\t"a" \t2\n2\tc\t3\n3\td\t4\n', Hints(), None, ["a ", "c", "d"]),
+        ("id w v\n" + "1  2\n" * 50, Hints(delimiter=" "), None, [2] * 50),
+        (column("3 Sept 2024", "3 Sep 2024"), Hints(), None, [datetime.date(2024, 9, 3)] * 2),
         (column(1704067200000), Hints(), of(pa.timestamp("ms")), [NEW_YEAR]),
         (column(20240101), Hints(), of(pa.date32()), [NEW_YEAR.date()]),
         ('id, v\n1, "a, b"\n2, "c, ""d""\ne"\n3, 5" pipe\n', Hints(), None, ["a, b", 'c, "d"\ne', '5" pipe']),

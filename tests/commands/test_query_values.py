@@ -17,10 +17,12 @@ ID = uuid.UUID(int=5)
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
     with marble.open(tmp_path / "db") as db:
-        schema = pa.schema([("id", pa.int64()), ("qty", pa.int64()), ("code", pa.string()), ("u", pa.binary(16))])
+        schema = pa.schema(
+            [("id", pa.int64()), ("qty", pa.int64()), ("code", pa.string()), ("u", pa.binary(16)), ("x", pa.float64())]
+        )
         db.create_table("stock", schema, ["id"]).write(
             [
-                {"id": n, "qty": n, "code": code, "u": ID if n == 1 else None}
+                {"id": n, "qty": n, "code": code, "x": 0.5, "u": ID if n == 1 else None}
                 for n, code in enumerate(["07", "7", "x"], 1)
             ]
         )
@@ -40,6 +42,15 @@ def data(tmp_path: Path) -> Path:
         ("insert into stock (id) values (?) on conflict do update set qty = qty * ? returning qty", ["2", "4"], ["8"]),
         ("update stock set code = ? where id = 1 returning code", ["1.50"], ['"1.50"']),
         ("select id from stock where code = ? and not exists (from numbered)", ["7"], ["2"]),
+        ("select id from stock group by id having sum(qty) >= ?", ["2." + "0" * 25 + "1"], ["3"]),
+        ("select id from stock where abs(qty) >= ? and code < ?", ["2.4", "x"], []),
+        ("select id from stock where abs(qty) >= ? and code > ?", ["1.4", "0.9"], ["2", "3"]),
+        ("select id from stock where upper(code) > ?", ["1.5"], ["2", "3"]),
+        ("select id from stock where upper(code) between ? and ?", ["1.5", "8.5"], ["2"]),
+        ("from (select id, code as qty from stock) where qty = ?", ["7.0"], []),
+        ("select ? || id from stock where id = 1", ["1."], ['"1.1"']),
+        ("select id from stock where id = $1 or contains(code, $1)", ["7"], ["1", "2"]),
+        ("insert into stock (id, x) values (1, ?), (2, ?) returning x", ["6.626e-34", "1e16"], ["6.626e-34", "1e+16"]),
         ("select id from stock where u = ?", [str(ID)], ["1"]),
     ],
 )
@@ -57,6 +68,10 @@ def test_it_is_not_rounded(
 def test_a_fraction_is_not_added_to_an_integer(capfd: pytest.CaptureFixture[str], data: Path, statement: str) -> None:
     status, _, err = run(capfd, "query", data, statement, "0.6")
     assert (status, "column 'qty' is int64" in err) == (2, True)
+
+
+def test_two_statements_are_refused(capfd: pytest.CaptureFixture[str], data: Path) -> None:
+    assert "one statement at a time" in run(capfd, "query", data, "select 1; select ?", "1")[2]
 
 
 def test_a_statement_with_values_can_be_explained(capfd: pytest.CaptureFixture[str], data: Path) -> None:

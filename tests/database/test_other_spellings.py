@@ -58,6 +58,7 @@ def test_the_index_of_a_filtered_frame_is_no_column(db: marble.Database) -> None
     frame = table.scan().to_pandas()
     some = frame[frame.v.isin([1, 2, 4])]
     assert table.get_many(some[["k"]])["v"].to_pylist() == [1, 2, 4]
+    assert table.get_many(some.set_index("v"))["v"].to_pylist() == [1, 2, 4]
     with db.transaction() as t:
         t.require(table, 1, equals=pd.DataFrame({"v": [1]}, index=["first"]))
         t.delete(table, some[["k"]])

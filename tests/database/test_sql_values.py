@@ -333,8 +333,15 @@ def test_text_may_stand_beside_a_time(db: marble.Database, type_: pa.DataType, v
 
 def test_no_integer_becomes_a_negative_one(db: marble.Database) -> None:
     table_of(db, pa.int64())
-    with pytest.raises(UsageError, match="pass it as text"):
+    with pytest.raises(UsageError, match="column 'v' is int64"):
         db.sql("update t set v = ?", [2**128 - 1])
+    assert db.sql("select (?::uhugeint % 10)::int as n", [2**128 - 1]).to_pylist() == [{"n": 5}]
+
+
+def test_a_dict_may_leave_out_what_another_has(db: marble.Database) -> None:
+    table = table_of(db, pa.struct([("a", pa.int64()), ("b", pa.string())]))
+    db.sql("insert into t (id, v) values (1, ?), (2, ?)", [{"a": 1, "b": "x"}, {"a": 2}])
+    assert table.get(2)["v"] == {"a": 2, "b": None}
 
 
 def test_all_columns_are_those_of_the_table(db: marble.Database) -> None:
@@ -346,6 +353,7 @@ def test_all_columns_are_those_of_the_table(db: marble.Database) -> None:
     with pytest.raises(UsageError, match="give one for each"):
         db.sql("update t set v = columns(t.*)")
     assert db.sql("delete from t where columns(t.* exclude (id)) is null returning id").to_pylist() == [{"id": 2}]
+    assert db.sql("delete from t where columns(lambda name: name = 'n') = 7 returning id").num_rows == 0
     assert db.sql("delete from t where columns('^[vn]$') = 1 returning id").to_pylist() == [{"id": 3}]
 
 

@@ -44,6 +44,9 @@ _DAY: Final = r"^((?:1[6-9]|2\d|99)\d\d)(0[1-9]|1[0-2])([0-3]\d)$"
 _RECENT_S: Final = 10**8, 10**11
 """From 1973 to 5138: a count of ticks is in there for one unit alone."""
 
+_LAST_DAY: Final = 2_932_896
+"""9999-12-31, which stands for never."""
+
 _CYCLE_YEARS: Final = 400
 _CYCLE_S: Final = 146_097 * 86_400
 """After so long the calendar repeats itself."""
@@ -122,6 +125,8 @@ def _as_programs_write(numbers: pa.Array, how: str) -> pa.Array:
 def _counted_moments(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     """Integers as dates or timestamps: 20240131, or ticks since 1970 that cannot be those of another unit."""
     is_day = pc.match_substring_regex(texts, _DAY)
+    if 2 * is_day.true_count < pc.not_equal(texts, "0").true_count:  # Some ticks look like days.
+        is_day = pa.repeat(False, len(texts))
     days = _moments(pc.replace_substring_regex(pc.if_else(is_day, texts, None), _DAY, r"\1-\2-\3"), type_)
     ticks = pc.if_else(is_day, None, texts).cast(pa.int64())
     if ticks.null_count == len(ticks):
@@ -129,7 +134,9 @@ def _counted_moments(texts: pa.Array, type_: pa.DataType) -> pa.Array:
     if type_ == pa.date32():
         raise pa.ArrowInvalid("programs count days from different ones")
     counts, per_s = ticks.drop_null().to_numpy(), TICKS_PER_S[getattr(type_, "unit", "ms")]
-    if (((counts >= _RECENT_S[0]) & (counts // per_s < _RECENT_S[0])) | (counts // per_s >= _RECENT_S[1])).any():
+    counts = counts[counts // per_s // 86_400 != _LAST_DAY]
+    most, farthest_s = counts.max(initial=0), abs(counts // per_s).max(initial=0)
+    if farthest_s < _RECENT_S[0] <= most or most // per_s >= _RECENT_S[1]:
         raise pa.ArrowInvalid("these are ticks of another unit")
     return pc.coalesce(days, ticks.cast(type_))
 
@@ -174,7 +181,7 @@ def _with_numbered_months(texts: pa.Array) -> pa.Array:
     texts = pc.replace_substring_regex(texts, rf"^(\d{{1,2}})[ -]({MONTH})[ -](\d{{4}})", r"\3-\2-\1")
     texts = pc.replace_substring_regex(texts, rf"^({MONTH}) (\d{{1,2}}),? (\d{{4}})", r"\3-\1-\2")
     for number, month in enumerate(MONTHS, start=1):
-        texts = pc.replace_substring_regex(texts, rf"(?i)-{month[:3]}(?:{month[3:]})?-", f"-{number}-")
+        texts = pc.replace_substring_regex(texts, rf"(?i)-{month}-", f"-{number}-")
     return texts
 
 

@@ -115,7 +115,7 @@ def _is_padded(text: str, delimiter: str, quote: str) -> bool:
     if mark := re.escape(quote):
         text = re.sub(rf"{mark}[^{mark}]*(?:{mark}|\Z)", quote, text)  # The last one may have been cut.
     count = len(re.findall(rf"{re.escape(delimiter)}[^{re.escape(delimiter)}\r\n]", text))
-    return 0 < PADDED_SHARE * count <= text.count(f"{delimiter} ")
+    return delimiter != " " and 0 < PADDED_SHARE * count <= text.count(f"{delimiter} ")
 
 
 def _completed(cells: list[str], below: Sequence[list[str]], where: str, *, quoted: bool, commas: bool) -> list[str]:

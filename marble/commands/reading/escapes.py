@@ -91,7 +91,8 @@ def with_doubled(file: io.BufferedReader, quote: str) -> io.BufferedReader:
 def with_tight_quotes(file: io.BufferedReader, delimiter: str, quote: str) -> io.BufferedReader:
     """A file of UTF-8 without the spaces between a delimiter and a quote that opens a cell."""
     end, mark = re.escape(delimiter), re.escape(quote)
-    cell = re.compile(rf"(?:(?<={end}) *+|(?<![^\r\n]))({mark}(?:[^{mark}]++|{mark}{mark})*+({mark})?)")
+    ditto = rf" +{mark}(?:{end}[^{mark}\r\n]*+)?[\r\n]"  # A cell of its own, and the last quote of its line.
+    cell = re.compile(rf"(?:(?<={end})(?!{ditto}) *+|(?<![^\r\n]))({mark}(?:[^{mark}]++|{mark}{mark})*+({mark})?)")
 
     def blocks() -> Iterator[bytes]:
         text = io.TextIOWrapper(file, "utf-8", newline="")

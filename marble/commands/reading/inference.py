@@ -35,20 +35,20 @@ _SIGN: Final = "[+−-]?"
 
 DATE: Final = r"(\d{1,2})[/.-](\d{1,2})[/.-](\d{4})"
 MONTHS: Final = [
-    "january",
-    "february",
-    "march",
-    "april",
+    "jan(?:uary)?",
+    "feb(?:ruary)?",
+    "mar(?:ch)?",
+    "apr(?:il)?",
     "may",
-    "june",
-    "july",
-    "august",
-    "september",
-    "october",
-    "november",
-    "december",
+    "june?",
+    "july?",
+    "aug(?:ust)?",
+    "sep(?:t|tember)?",
+    "oct(?:ober)?",
+    "nov(?:ember)?",
+    "dec(?:ember)?",
 ]
-MONTH: Final = "(?i:" + "|".join(f"{each[:3]}(?:{each[3:]})?" for each in MONTHS) + ")"
+MONTH: Final = "(?i:" + "|".join(MONTHS) + ")"
 _TIME: Final = r"(?:[T ]\d{1,2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)"
 
 

@@ -50,6 +50,7 @@ class JsonRows:
         self._open = open_
         self._known = known
         self._nulls = frozenset(nulls)
+        self._has_bare_nulls = any(re.match(r"[-\d]|true|false|NaN|Inf", each) for each in nulls)
         columns: dict[str, Values] = {}
         row = 0
         for rows in self._blocks(checked=False):
@@ -148,9 +149,11 @@ class JsonRows:
                 raise UsageError(f"{self._name}, line {wrong}: its list has no end: the file is cut off")
 
     def _without_nulls(self, row: dict[str, Any]) -> dict[str, Any]:
-        return {
-            name: None if not isinstance(value, dict | list) and as_text(value) in self._nulls else value
+        return row | {
+            name: None
             for name, value in row.items()
+            if (value if type(value) is str else self._has_bare_nulls and as_text(value)) in self._nulls
+            and not isinstance(value, dict | list)
         }
 
     def _check_characters(self, rows: list[dict[str, Any]], before: int) -> None:

@@ -25,14 +25,15 @@ def has_line_break(texts: pa.Array) -> bool:
     return may_have(texts, "\n\r")
 
 
-def early_quote(text: io.TextIOBase, delimiter: str, quote: str) -> int | None:
-    """The line, from 1, of the first cell that goes on behind the quote that closes it; None if there is none."""
-    number = 0
+def early_quote(text: io.TextIOBase, delimiter: str, quote: str, above: int) -> int | None:
+    """The line, from 1, of the first cell below the lines `above` that goes on behind its closing quote, if there is one."""
+    number, spaced = 0, re.compile(rf"(?<={re.escape(quote)}) +(?={re.escape(delimiter)}|\r|$)")
 
     def counted() -> Iterator[str]:
         nonlocal number
-        for number, line in enumerate(text, start=1):  # noqa: B007
-            yield line
+        for number, line in enumerate(text, start=1):
+            if number > above:
+                yield spaced.sub("", line) if f"{quote} " in line else line
 
     lines = counted()
     try:

@@ -41,7 +41,7 @@ from marble.commands.reading.lending import RETURN_S, Lent
 from marble.commands.reading.quotes import early_quote, has_line_break, open_quote
 from marble.commands.reading.types import is_one_of, what_to_do
 from marble.database.rows import stored
-from marble.database.values import cast, is_number, is_text, storable
+from marble.database.values import cast, is_number, is_text
 from marble.errors import UsageError
 from marble.model.schema import nearest
 
@@ -284,7 +284,7 @@ class _Delimited:
     def _check_inner_quotes(self) -> None:
         """Who parts cells by tabs often encloses none, and a text that begins with a quotation would lose its quotes."""
         with self._text() as text:
-            line = early_quote(text, self._layout.delimiter, self._layout.quote)
+            line = early_quote(text, self._layout.delimiter, self._layout.quote, self._layout.lines)
         if line is not None:
             raise UsageError(
                 f"{self._name}, line {line}: a cell begins with a quote that ends before the cell does: say --quote '' if quotes are "
@@ -362,7 +362,10 @@ def _without(batch: pa.RecordBatch, nulls: Sequence[str]) -> pa.RecordBatch:
     texts = pa.array([each.encode(errors="surrogateescape") for each in nulls], pa.large_binary())
 
     def without(column: pa.Array) -> pa.Array:
-        if not is_text(storable(column.type)) or isinstance(column.type, pa.BaseExtensionType):
+        if pt.is_dictionary(column.type) and is_text(column.type.value_type):
+            indices = pc.if_else(without(column.dictionary).is_valid().take(column.indices), column.indices, None)
+            return pa.DictionaryArray.from_arrays(indices, column.dictionary, ordered=column.type.ordered)
+        if not is_text(column.type):
             return column
         plain = column.cast(pa.large_string())
         return pc.if_else(pc.is_in(plain.cast(texts.type), texts), None, plain).cast(column.type)
