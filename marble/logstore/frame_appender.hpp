@@ -7,6 +7,7 @@
 #pragma once
 
 #include <linux/magic.h>
+#include <sys/stat.h>
 #include <sys/uio.h>
 #include <sys/vfs.h>
 #include <unistd.h>
@@ -128,6 +129,12 @@ class FrameAppender {
     std::unique_lock lock(mutex_);
     arrived_.wait_for(lock, std::chrono::duration<double>(seconds), [&] { return !written_.empty() || !failure_.empty(); });
   }
+  // Nothing is written from now on, and `failure` says why: the first reason stays.
+  void Fail(const std::string& why) {
+    const std::lock_guard lock(mutex_);
+    if (failure_.empty()) failure_ = why;
+    arrived_.notify_all();
+  }
   // Why nothing can be written any more; empty if that is not so.
   std::string failure() {
     const std::lock_guard lock(mutex_);
@@ -177,11 +184,8 @@ class FrameAppender {
     lock.unlock();
     // After a failure the disk may have lost what it was given, and say that all is well.
     const Status status = failure().empty() ? WriteLocked(together, waits) : Status::IOError("the log has failed: ", failure());
+    if (!status.ok()) Fail(status.message());
     lock.lock();
-    if (!status.ok()) {
-      failure_ = status.message();
-      arrived_.notify_all();
-    }
     for (Asked* each : together) {
       if (!status.ok()) each->outcome = status;
       each->done = true;
@@ -279,6 +283,7 @@ class FrameAppender {
     static uint8_t blank[kAheadMax];  // Never written, so it takes no memory.
     std::vector<iovec> parts;
     for (const auto& frame : frames) parts.push_back({const_cast<uint8_t*>(frame->data()), static_cast<size_t>(frame->size())});
+    const uint64_t file_end_before = end_.file_end;
     uint64_t at = end_.end;
     for (size_t next = 0; next < parts.size();) {
       const size_t last = std::min(parts.size(), next + kPartsMax);
@@ -288,16 +293,20 @@ class FrameAppender {
       const ssize_t written = pwritev2(end_.descriptor, now.data(), static_cast<int>(now.size()), static_cast<off_t>(at), flags);
       if (written < 0) {
         if (errno == EINTR) continue;
-        // Room is a convenience: where the disk is full the segment grows by what it must.
         const int error = errno;
+        // It may be the sync within the write that has failed: then the file has grown.
+        if (struct stat file; fstat(end_.descriptor, &file) == 0 && std::cmp_greater(file.st_size, end_.file_end)) {
+          end_.file_end = static_cast<uint64_t>(file.st_size);
+        }
+        // Room is a convenience: where the disk is full the segment grows by what it must.
         if (zeros > 0 && (error == ENOSPC || error == EDQUOT || error == EFBIG)) {
           zeros = 0;
           continue;
         }
-        // What found no room has written nothing, so it can be tried again.
+        // What found no room is written once more, all of it.
         if (error == ENOSPC || error == EDQUOT) {
           if (!waits && NoteFullDisk()) {
-            ARROW_ASSIGN_OR_RAISE(const bool is_cut, CutBack(at));
+            ARROW_ASSIGN_OR_RAISE(const bool is_cut, CutBack(at > end_.end || end_.file_end > file_end_before));
             if (is_cut) return false;
           }
           if (StillWaits()) continue;
@@ -319,10 +328,10 @@ class FrameAppender {
     return true;
   }
 
-  // Takes away what a write that is given up has left, up to `at`: the segment may end here, or go on with a shorter frame.
+  // Takes away what a write that is given up has left: the segment may end here, or go on with a shorter frame.
   // False: this file system needs space for that, too.
-  Result<bool> CutBack(uint64_t at) {
-    if (at == end_.end) return true;
+  Result<bool> CutBack(bool has_left) {
+    if (!has_left) return true;
     if (ftruncate(end_.descriptor, static_cast<off_t>(end_.end)) != 0) return false;
     end_.file_end = end_.end;
     if (fdatasync(end_.descriptor) != 0) return Status::IOError("fdatasync: ", std::strerror(errno));

@@ -46,6 +46,9 @@ class FrameAppender:
     def wait_for_written(self, seconds: float) -> None:
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""
 
+    def fail(self, why: str) -> None:
+        """Let nothing be written from now on. The first reason stays."""
+
     @property
     def failure(self) -> str:
         """Why nothing can be written any more; empty if that is not so."""

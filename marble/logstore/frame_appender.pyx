@@ -47,6 +47,7 @@ cdef extern from "../logstore/frame_appender.hpp" namespace "marble" nogil:
         CResult[cbool] WriteStates(vector[StateRow] states)
         vector[CWrittenFrame] TakeWritten()
         void WaitForWritten(double seconds)
+        void Fail(const string& why)
         string failure()
         void WaitForSpace(cbool wait)
         cbool lacks_space()
@@ -131,6 +132,10 @@ cdef class FrameAppender:
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""
         with nogil:
             writer_of(self).WaitForWritten(seconds)
+
+    def fail(self, str why):
+        """Let nothing be written from now on. The first reason stays."""
+        writer_of(self).Fail(why.encode("utf-8", "replace"))
 
     @property
     def failure(self):

@@ -3,8 +3,8 @@
 Rule 1: an entry or a hard state is durable when the `Log.sync` that follows its `Log.append` has returned.
 Rule 2: what one sync writes is one frame as long as it fits, hard states before entries, so that a crash keeps all or
         nothing of it; of several frames a crash keeps a prefix.
-Rule 3: after a write or a sync failed, nothing works any more: what it covered may be gone although the next one
-        succeeds.
+Rule 3: after a write or a sync failed, nothing works any more, nor does `Log.appender`: what it covered may be gone
+        although the next one succeeds.
         A disk that is full has not failed: `Log.wait_for_space`.
 Rule 4: a segment is started only when all before it is durable, and is used only when its opening and name are durable.
 Rule 5: a segment is purged only when a start that finds nothing but the later ones finds the same log: no entry that
@@ -74,7 +74,6 @@ class Log:
         self._rewrites: set[int] = set()
         self._queue: list[tuple[Extents, Pending, int]] = []
         self._cache = FrameCache(options.cache_bytes_max)
-        self._failure: str | None = None
         self._closed = False
         replay = Replay(files, scan)
         self._extents = replay.extents
@@ -281,6 +280,7 @@ class Log:
         Not if it has fewer than `bytes_min`. Raises InvariantError if the disk fails.
         """
         with self._sync_lock, self._shared():
+            self._check_usable()
             tail = self._writer.tail
             if self._writer.is_open and tail.end > max(tail.opening, frame.METADATA_BYTES_MAX, bytes_min):
                 with self._failing("written"):
@@ -358,7 +358,7 @@ class Log:
             # Without a lock: whoever is to write may need another segment first.
             deadline = deadline or time.monotonic() + LATE_WRITE_S
             if time.monotonic() > deadline:
-                self._failure = "entries that were on their way to the disk did not arrive"
+                self.appender.fail("entries that were on their way to the disk did not arrive")
             self.appender.wait_for_written(deadline - time.monotonic())
 
     def sync_commits(self) -> None:
@@ -410,14 +410,8 @@ class Log:
                     return True
                 work = gather(self._states, self._starts, self._queue, self._extents)
                 self._states, self._starts, self._queue = {}, set(), []
-            try:
+            with self._failing("written"):
                 self._write(work)
-            except BaseException as error:
-                # Also when a signal's handler broke in: how far the writing came is not known.
-                self._failure = f"{type(error).__name__}: {error}"
-                if not isinstance(error, Exception):
-                    raise
-                raise InvariantError(f"the log could not be written ({self._failure}): this node must stop") from error
         return True
 
     def close(self) -> None:
@@ -427,9 +421,8 @@ class Log:
         """
         if self._closed:
             return
-        self._failure = self._failure or self.appender.failure or None
         try:
-            if self._writable and self._failure is None:
+            if self._writable and not self.appender.failure:
                 self.sync()
                 with self._sync_lock, self._shared():
                     if self._writer.is_open:
@@ -451,8 +444,8 @@ class Log:
             raise UsageError("the log was opened for reading only")
 
     def _check_usable(self) -> None:
-        if self._failure is not None:
-            raise InvariantError(f"the log has failed ({self._failure}): stop this node and mend its disk")
+        if failure := self.appender.failure:
+            raise InvariantError(f"the log has failed ({failure}): stop this node and mend its disk")
         if self._closed:
             raise UsageError("the log is closed")
 
@@ -460,10 +453,7 @@ class Log:
     def _shared(self) -> Iterator[None]:
         """Keep `appender` from writing, and hold what it has written. Under ``_sync_lock``."""
         with self.appender:
-            frames = self.appender.take_written()
-            if failure := self.appender.failure:
-                self._failure = self._failure or failure
-            if frames:
+            if frames := self.appender.take_written():
                 self._take_in(frames, self.appender.end())
             yield
             self._hand_on()
@@ -475,11 +465,8 @@ class Log:
         with self._lock:
             self._appended.hold(frames, nbytes)
             self._writer.tail = tail
-        try:
+        with self._failing("written", OSError):
             self._writer.mark()
-        except OSError as error:
-            self._failure = f"{type(error).__name__}: {error}"
-            raise InvariantError(f"the log could not be written ({self._failure}): this node must stop") from error
 
     def _hand_on(self) -> None:
         """Let `appender` go on where this ended."""
@@ -527,11 +514,7 @@ class Log:
             self._sealed[old.segment] = old.end
             self._sealed_bytes += old.end
             self._writer.tail = tail
-        try:
-            self._writer.mark()
-        except OSError as error:
-            self._failure = f"{type(error).__name__}: {error}"
-            raise InvariantError(f"the log could not be written ({self._failure}): this node must stop") from error
+        self._writer.mark()
 
     def _continue(self) -> None:
         """Repair the end that the scan found and open it. Put off to the first sync when durable bytes were lost."""
@@ -661,15 +644,15 @@ class Log:
         return freed
 
     @contextlib.contextmanager
-    def _failing(self, what: str) -> Iterator[None]:
-        """Whatever breaks in here ends the log."""
+    def _failing(self, what: str, errors: type[BaseException] = BaseException) -> Iterator[None]:
+        """Whatever breaks in here ends the log, for `appender` too. So does a signal's handler: how far the writing came is not known."""
         try:
             yield
-        except BaseException as error:
-            self._failure = f"{type(error).__name__}: {error}"
+        except errors as error:
+            self.appender.fail(failure := f"{type(error).__name__}: {error}")
             if not isinstance(error, Exception):
                 raise
-            raise InvariantError(f"the log could not be {what} ({self._failure}): this node must stop") from error
+            raise InvariantError(f"the log could not be {what} ({failure}): this node must stop") from error
 
     # -- reading -----------------------------------------------------------------------------------------------------
 

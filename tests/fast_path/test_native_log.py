@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +19,7 @@ from marble.errors import InvariantError
 from marble.fast_path._replicator import Replicator
 from marble.logstore.appended_frames import HELD_SYNCS
 from marble.logstore.log import Log, LogOptions
-from marble.runtime.env import SystemFiles
+from marble.runtime.env import SystemAppendFile, SystemFiles
 from marble.types import EntryKind, HardState
 
 WAIT_S = 30.0
@@ -235,7 +238,8 @@ def test_a_disk_that_fails_is_told_and_ends_the_log(tmp_path: Path) -> None:
     assert not alone.replicator.sync()
     (error,) = alone.owner.errors
     assert isinstance(error, OSError)
-    log.append(0, HardState(1, 1, 0), None)
+    with pytest.raises(InvariantError):
+        log.append(0, HardState(1, 1, 0), None)
     with pytest.raises(InvariantError):
         log.sync()
 
@@ -325,3 +329,37 @@ def test_the_engine_hears_at_once_of_what_only_the_core_can_send(tmp_path: Path)
     assert [len(batch) for batch in taken[0]] == [1]
     assert not replicator.sync()
     log.close()
+
+
+@pytest.mark.parametrize("step", ["sync_directory", "overwrite", "sync"])
+def test_nothing_is_appended_to_a_log_that_has_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """The descriptor of a segment that was closed may be another file's by then."""
+    log = open_log(tmp_path / "node")
+    alone = Alone(log)
+    alone.write(command(1, 8192))
+    log.sync()
+    log.append(1, HardState(1, 1, 0), None)
+
+    def broken(*_: object, **__: object) -> None:
+        raise OSError(errno.EIO, "broken")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SystemAppendFile if step == "sync" else SystemFiles, step, broken)
+        with pytest.raises(InvariantError, match="broken"):
+            log.sync() if step == "sync" else log.roll()
+    with contextlib.ExitStack() as stack:
+        others = [stack.enter_context((tmp_path / f"other-{number}").open("wb")) for number in range(8)]
+        alone.replicator.hold()
+        alone.replicator.append([command(2)], 5)
+        alone.replicator.release()
+        assert not alone.replicator.sync()
+        assert [os.fstat(file.fileno()).st_size for file in others] == [0] * 8
+    assert "broken" in str(*alone.owner.errors)
+    with pytest.raises(InvariantError, match="broken"):
+        log.roll()
+    log.close()
+    again = open_log(tmp_path / "node")
+    assert numbers(again, 0, 1, again.last_index(0) + 1) == [1]
+    again.close()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -70,7 +72,7 @@ with marble.open(sys.argv[1]) as db:
 print("whole")
 """
 
-TORN_FRAME = """
+OWN_WRITES = """
 import sys
 import pyarrow as pa
 from marble._core.plain_table import PlainTable
@@ -100,6 +102,11 @@ replicator.hold()
 replicator.lead(1, 0, 0, 1, 1 << 20)
 replicator.accept(True, 5)
 replicator.release()
+"""
+
+TORN_FRAME = (
+    OWN_WRITES
+    + """
 assert write(2 << 20)  # So large that the segment ends with it.
 log.sync()
 ask("fill")
@@ -111,6 +118,17 @@ log.close()
 assert Log.open(files).last_index(0) == 2
 print("whole")
 """
+)
+
+LATE_ERROR = (
+    OWN_WRITES
+    + """
+assert write(110_000)  # The zeros behind it are in the file, although its writer goes on without them.
+log.roll()
+log.close()
+assert Log.open(files).last_index(0) == 1
+"""
+)
 
 CLUSTER = """
 import contextlib, pathlib, sys, time
@@ -218,3 +236,15 @@ def test_they_go_on_when_there_is_space_again(tmp_path: Path, program: str) -> N
             assert process.wait(DEADLINE_S) == 0
     except NamespacesForbidden as error:
         machine_lacks(error)
+
+
+def test_a_write_that_fails_after_its_bytes_leaves_none_behind_the_segment(tmp_path: Path) -> None:
+    compiler, library = shutil.which("g++") or machine_lacks("there is no g++"), tmp_path / "late_full_disk.so"
+    subprocess.run(
+        [compiler, "-shared", "-fPIC", "-o", library, Path(__file__).with_name("late_full_disk.cc")], check=True
+    )
+    command = [sys.executable, "-P", "-c", LATE_ERROR, tmp_path / "data"]
+    ended = subprocess.run(
+        command, env=os.environ | {"LD_PRELOAD": str(library)}, capture_output=True, text=True, timeout=DEADLINE_S
+    )
+    assert ended.returncode == 0, ended.stderr[-5000:]
