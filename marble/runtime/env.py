@@ -13,9 +13,9 @@ import os
 import random
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import pyarrow as pa
 
@@ -23,6 +23,8 @@ from marble.errors import UnavailableError, UsageError
 from marble.runtime import forks
 from marble.runtime.descriptors import patiently
 from marble.runtime.disk_space import DiskSpace
+
+T = TypeVar("T")
 
 
 class Clock(Protocol):
@@ -359,13 +361,21 @@ class SystemFiles:
 
     def create(self, path: str) -> AppendFile:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        return SystemAppendFile(self._with_space(lambda: _open(self._path(path), flags)), 0, 0, self._space)
+
+    def _with_space(self, step: Callable[[], T]) -> T:
+        """What `step` gives, once there is space for it. File systems that copy on write need some for any change."""
         while True:
             try:
-                return SystemAppendFile(_open(self._path(path), flags), 0, 0, self._space)
+                done = step()
             except OSError as error:
                 if self._space is None:
                     raise
                 self._space.wait(error)
+                continue
+            if self._space is not None:
+                self._space.found()
+            return done
 
     def open_append(self, path: str) -> AppendFile:
         descriptor = _open(self._path(path), os.O_WRONLY)
@@ -379,20 +389,20 @@ class SystemFiles:
     def overwrite(self, path: str, data: bytes) -> None:
         descriptor = _open(self._path(path), os.O_WRONLY | os.O_CREAT)
         try:
-            os.pwrite(descriptor, data, 0)
+            SystemAppendFile(descriptor, 0, 0, self._space).write(data)
         finally:
             os.close(descriptor)
 
     def truncate(self, path: str, size: int) -> None:
         descriptor = _open(self._path(path), os.O_WRONLY)
         try:
-            os.ftruncate(descriptor, size)
+            self._with_space(lambda: os.ftruncate(descriptor, size))
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
 
     def rename(self, source: str, target: str) -> None:
-        os.rename(self._path(source), self._path(target))
+        self._with_space(lambda: os.rename(self._path(source), self._path(target)))
 
     def set_aside(self, source: str, target: str) -> bool:
         if self._path(source).stat().st_nlink > 1:
@@ -462,6 +472,10 @@ class SystemFiles:
         descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(descriptor)
+        except OSError as error:
+            raise OSError(
+                error.errno, f"{error.strerror}, so that a power failure may take what is new in", str(path)
+            ) from None
         finally:
             os.close(descriptor)
 
