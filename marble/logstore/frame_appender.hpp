@@ -283,7 +283,6 @@ class FrameAppender {
     static uint8_t blank[kAheadMax];  // Never written, so it takes no memory.
     std::vector<iovec> parts;
     for (const auto& frame : frames) parts.push_back({const_cast<uint8_t*>(frame->data()), static_cast<size_t>(frame->size())});
-    const uint64_t file_end_before = end_.file_end;
     uint64_t at = end_.end;
     for (size_t next = 0; next < parts.size();) {
       const size_t last = std::min(parts.size(), next + kPartsMax);
@@ -306,7 +305,7 @@ class FrameAppender {
         // What found no room is written once more, all of it.
         if (error == ENOSPC || error == EDQUOT) {
           if (!waits && NoteFullDisk()) {
-            ARROW_ASSIGN_OR_RAISE(const bool is_cut, CutBack(at > end_.end || end_.file_end > file_end_before));
+            ARROW_ASSIGN_OR_RAISE(const bool is_cut, CutBack());
             if (is_cut) return false;
           }
           if (StillWaits()) continue;
@@ -328,10 +327,10 @@ class FrameAppender {
     return true;
   }
 
-  // Takes away what a write that is given up has left: the segment may end here, or go on with a shorter frame.
+  // Takes away the room, and what a write that is given up may have left there: the segment may end here, or go on with other frames.
   // False: this file system needs space for that, too.
-  Result<bool> CutBack(bool has_left) {
-    if (!has_left) return true;
+  Result<bool> CutBack() {
+    if (end_.file_end == end_.end) return true;
     if (ftruncate(end_.descriptor, static_cast<off_t>(end_.end)) != 0) return false;
     end_.file_end = end_.end;
     if (fdatasync(end_.descriptor) != 0) return Status::IOError("fdatasync: ", std::strerror(errno));

@@ -378,9 +378,10 @@ class Log:
             self._appended.settle_older()
         if states and not self.appender.write_states(states):
             return False
-        frames, end = self.appender.look()
-        if frames or states:
-            self._take_in(frames, end)
+        with self._failing("written"):
+            frames, end = self.appender.look()
+            if frames or states:
+                self._take_in(frames, end)
         with self._lock:
             Work(states, [], [], {}).note_durable(self._extents, self._writer.tail.segment)
             self._states = {group: state for group, state in self._states.items() if state != states.get(group)}
@@ -453,8 +454,9 @@ class Log:
     def _shared(self) -> Iterator[None]:
         """Keep `appender` from writing, and hold what it has written. Under ``_sync_lock``."""
         with self.appender:
-            if frames := self.appender.take_written():
-                self._take_in(frames, self.appender.end())
+            with self._failing("written"):  # If these were dropped, the log would go on in front of them.
+                if frames := self.appender.take_written():
+                    self._take_in(frames, self.appender.end())
             yield
             self._hand_on()
 
@@ -465,8 +467,7 @@ class Log:
         with self._lock:
             self._appended.hold(frames, nbytes)
             self._writer.tail = tail
-        with self._failing("written", OSError):
-            self._writer.mark()
+        self._writer.mark()
 
     def _hand_on(self) -> None:
         """Let `appender` go on where this ended."""
@@ -644,11 +645,11 @@ class Log:
         return freed
 
     @contextlib.contextmanager
-    def _failing(self, what: str, errors: type[BaseException] = BaseException) -> Iterator[None]:
+    def _failing(self, what: str) -> Iterator[None]:
         """Whatever breaks in here ends the log, for `appender` too. So does a signal's handler: how far the writing came is not known."""
         try:
             yield
-        except errors as error:
+        except BaseException as error:
             self.appender.fail(failure := f"{type(error).__name__}: {error}")
             if not isinstance(error, Exception):
                 raise

@@ -56,6 +56,7 @@ from marble.runtime.deadlines import left_s
 from marble.runtime.disk_space import starting
 from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
 from marble.runtime.lazy_future import LazyFuture
+from marble.runtime.main_thread import interruptible
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
 from marble.runtime.settling import is_completing
@@ -633,6 +634,10 @@ class Node:
             except UnavailableError:
                 if group < FIRST_GROUP or group in self.machines:
                     raise  # Else the partition has left this node.
+        interruptible(self._purge_log, "marble-purge")  # Ctrl-C within the log would end it.
+        return taken[GROUP].result()
+
+    def _purge_log(self) -> None:
         try:
             self._log.roll()
             if self._engine.partitions is not None:
@@ -643,7 +648,6 @@ class Node:
         except InvariantError as error:
             self.fail(error)
             raise
-        return taken[GROUP].result()
 
     def call(self, function: Callable[[Raft], T], group: int = GROUP) -> Future[T]:
         """Run `function` on the engine thread, between turns."""

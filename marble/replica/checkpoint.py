@@ -27,6 +27,8 @@ from marble.model.partitioning import FIRST_GROUP
 from marble.replica.identity import IDENTITY_FILE, seal, unseal
 from marble.replica.past import latest_snapshot_us
 from marble.runtime.env import Files, SystemFiles
+from marble.runtime.main_thread import interruptible
+from marble.runtime.threads import Event
 from marble.runtime.writing import SYNC_BYTES
 
 MANIFEST: Final = "backup.json"
@@ -35,6 +37,9 @@ CHECKPOINTS: Final = "checkpoints"
 LAST_BACKUP_FILE: Final = "last-backup.json"
 """When the last backup was made in which this node took part."""
 FORMAT: Final = 1
+LEAVE_S: Final = 5.0
+"""How long a checkpoint is waited for after Ctrl-C, to remove it."""
+
 KEPT_MAX: Final = 8
 """Checkpoints that are being fetched at a time, of which a backup with partitions has two. One that is kept keeps its files on the disk."""
 UNREAD_S: Final = 3600.0
@@ -189,13 +194,25 @@ class Checkpoints:
             raise UsageError("a database in memory has no files that could be linked: write a scan into another one")
         if os.path.exists(target):
             raise UsageError(f"{os.fspath(target)} exists already: choose another place")
-        with self._lock:
-            name, listed = self._write()
+        made: list[tuple[str, dict[str, int]]] = []
+        written = Event()
+
+        def write() -> None:
+            try:
+                with self._lock:
+                    made.append(self._write())
+            finally:
+                written.set()
+
         try:
+            # Ctrl-C within the log would end it. What is written after the wait for it stays until the next start.
+            interruptible(write, "marble-checkpoint", lambda: written.wait(LEAVE_S))
+            ((name, listed),) = made
             check()  # It may wait, and backups that are being read need the lock.
             self._files.move_out(f"{CHECKPOINTS}/{name}", target)
         except BaseException:
-            self._files.remove_tree(f"{CHECKPOINTS}/{name}")
+            for name, _ in made:
+                self._files.remove_tree(f"{CHECKPOINTS}/{name}")
             raise
         return sum(listed.values())
 

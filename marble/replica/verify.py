@@ -226,8 +226,8 @@ class _Verifier:
     def _verify_mark(self) -> None:
         mark = self._files.read(segment.SYNCED_PATH)
         problem = segment.check_mark(mark)
-        if not mark:
-            # It is never synced, and a file system may keep the name alone. No flipped bit makes a file empty.
+        if not any(mark):
+            # It is never synced, and a file system may keep the name or length alone. No flipped bit makes a file empty.
             self._add(segment.SYNCED_PATH, "it is empty, as after a loss of power", damage=False)
         elif problem is not None:
             self._add(segment.SYNCED_PATH, problem, 0)

@@ -22,7 +22,7 @@ import pyarrow as pa
 from marble.errors import UnavailableError, UsageError
 from marble.runtime import forks
 from marble.runtime.descriptors import patiently
-from marble.runtime.disk_space import DiskSpace
+from marble.runtime.disk_space import NO_SPACE, DiskSpace
 
 T = TypeVar("T")
 
@@ -407,7 +407,12 @@ class SystemFiles:
     def set_aside(self, source: str, target: str) -> bool:
         if self._path(source).stat().st_nlink > 1:
             return False
-        self.rename(source, target)
+        try:
+            os.rename(self._path(source), self._path(target))
+        except OSError as error:
+            if error.errno in NO_SPACE:  # To remove it frees some.
+                return False
+            raise
         return True
 
     def link(self, source: str, target: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -13,6 +15,7 @@ import pyarrow as pa
 import pytest
 
 import marble
+from marble.logstore.log import Log
 from marble.node.options import NodeOptions
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
@@ -58,6 +61,34 @@ def test_writes_that_leave_the_disk_to_others_are_in_the_log(
         assert all(threads.map(lambda key: table.write({"id": key, "n": 1}), range(3000)))
     with marble.open(tmp_path / "db") as db:
         assert db.table("t").count_rows() == 3000
+
+
+@pytest.mark.parametrize("call", ["checkpoint", "snapshot"])
+def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    shared, inside = Log._shared, threading.Event()
+
+    @contextlib.contextmanager
+    def interrupted(log: Log) -> Iterator[None]:
+        with shared(log):
+            if (
+                threading.current_thread().name in ("MainThread", "marble-checkpoint", "marble-purge")
+                and not inside.is_set()
+            ):
+                inside.set()
+                assert threading.current_thread() is not threading.main_thread()
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            yield
+
+    with marble.open(tmp_path / "db") as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        table.write(rows(0))
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr(Log, "_shared", interrupted)
+            db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._backend.node.shorten_log(WAIT_S)
+            threading.Event().wait(WAIT_S)
+        table.write(rows(1))
+    with marble.open(tmp_path / "db") as db:
+        assert db.table("t").scan().to_table()["n"].to_pylist() == [1] * 40
 
 
 def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: Path) -> None:

@@ -331,6 +331,25 @@ def test_the_engine_hears_at_once_of_what_only_the_core_can_send(tmp_path: Path)
     log.close()
 
 
+def test_a_log_that_has_not_heard_of_frames_writes_nothing_over_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = open_log(tmp_path)
+    Alone(log).write(command(1))
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Log, "_take_in", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            log.sync()
+    log.close()
+    again = open_log(tmp_path)
+    assert numbers(again, 0, 1, 2) == [1]
+    again.close()
+
+
 @pytest.mark.parametrize("step", ["sync_directory", "overwrite", "sync"])
 def test_nothing_is_appended_to_a_log_that_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str

@@ -40,6 +40,17 @@ def test_changes_in_place_wait_for_space_too(tmp_path: Path, monkeypatch: pytest
     assert (files.read("b"), errors, space.is_short) == (b"mar", [], False)
 
 
+def test_no_file_is_set_aside_that_would_wait_for_its_own_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    (tmp_path / "a").touch()
+    monkeypatch.setattr(os, "rename", full)
+    assert not SystemFiles(tmp_path).set_aside("a", "b")
+
+
 def test_a_short_write_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwritev", lambda file, parts, at: os.pwrite(file, parts[0][:1], at))
     monkeypatch.setattr(os, "pwrite", lambda file, data, at, real=os.pwrite: real(file, data[:1], at))
