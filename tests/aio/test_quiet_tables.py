@@ -125,8 +125,10 @@ def test_they_go_on_at_the_next_leader_a_few_at_a_time(
             else:
                 cluster.servers[leader].transfer_leadership(leader % 3 + 1)
             await wait_until(lambda: len(begun) >= TABLES, "all to go on")
-            assert {lasts_s for lasts_s, _ in begun[:TABLES]} == {0}
-            assert len({thread for _, thread in begun[:TABLES]}) <= TURNS_MAX
+            # Those whose turn comes while the node still stops may lose it there, and go on by a stream that lasts.
+            lasting = sum(lasts_s > 0 for lasts_s, _ in begun[:TABLES])
+            assert lasting <= (TURNS_MAX if event == "stop" else 0)
+            assert len({thread for _, thread in begun[:TABLES]}) <= TURNS_MAX + lasting
             with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
                 for number in range(TABLES):
                     db.table(f"t{number}").write({"id": number, "name": "x"}, if_absent=bool(number % 2))

@@ -161,6 +161,6 @@ def test_one_snapshot_frees_the_log_of_dropped_partitions(tmp_path: Path, follow
         if followed:
             table.changes().close()
         write_and_drop(table, db, [node])
-        assert node.log.nbytes > 400_000
+        eventually(lambda: node.log.nbytes > 400_000, "the log to hear of what was written")
         node.shorten_log(60)
         assert node.log.nbytes < 100_000

@@ -135,6 +135,12 @@ def test_every_missing_file_of_a_directory_that_is_needed_is_found() -> None:
         assert not verify(files).sound, path
 
 
+def test_a_mark_of_which_only_the_length_is_left_is_a_note() -> None:
+    files = DIRECTORY.copy()
+    files.overwrite("log/SYNCED", bytes(files.size("log/SYNCED")))
+    assert verify(files).sound
+
+
 def test_a_torn_tail_and_what_is_unfinished_are_notes() -> None:
     files = DIRECTORY.copy()
     last = [path for path in paths_of(files) if path.endswith(".arrows") and path.startswith("log/")][-1]
