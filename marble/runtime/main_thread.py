@@ -22,7 +22,8 @@ def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] 
 
     In the main thread it is done by a thread `name`, which goes on to its end if the wait does not. It may begin only after `leave`.
     """
-    if not is_main():
+    # In a function of `atexit` the main thread counts as ended, and some Pythons start no other one.
+    if not is_main() or not threading.main_thread().is_alive():
         return work()
     done: Future[T] = Outcome()
     try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -89,6 +91,17 @@ def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.
         table.write(rows(1))
     with marble.open(tmp_path / "db") as db:
         assert db.table("t").scan().to_table()["n"].to_pylist() == [1] * 40
+
+
+def test_a_checkpoint_at_the_end_of_the_program_needs_no_thread(tmp_path: Path) -> None:
+    program = """
+import atexit, sys, threading, marble
+db = marble.open(sys.argv[1] + "/db")
+atexit.register(db.checkpoint, sys.argv[1] + "/copy")
+atexit.register(setattr, threading.Thread, "start", None)  # As good as in Python 3.12.
+"""
+    subprocess.run([sys.executable, "-P", "-c", program, tmp_path], check=True, timeout=WAIT_S)
+    assert (tmp_path / "copy" / "backup.json").exists()
 
 
 def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: Path) -> None:
