@@ -74,6 +74,7 @@ from marble.model.requests import MOMENT_OVER, ScanRequest, TableChange, TableCo
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 from marble.model.table_options import TableOptions
+from marble.runtime import main_thread
 from marble.runtime.deadlines import carried, in_time, until, within
 from marble.runtime.pool import Pool
 from marble.runtime.settling import is_telling
@@ -381,7 +382,7 @@ class Partitions:
         """What `act` gives for each partition, several at a time, or all of them. Raises the first error."""
         # When the program's main thread has ended, Python may begin no more threads; others may go on.
         # Nor can a callback wait for threads: it holds up their answers.
-        if len(numbers) < 2 or is_telling() or not threading.main_thread().is_alive():
+        if len(numbers) < 2 or is_telling() or main_thread.has_ended():
             return [act(number) for number in numbers]
         if not at_once:
             return self._threads().each(carried(act), numbers)

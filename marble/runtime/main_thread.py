@@ -17,13 +17,18 @@ def is_main() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def has_ended() -> bool:
+    """Whether the main thread is at the end of the program, as in a function of `atexit`: some Pythons start no thread then."""
+    # Not `is_alive`: before Python 3.13, Ctrl-C within it makes the thread count as ended for good.
+    return bool(getattr(threading, "_SHUTTING_DOWN", False))
+
+
 def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] | None = None) -> T:
     """What `work` gives, which may stand in C for long. Ctrl-C ends the wait for it at once, or after `leave`.
 
     In the main thread it is done by a thread `name`, which goes on to its end if the wait does not. It may begin only after `leave`.
     """
-    # In a function of `atexit` the main thread counts as ended, and some Pythons start no other one.
-    if not is_main() or not threading.main_thread().is_alive():
+    if not is_main() or has_ended():
         return work()
     done: Future[T] = Outcome()
     try:
