@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,9 @@ from marble.model.schema import check_table
 
 REPEATABLE: Final = ("min", "max", "last")
 """Merge operators that give the same when rows come again."""
+
+KEPT_BYTES_MAX: Final = 256 << 20
+"""Of converted rows. A file that gives more is converted again while it is written."""
 
 TELL_S: Final = 0.2
 """How often a terminal hears of it."""
@@ -76,13 +80,12 @@ def load(
                         f"rows, or say it, as --type {untyped[0]}=int64"
                     )
                 wanted = pa.schema([pa.field(field.name, with_leaves(field.type, _plain)) for field in rows.schema])
-            fitted = partial(_fitted, rows, wanted, key or () if table is None else table.key, file)
-            schemas = [batch.schema for batch in fitted()]  # Rule 2.
+            batches = _all_checked(partial(_fitted, rows, wanted, key or () if table is None else table.key, file))
             if table is None:
                 check_table(name, wanted, key or ())
                 table = open_().create_table(name, wanted, key=list(key or ()))
-            if schemas:
-                table.write(pieces(schemas[0], progress.counted(fitted())))
+            if (first := next(batches, None)) is not None:
+                table.write(pieces(first.schema, progress.counted(chain([first], batches))))
     except UsageError as error:
         if not progress.rows:
             raise
@@ -113,6 +116,17 @@ def _check_types(table: Table, hints: Hints) -> None:
             raise UsageError(
                 f"table {table.name!r} has {there} in column {column!r}, not {type_}: leave that out, or load into a new table"
             )
+
+
+def _all_checked(convert: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+    """What `convert` gives, when it has come to the end once (rule 2)."""
+    kept, nbytes = [], 0
+    for batch in convert():
+        kept.append(batch)
+        nbytes += batch.nbytes
+        if nbytes > KEPT_BYTES_MAX:
+            kept.clear()
+    return convert() if nbytes > KEPT_BYTES_MAX else iter(kept)
 
 
 def _fitted(rows: Rows, wanted: pa.Schema, key: Sequence[str], file: str) -> Iterator[pa.RecordBatch]:

@@ -155,6 +155,20 @@ def test_a_wrong_value_at_the_end_leaves_nothing(
     assert "up to 1 rows were loaded before that" in err
 
 
+@pytest.mark.parametrize("kept", [0, 5000, 1 << 20])
+def test_a_file_is_checked_and_loaded_whole_however_much_is_kept(
+    capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept: int
+) -> None:
+    monkeypatch.setattr("marble.commands.reading.delimited.BLOCK_BYTES", 1000)
+    monkeypatch.setattr("marble.commands.load.KEPT_BYTES_MAX", kept)
+    file, db = tmp_path / "rows.csv", tmp_path / "db"
+    file.write_text(column(*range(1000)) + ";1\n")
+    assert (run(capfd, "load", db, "t", file, "--key", "id")[0], db.exists()) == (2, False)
+    file.write_text(column(*range(1000)))
+    assert run(capfd, "load", db, "t", file, "--key", "id")[0] == 0
+    assert rows(db) == [{"id": number, "v": number} for number in range(1000)]
+
+
 @pytest.mark.parametrize(("raised", "told"), [(KeyboardInterrupt, KeyboardInterrupt), (KeyError, UsageError)])
 def test_what_the_source_of_a_write_raises(tmp_path: Path, raised: type[BaseException], told: type) -> None:
     def batches() -> Iterator[pa.RecordBatch]:
