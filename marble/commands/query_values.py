@@ -24,6 +24,20 @@ from marble.sql.statements import explained, read_statement, syntax_tree
 
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?")
 _ARITHMETIC: Final = ("+", "-", "*", "/", "//", "%")
+_GIVE_NUMBERS: Final = (
+    *_ARITHMETIC,
+    "sum",
+    "count",
+    "count_star",
+    "abs",
+    "round",
+    "length",
+    "year",
+    "month",
+    "day",
+    "hour",
+)
+_KEEP_THE_TYPE: Final = ("min", "max")
 _ORDERING: Final = ("LESSTHAN", "GREATERTHAN", "BETWEEN")
 
 
@@ -54,12 +68,11 @@ def _uses(statement: str, count: int, tables: Sequence[TableInfo]) -> Mapping[st
     for field in (field for info in tables if info.name.lower() in named for field in info.schema):
         kinds[field.name.lower()].add(_kind(field.type))
     for node, _ in nodes:
-        kinds[str(node.get("alias")).lower()].add("unknown")
+        kinds[str(node.get("alias")).lower()].add("exact" if node.get("function_name") in _GIVE_NUMBERS else "unknown")
     uses: dict[str, set[str]] = defaultdict(set)
     for node, operands in nodes:
         if "class" in node:
-            columns = [each["column_names"][-1].lower() for each in operands if each["class"] == "COLUMN_REF"]
-            use = _use(node, {kind for name in columns for kind in kinds[name]})
+            use = _use(node, {kind for each in operands for kind in _kinds_of(each, kinds)})
             for each in operands:
                 if each["class"] == "PARAMETER":
                     uses[each["identifier"]].add(use)
@@ -70,8 +83,18 @@ def _kind(type_: pa.DataType) -> str:
     return "exact" if pt.is_integer(type_) or pt.is_decimal(type_) else "uuid" if type_ == pa.binary(16) else "other"
 
 
+def _kinds_of(expression: dict[str, Any], columns: Mapping[str, set[str]]) -> set[str]:
+    """As far as its own name or that of its column tells."""
+    if expression["class"] == "COLUMN_REF":
+        return columns[expression["column_names"][-1].lower()]
+    if expression.get("function_name") in _KEEP_THE_TYPE:
+        _, operands = next(nodes_of(expression))
+        return _kinds_of(operands[0], columns) if len(operands) == 1 else set()
+    return {"exact"} if expression.get("function_name") in _GIVE_NUMBERS else set()
+
+
 def _use(expression: dict[str, Any], kinds: set[str]) -> str:
-    """What it does with its operands: "reckoned", "ordered", "other", or the one kind of the columns that it compares."""
+    """What it does with its operands: "reckoned", "ordered", "other", or the one kind of what it compares."""
     if expression.get("function_name") in _ARITHMETIC:
         return "reckoned"
     if not expression["type"].startswith("COMPARE_"):
