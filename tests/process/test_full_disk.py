@@ -120,6 +120,26 @@ print("whole")
 """
 )
 
+TORN_IN_THE_ROOM = (
+    OWN_WRITES
+    + """
+import contextlib, pathlib
+assert write(10)  # So small that room is made behind it.
+(segment,) = pathlib.Path(sys.argv[1]).rglob("*.arrows")
+ask("fill")
+with open(sys.argv[1] + ".rest", "wb", buffering=0) as rest, contextlib.suppress(OSError):
+    while rest.write(bytes(1024)):
+        pass
+assert not write(1 << 20)
+assert b"x" * 100 not in segment.read_bytes()  # Behind shorter frames it would look like damage.
+ask("empty")
+replicator.sync()
+log.close()
+assert Log.open(files).last_index(0) == 2
+print("whole")
+"""
+)
+
 LATE_ERROR = (
     OWN_WRITES
     + """
@@ -208,8 +228,8 @@ print("whole")
 
 @pytest.mark.parametrize(
     "program",
-    [PROGRAM, TORN_FRAME, ONE_FULL, ALL_FULL],
-    ids=["a database", "a torn frame", "one of three nodes", "all nodes"],
+    [PROGRAM, TORN_FRAME, TORN_IN_THE_ROOM, ONE_FULL, ALL_FULL],
+    ids=["a database", "a torn frame", "one torn in the room", "one of three nodes", "all nodes"],
 )
 def test_they_go_on_when_there_is_space_again(tmp_path: Path, program: str) -> None:
     try:
