@@ -5,7 +5,7 @@
 // is passed over once, another one goes.
 // Ownership: slots share blocks; who has one keeps it, whatever the cache lets go. A file empties its slots when it is
 // closed, so that a mapping does not outlive its readers. A guest grows by and by, and goes as a whole.
-// Thread safety: every function may be called from any thread at any time; `Drop` when nobody uses those slots any more.
+// Thread safety: every function may be called from any thread at any time.
 // Invariants:
 //   1. No block is let go under a lock: the memory behind it may belong to Python, and freeing it may wait for the GIL.
 //   2. The charge of all blocks and guests never passes `bytes_max`, that of guests half of it; a block that alone would is not kept.
@@ -126,6 +126,10 @@ class BlockCache {
     }
   }
 
+  // Files check again what they have checked until now: a page of a mapping may have been read from the disk anew.
+  void ExpireChecks() noexcept { epoch_.fetch_add(1, std::memory_order_relaxed); }
+  uint64_t epoch() const noexcept { return epoch_.load(std::memory_order_relaxed); }
+
   // The number of a read that wants guests.
   uint64_t BeginRead() noexcept { return reads_.fetch_add(1, std::memory_order_relaxed) + 1; }
 
@@ -214,6 +218,7 @@ class BlockCache {
   }
 
   const uint64_t bytes_max_;
+  std::atomic<uint64_t> epoch_{0};
   std::atomic<uint64_t> hits_{0};
   std::atomic<uint64_t> misses_{0};
   std::mutex mutex_;

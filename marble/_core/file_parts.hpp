@@ -5,7 +5,7 @@
 // so that nobody goes through the index's own tables for each key.
 // Ownership: borrows the mapping; owns what it remembers. Thread safety: immutable but for the memos, which any thread may
 // set at any time: a bit for each part, and where a block's buffers lie. They say nothing about other memory, since a mapping
-// does not change.
+// changes only by damage.
 // Invariants:
 //   1. A part's bit is set only after its checksum was found right in this mapping.
 //   2. Where the buffers of a block lie is remembered only as it was read from its front after that was found sound, and
@@ -211,6 +211,12 @@ class FileParts {
       if (!IsChecked(number) && !CheckPart(block, part)) return false;
     }
     return true;
+  }
+
+  void ForgetChecks() const noexcept {
+    if (count_ == 0) return;
+    for (size_t i = 0; i <= checksums_.size() / 64; ++i) checked_[i].store(0, std::memory_order_relaxed);
+    for (size_t i = 0; i < count_; ++i) blocks_[i].sound.store(0, std::memory_order_relaxed);
   }
 
   // Whether all checksums of a block are right, whatever was found before.

@@ -109,8 +109,11 @@ class TableFile {
   // damage a checksum that is right.
   arrow::Result<std::shared_ptr<const Block>> LoadAnew(size_t i) const { return Decode(i, true); }
 
-  // Block `i` if it is in the cache, else null.
-  std::shared_ptr<const Block> Cached(size_t i) const noexcept { return cache_->Get(&slots_[i]); }
+  // Block `i` if it is in the cache, else null. Each read of a block or of its parts begins here.
+  std::shared_ptr<const Block> Cached(size_t i) const noexcept {
+    if (const uint64_t now = cache_->epoch(); epoch_.load(std::memory_order_acquire) != now) [[unlikely]] ForgetChecks(now);
+    return cache_->Get(&slots_[i]);
+  }
 
   const std::shared_ptr<BlockCache>& cache() const noexcept { return cache_; }
   // What is kept of a column of texts. `read` is who asks, by BlockCache::BeginRead.
@@ -137,6 +140,13 @@ class TableFile {
 
  private:
   arrow::Status OpenBytes(std::shared_ptr<arrow::Buffer> bytes);
+  // Cached blocks go too: they may lie in the mapping.
+  void ForgetChecks(uint64_t epoch) const noexcept {
+    for (size_t i = 0; i < blocks(); ++i) checked_[i].store(false, std::memory_order_relaxed);
+    parts_.ForgetChecks();
+    cache_->Drop(slots_.get(), blocks());
+    epoch_.store(epoch, std::memory_order_release);
+  }
   arrow::Status CheckEnds();
   arrow::Status CheckSchema() const;
   arrow::Status CheckIndex();
@@ -189,6 +199,7 @@ class TableFile {
   std::vector<uint64_t> first_words_;  // and of its first one.
   std::vector<FlatColumn> flat_columns_;  // None if no block can have parts.
   FileParts parts_;
+  mutable std::atomic<uint64_t> epoch_{0};        // The cache's, in which the checks were made.
   std::unique_ptr<std::atomic<bool>[]> checked_;  // For each block whether it has been found sound,
   std::unique_ptr<BlockSlot[]> slots_;            // and its place in the cache.
   std::unique_ptr<GuestSlot[]> texts_;            // For each column that of a FileTexts.
@@ -231,6 +242,7 @@ inline arrow::Status TableFile::Map(const TableFile& file, std::shared_ptr<const
     mapped->skip_ = file.skip_;
     mapped->words_ = file.words_;
     mapped->first_words_ = file.first_words_;
+    mapped->epoch_ = file.epoch_.load();
     mapped->checked_ = std::make_unique<std::atomic<bool>[]>(file.blocks());
     for (size_t i = 0; i < file.blocks(); ++i) mapped->checked_[i].store(file.checked_[i].load(std::memory_order_relaxed));
     mapped->texts_ = std::make_unique<GuestSlot[]>(static_cast<size_t>(mapped->layout_->schema->num_fields()));
@@ -384,7 +396,7 @@ inline size_t TableFile::FindBlock(std::string_view key, uint64_t word) const no
 }
 
 inline arrow::Result<std::shared_ptr<const Block>> TableFile::Load(size_t i) const {
-  if (auto block = cache_->Get(&slots_[i])) return block;
+  if (auto block = Cached(i)) return block;
   ARROW_ASSIGN_OR_RAISE(auto block, Decode(i, !checked_[i].load(std::memory_order_relaxed)));
   checked_[i].store(true, std::memory_order_relaxed);
   const auto bytes = static_cast<uint64_t>(block->nbytes);

@@ -30,6 +30,7 @@ cdef extern from "sstable.hpp" namespace "marble" nogil:
     cdef cppclass CBlockCache "marble::BlockCache":
         uint64_t bytes_max() noexcept
         CCacheStats Count() noexcept
+        void ExpireChecks() noexcept
 
     cdef cppclass CColumnMapping "marble::ColumnMapping":
         vector[int] from_places "from"

@@ -53,6 +53,8 @@ class BlockCache:
     def hits(self) -> int: ...
     @property
     def misses(self) -> int: ...
+    def expire_checks(self) -> None:
+        """Have all files check blocks again when they are next read: a page of a mapping may have come from the disk anew."""
 
 @final
 class SSTableWriter:

@@ -190,6 +190,9 @@ cdef class BlockCache:
     def misses(self):
         return self.cache.get().Count().misses
 
+    def expire_checks(self):
+        self.cache.get().ExpireChecks()
+
 
 cdef object mapped_zones(object zones, dict renamed):
     """Zone maps under the present names of columns, and of their types. What became of other columns nobody asks."""

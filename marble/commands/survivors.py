@@ -21,7 +21,7 @@ from marble.model.schema import TableInfo
 from marble.node.node import GROUP
 from marble.replica.backup import Progress
 from marble.replica.cluster_backup import Place, back_up_cluster
-from marble.replica.survivors import Copy, Remains, copy_of, has_keys, remains_of
+from marble.replica.survivors import Copy, Remains, copy_of, disowns, has_keys, remains_of
 from marble.replica.survivors_backup import fit_together
 from marble.replica.verify import Verified
 from marble.runtime.env import Files, SystemFiles
@@ -29,6 +29,9 @@ from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import decode_tables
 from marble.types import NO_NODE
+
+_Answer = tuple[Mapping[str, Any], Mapping[str, Any]]
+"""A node's status, and what it says of its groups."""
 
 
 def back_up_survivors(
@@ -137,18 +140,33 @@ class _Survivors:
         return f"partition {number} of table {' and '.join(self._names[home])}"
 
     def _ask(self, endpoints: Sequence[str]) -> dict[int, Mapping[str, Mapping[str, Any]]]:
-        """What each node that answers has of each group."""
-        found: dict[int, Mapping[str, Mapping[str, Any]]] = {}
+        """What each survivor has of each group."""
+        answers = self._answers(endpoints)
+        statuses = [status for status, _ in answers.values()]
+        kept = {at: each for at, each in answers.items() if not any(disowns(status, each[0]) for status in statuses)}
+        if not kept:
+            raise UsageError(f"{_enumerated(answers)} are not of one cluster: name only nodes that have your rows")
+        reached = {at: status["node_id"] for at, (status, _) in kept.items()}
+        for status, _ in kept.values():
+            self._nodes |= {int(node): endpoint for node, endpoint in status["nodes"].items()}
+        # Without a majority nobody can be told that a node has moved.
+        self._nodes |= {node: at for at, node in reached.items() if reached.get(self._nodes.get(node, "")) != node}
+        return {status["node_id"]: groups["groups"] for status, groups in kept.values()}
+
+    def _answers(self, endpoints: Sequence[str]) -> dict[str, _Answer]:
+        """Of the nodes at `endpoints`, and of those that they name, if these are who they are said to be."""
+        found: dict[str, _Answer] = {}
         asked: set[str] = set()
-        reached: dict[str, int] = {}
         why: list[str] = []
 
-        def ask(endpoint: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        def ask(endpoint: str) -> _Answer:
             self._backend.ask_one(endpoint, "ping", b"", PING_TIMEOUT_S)
             return self._backend.ask_one(endpoint, "status", b""), self._backend.ask_one(endpoint, "groups", b"")
 
-        while left := [each for each in (*endpoints, *self._nodes.values()) if each not in asked]:
+        left = [*endpoints]
+        while left:
             asked.update(left)
+            witnesses = [status for status, _ in found.values()]
             with ThreadPoolExecutor(len(left), "marble-survivors") as threads:
                 answers = {endpoint: threads.submit(ask, endpoint) for endpoint in dict.fromkeys(left)}
             for address, answer in answers.items():
@@ -157,13 +175,11 @@ class _Survivors:
                 except UnavailableError as error:
                     why.append(str(error))
                     continue
-                self._nodes |= {int(node): endpoint for node, endpoint in status["nodes"].items()}
-                found[status["node_id"]] = groups["groups"]
-                reached[address] = status["node_id"]
+                if not any(disowns(witness, status) for witness in witnesses):
+                    found[address] = status, groups
+            left = [each for status, _ in found.values() for each in status["nodes"].values() if each not in asked]
         if not found:
             raise UnavailableError("; ".join(why))
-        # Without a majority nobody can be told that a node has moved.
-        self._nodes |= {node: at for at, node in reached.items() if reached.get(self._nodes.get(node, "")) != node}
         return found
 
     def partitions(self) -> Mapping[int, Place]:

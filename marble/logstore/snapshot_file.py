@@ -383,7 +383,7 @@ class FileReader:
     def damage(self, offset: int, what: str) -> CorruptionError:
         """The error that says so."""
         where = self._files.describe(self._path)
-        return CorruptionError(f"a snapshot is damaged: {what}: do not use it", where, offset)
+        return CorruptionError(f"a snapshot is damaged: {what}: replace its node, or restore a backup", where, offset)
 
 
 def _raise_if_disk(error: Exception) -> None:

@@ -21,6 +21,7 @@ from marble.logstore.incoming_snapshots import IncomingSnapshots
 from marble.logstore.snapshot_directory import DIRECTORY, TEMPORARY, SnapshotDirectory, snapshot_path
 from marble.logstore.snapshot_file import Encoder, FileReader, SnapshotInfo
 from marble.model.machine import FileRef
+from marble.runtime import descriptors
 from marble.runtime.env import Files
 from marble.runtime.writing import write_paced
 from marble.types import SnapshotMeta
@@ -158,6 +159,20 @@ class SnapshotStore:
         """
         return FileReader(self._files, self._existing(info)).rows()
 
+    def newest_damage(self) -> CorruptionError | None:
+        """Read the newest snapshot's own file through. What is wrong with it, if anything. Any thread."""
+        if (info := self.newest()) is None:
+            return None
+        path = snapshot_path(info)
+        try:
+            FileReader(self._files, path).verify(self._group)
+        except (CorruptionError, OSError) as error:
+            if isinstance(error, OSError) and descriptors.are_lacking(error):
+                raise
+            if self.newest() is info:  # Or it was replaced meanwhile.
+                return CorruptionError("a snapshot is not what it was when it was written", self._files.describe(path))
+        return None
+
     def files(self, info: SnapshotInfo) -> tuple[FileRef, ...]:
         """The files that the state consists of besides its rows, each once. Raises as `read`, and UnavailableError."""
         known = self._files_of.get(info)
@@ -208,7 +223,8 @@ class SnapshotStore:
         while (info := self._take_out(keep_from_index)) is not None:
             self._unsynced = True
             try:
-                self._files.remove(snapshot_path(info))
+                with contextlib.suppress(FileNotFoundError):
+                    self._files.remove(snapshot_path(info))
             except OSError:
                 self._take_in(info)
                 raise

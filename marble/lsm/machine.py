@@ -28,6 +28,7 @@ from marble._core import entry_batch
 from marble._core.memtable import Snapshot
 from marble._core.plain_table import PlainTable
 from marble._core.small_changes import ChangedTable, TableOutcome, apply_step
+from marble._core.sstable import BlockCache
 from marble.errors import (
     ConditionError,
     CorruptionError,
@@ -1029,6 +1030,12 @@ class TableMachine:
         if self._on_command is not None:
             self._on_command(index, operation)
         return 0
+
+
+def caches_of(machines: Iterable[object]) -> set[BlockCache]:
+    """Those through which these machines read files. A node's groups mostly share one."""
+    stores = (machine.store for machine in machines if isinstance(machine, TableMachine))
+    return {store.files.cache for store in stores if store is not None}
 
 
 def _published(trees: Mapping[int, Tree]) -> dict[int, Snapshot | TableData]:

@@ -30,6 +30,7 @@ from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
 from marble.errors import InvariantError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.logstore.log import Log
+from marble.lsm.machine import caches_of
 from marble.node.inbox import Inbox
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
@@ -44,6 +45,7 @@ from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.runtime.settling import completes_calls
+from marble.runtime.uninterrupted import undisturbed
 from marble.runtime.workers import Worker
 from marble.transport.wire.codec import Envelope
 
@@ -62,6 +64,9 @@ FEW_GROUPS: Final = 16
 
 FREE_BYTES_MIN: Final = 256 * 1024 * 1024
 """With less left on its disk the log is not synced on the engine's own thread, which would wait there for space, and hear nobody."""
+
+CHECKS_LAST_S: Final = 60
+"""For how long a block of a table's file counts as checked. The system may drop its pages, and read them from the disk again."""
 
 T = TypeVar("T")
 
@@ -177,6 +182,7 @@ class Engine:
         self._syncing_ticks = 0
         """How long the present sync has lasted. A clock would also count while the process is paused."""
         self._hanging_ticks = math.ceil(1000 * options.read_timeout_s / options.tick_ms)
+        self._checks_ticks = math.ceil(1000 * CHECKS_LAST_S / options.tick_ms)
         self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)
@@ -227,9 +233,13 @@ class Engine:
 
     def start(self) -> None:
         """Start the threads."""
-        self._started = True
         own = self._options.node_id
         logger.info("node %d of cluster %s starts", own, self._options.cluster_id, extra=fields(node=own))
+        self._start_threads()
+
+    @undisturbed
+    def _start_threads(self) -> None:
+        self._started = True
         self._log.wait_for_space(True)
         for thread in reversed(self._threads):
             thread.start()
@@ -484,6 +494,9 @@ class Engine:
                 self._ticks += 1
                 # Whether a node answers where it is looked for may have changed without any entry.
                 self._peers_stale |= self._ticks % self._options.election_ticks == 0
+                if self._ticks % self._checks_ticks == 0:
+                    for cache in caches_of(driver.machine for driver in self._groups):
+                        cache.expire_checks()
                 for group in [*self._owing]:
                     if self._requests[group].tick(now):
                         self._groups.use_alone(group)
@@ -635,10 +648,11 @@ class Engine:
         self._groups.finish_compaction(job)
         if isinstance(job, ScrubJob):
             self._metrics.counter("files_scrubbed").add(bool(job.name))
-            if job.damage is not None:
-                self._metrics.counter("files_found_damaged").add()
-                own = self._options.node_id
-                _files_log.warning("node %d fetches a file anew: %s", own, job.damage, extra=fields(node=own))
+            own = self._options.node_id
+            for mends, damage in (("fetches a file", job.damage), ("writes a snapshot", job.snapshot_damage)):
+                if damage is not None:
+                    self._metrics.counter("files_found_damaged").add()
+                    _files_log.warning("node %d %s anew: %s", own, mends, damage, extra=fields(node=own))
         if job.error is not None and not self.closing.is_set():
             self._metrics.counter("compactions_failed").add(1)
             _files_log.warning(

@@ -13,7 +13,6 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from marble._core.entry_batch import Proposal
@@ -102,6 +101,7 @@ class ConnectedTransport(Protocol):
     def connected(self, peer: int) -> bool: ...
     def reached_at(self, peer: int) -> Collection[str]: ...
     def refusal(self, peer: int) -> str: ...
+    def visitors_at(self) -> Mapping[int, str]: ...
 
 
 class Node:
@@ -797,7 +797,12 @@ class Node:
         for driver in reversed([*self._groups]):  # What group 0 says of a node counts most.
             peers.update(driver.peers)
         peers.pop(self.options.node_id, None)
-        peers = self._places.choose(peers, partial(_reached_at, self._transport), self._clock.monotonic())
+        way = self._transport if isinstance(self._transport, ConnectedTransport) else None
+        reached_at, said = (lambda _: (), {}) if way is None else (way.reached_at, way.visitors_at())
+        # Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place.
+        leader = self._requests[GROUP].leader if GROUP in self._requests else NO_NODE
+        said = {leader: said[leader]} if leader in said else {}
+        peers = self._places.choose(peers, reached_at, self._clock.monotonic(), said)
         if peers == self._peers or self._transport is None:
             return
         self._peers = peers
@@ -850,10 +855,6 @@ class Node:
     def _live(self) -> set[int]:
         """The nodes that are there, as far as this one hears."""
         return {self.options.node_id, *(peer for peer in self._peers if not self.misses(peer))}
-
-
-def _reached_at(transport: object, node: int) -> Collection[str]:
-    return transport.reached_at(node) if isinstance(transport, ConnectedTransport) else ()
 
 
 def _levels_of(transport: object) -> LevelTransport | None:

@@ -2,6 +2,7 @@
 
 Rule 1: they are where the log says. Only one that has not answered there for a while is looked for where this node's configuration says,
 too: all may have moved at once, and without a leader the log cannot learn of that.
+Rule 2: and the leader where it says itself that it is, if that is news: else it could not tell of its own move.
 
 Pure: the engine thread owns it.
 """
@@ -28,19 +29,29 @@ class PeerPlaces:
         self._configured = configured
         self._patience_s = patience_s
         self._missed_since: dict[int, float] = {}
+        self._said_there: dict[tuple[int, str], str] = {}
+        """What a node said while it answered at its agreed place. That may be a relay, which is not to be passed by."""
 
     def choose(
-        self, agreed: Mapping[int, str], reached_at: Callable[[int], Collection[str]], now: float
+        self,
+        agreed: Mapping[int, str],
+        reached_at: Callable[[int], Collection[str]],
+        now: float,
+        said: Mapping[int, str] = {},
     ) -> dict[int, str]:
         """Where to look for each node of `agreed`, which says where the log has it, at `now` seconds; to be asked again from time to time.
 
-        `reached_at` gives the addresses at which a node answers.
+        `reached_at` gives the addresses at which a node answers; `said` is where the leader says that it is.
         """
         chosen = {}
         for node, place in agreed.items():
             known = addresses_of(place)
-            others = [each for each in addresses_of(self._configured.get(node, place)) if each not in known]
-            if not others or set(known) & set(reached_at(node)):
+            own = said.get(node, place)
+            if (answers := set(known) & set(reached_at(node))) and node in said:
+                self._said_there.setdefault((node, place), own)
+            hints = self._configured.get(node, place), place if own == self._said_there.get((node, place)) else own
+            others = {each: None for hint in hints for each in addresses_of(hint) if each not in known}
+            if answers or not others:
                 self._missed_since.pop(node, None)
                 chosen[node] = place
                 continue

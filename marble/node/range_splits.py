@@ -27,7 +27,7 @@ from marble._core.key_codec import KeyCodec
 from marble.errors import CorruptionError
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.machine import TableMachine
+from marble.lsm.machine import TableMachine, caches_of
 from marble.lsm.view import TableView
 from marble.model.key_ranges import KeyRanges, KeySpan, Split
 from marble.model.partitioning import group_of
@@ -210,6 +210,8 @@ class RangeSplits:
         if theirs.closed:
             copy = self._copies.get(origin)
             if copy is None or copy.failed or (copy.split, copy.definition) != (split, here.info.id):
+                for cache in caches_of([self._running[source]]):
+                    cache.expire_checks()  # What is read here becomes the rows of all replicas.
                 rows = here.scan(keys=KeyRange(split.key, part.upper), batch_bytes_max=FILL_BYTES)
                 copy = self._copies[origin] = _Copy(split, _small(rows), here.info.id)
             self._fill(target, copy)

@@ -15,7 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from marble.logstore.log import Log
-from marble.lsm.machine import TableMachine
+from marble.lsm.machine import TableMachine, caches_of
 from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.options import NodeOptions
@@ -99,11 +99,9 @@ def sizes_of(machine: StateMachine) -> dict[str, int]:
 def memory_of(machines: Collection[StateMachine], log: Log, options: NodeOptions) -> dict[str, int]:
     """What all groups of a node have in memory: of tables, with caches, and what that may be (0: it has no limit)."""
     tables = sum(getattr(machine, "memory_bytes", 0) for machine in machines)
-    stores = [machine.store for machine in machines if isinstance(machine, TableMachine)]
-    caches = {id(store.files.cache): store.files.cache for store in stores if store is not None}
     return {
         "memory_bytes": tables,
-        "memory_used_bytes": tables + sum(cache.nbytes for cache in caches.values()) + log.cached_bytes,
+        "memory_used_bytes": tables + sum(cache.nbytes for cache in caches_of(machines)) + log.cached_bytes,
         "memory_limit_bytes": 0 if options.memory is None else options.memory.total_bytes,
     }
 

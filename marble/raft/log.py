@@ -208,7 +208,8 @@ class RaftLog:
             return False
         if index > self.last_index:
             raise InvariantError(
-                f"entry {index} is committed, but this log, which had acknowledged it, ends at {self.last_index}"
+                f"entry {index} is committed, but this log, which had acknowledged it, ends at {self.last_index}: "
+                "its directory is an older copy, or its disk has lost writes. Replace the node"
             )
         self.commit_index = index
         return True

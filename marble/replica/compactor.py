@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from marble.errors import check
+from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import HealingMachine, Pace, StateMachine, StoredMachine
 from marble.replica.jobs import CompactJob, ScrubJob
 
@@ -35,9 +36,18 @@ class Compactor:
         Slows the writing and the checking down; None: as fast as the disk takes it.
     scrub_ticks
         How long one round over all files takes. 0: they are not checked.
+    store
+        The group's snapshots, of which each round checks the newest.
     """
 
-    def __init__(self, group: int, machine: StateMachine, pace: Pace | None, scrub_ticks: int = 0) -> None:
+    def __init__(
+        self,
+        group: int,
+        machine: StateMachine,
+        pace: Pace | None,
+        scrub_ticks: int = 0,
+        store: SnapshotStore | None = None,
+    ) -> None:
         self.scrubbed = 0
         """How many files were read through and checked since the start."""
         self.failures: list[Exception] = []
@@ -45,6 +55,7 @@ class Compactor:
         self._group = group
         self._machine = machine if isinstance(machine, StoredMachine) else None
         self._pace = pace
+        self._store = store
         self._out: CompactJob | None = None
         self._rest = 0
         self._healing = machine if isinstance(machine, HealingMachine) else None
@@ -77,7 +88,7 @@ class Compactor:
         if self._machine.compaction_due:
             return None if self._rest else CompactJob(self._group, self._machine, self._pace)
         if self._healing is not None and (self._hurried or (self._scrub_ticks and not self._scrub_wait)):
-            return ScrubJob(self._group, self._machine, self._healing, self._scrub_after, self._pace)
+            return ScrubJob(self._group, self._machine, self._healing, self._store, self._scrub_after, self._pace)
         return None
 
     def check_all(self) -> None:

@@ -35,7 +35,19 @@ from marble.raft.terms import VOTE_REQUESTS
 from marble.replica.cluster_clock import ClusterClock, NodeClocks
 from marble.replica.compactor import Compactor
 from marble.replica.feature_gate import FeatureGate, same_marble
-from marble.replica.jobs import Applied, ApplyJob, Due, FileJob, Log, MachineJob, RebuildJob, RestoreJob, WriteJob
+from marble.replica.jobs import (
+    Applied,
+    ApplyJob,
+    CompactJob,
+    Due,
+    FileJob,
+    Log,
+    MachineJob,
+    RebuildJob,
+    RestoreJob,
+    ScrubJob,
+    WriteJob,
+)
 from marble.replica.lending import Lending
 from marble.replica.message_sender import MessageSender, Send
 from marble.replica.snapshot_policy import SnapshotPolicy
@@ -143,7 +155,7 @@ class Driver:
         self.strangers: set[int] = set()
         """Who asked for votes and is no member: it may have been removed while it was away."""
         self._sender = MessageSender(group, raft, log, send)
-        self.compactor = Compactor(group, machine, pace, scrub_ticks)
+        self.compactor = Compactor(group, machine, pace, scrub_ticks, store)
         self.snapshots = (
             None
             if store is None
@@ -246,6 +258,8 @@ class Driver:
             raise UsageError(f"endpoints of nodes {sorted(strangers)}, which neither take part nor are to")
         # A member that is "added" at another place has moved there.
         known, members = self.endpoints, self.raft.members
+        if not self._replicated and len(members.all) > 1:
+            known.pop(self.raft.id, None)  # Only its own configuration says so, which it got when it moved.
         moved = [
             change
             for change in changes
@@ -314,6 +328,12 @@ class Driver:
         if self.snapshots is not None:
             for peer in self.snapshots.tick(ticks):
                 self.raft.report_snapshot(peer, False)
+
+    def finish_compaction(self, job: CompactJob) -> None:
+        """`job` has run. A damaged snapshot is written anew: peers could not fetch it, nor this node start from it."""
+        self.compactor.finish_job(job)
+        if isinstance(job, ScrubJob) and job.snapshot_damage is not None and self.snapshots is not None:
+            self.snapshots.renew()
 
     def slept(self, ticks: int) -> bool:
         """So many ticks have passed of which it got none. Comes without `enter`. Returns whether there is work with files by now."""

@@ -481,7 +481,7 @@ class Groups:
 
     def finish_compaction(self, job: CompactJob) -> None:
         """`job` has run."""
-        self.use(job.group).compactor.finish_job(job)
+        self.use(job.group).finish_compaction(job)
 
     def _take(self, take: Callable[[Driver], J | None]) -> list[J]:
         drivers = self._drivers

@@ -371,21 +371,32 @@ class ScrubJob(CompactJob):
     """One file of a machine is read through and checked.
 
     - ``name``: which it was; empty behind the last one. ``files``: how many there are. ``damage``: what is wrong with it, if anything.
+    - ``snapshot_damage``: the same of the newest snapshot in `store`, which is read before the first file.
     """
 
     def __init__(
-        self, group: int, machine: StoredMachine, healing: HealingMachine, after: str, pace: Pace | None
+        self,
+        group: int,
+        machine: StoredMachine,
+        healing: HealingMachine,
+        store: SnapshotStore | None,
+        after: str,
+        pace: Pace | None,
     ) -> None:
         super().__init__(group, machine, pace)
         self.name = ""
         self.files = 0
         self.damage: CorruptionError | None = None
+        self.snapshot_damage: CorruptionError | None = None
         self._healing = healing
+        self._store = store
         self._after = after
 
     def run(self) -> None:
         """Raises nothing: what is wrong with a file is the machine's to know from then on."""
         try:
+            if self._store is not None and not self._after:
+                self.snapshot_damage = self._store.newest_damage()
             self.name, self.files, self.damage = self._healing.scrub(self._after, self._pace)
         except (OSError, UnavailableError) as error:
             self.error = error

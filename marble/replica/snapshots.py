@@ -325,9 +325,13 @@ class Snapshots:
         live = {ref.name for ref in self._healing.live()}
         if all(ref.name in live for ref in self._store.known_files(newest)):
             return True
+        self.renew()
+        return False
+
+    def renew(self) -> None:
+        """The newest snapshot is of no use: take another one, and offer none for a while."""
         if self.want(renew=True):
             self.renewing = True
-        return False
 
     @property
     def installing(self) -> bool:

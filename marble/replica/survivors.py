@@ -3,6 +3,7 @@
 Invariants:
 - of a group that copy is taken whose log a voter would prefer (Raft §5.4.1). It has everything that was acknowledged and that any of the
   survivors knows;
+- a node that has begun anew, or is of another cluster, is no survivor: its terms and indexes mean other entries;
 - nothing is missing from it if the survivors have a node in each majority: then one of them has each entry that was ever committed;
 - in the end one partition answers for each key, and one that lacks rows from before its last entry counts as lost.
 
@@ -68,6 +69,13 @@ def copy_of(node: int, standing: Mapping[str, Any]) -> Copy:
     except (KeyError, TypeError, ValueError):
         raise ProtocolError(f"node {node} does not say how far it is") from None
     return Copy(node, term, index, Members(voters, outgoing), time_us)
+
+
+def disowns(witness: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Whether by their statuses the `other` node is not of the cluster of `witness`, or has another directory than it had there."""
+    node = str(other["node_id"])
+    has, had = (status.get("incarnations", {}).get(node) for status in (other, witness))
+    return witness["cluster_id"] != other["cluster_id"] or (None not in (has, had) and has != had)
 
 
 def remains_of(name: str, copies: Iterable[Copy]) -> Remains:

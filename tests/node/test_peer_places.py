@@ -28,3 +28,15 @@ def test_one_that_does_not_is_looked_for_where_the_configuration_says_too() -> N
 def test_one_that_is_where_both_say_is_only_away() -> None:
     places = PeerPlaces({2: OLD}, 2.0)
     assert [places.choose({2: OLD}, lambda node: [], now) for now in (0.0, 60.0)] == [{2: OLD}] * 2
+
+
+def test_one_that_says_that_it_has_moved_is_looked_for_there_too() -> None:
+    places = PeerPlaces({2: OLD}, 2.0)
+    chosen = [places.choose({2: OLD}, lambda node: [], now, {2: NEW}) for now in (0.0, 2.0)]
+    assert chosen == [{2: OLD}, {2: f"{OLD},{NEW}"}]
+
+
+def test_a_relay_that_fails_is_not_passed_by() -> None:
+    places, said = PeerPlaces({2: "relay:1"}, 2.0), {2: OLD}
+    for now, reached in enumerate([["relay:1"], [], [], [], []]):
+        assert places.choose({2: "relay:1"}, lambda node, reached=reached: reached, now, said) == {2: "relay:1"}

@@ -317,3 +317,38 @@ def test_a_damaged_file_is_healed_while_the_group_sleeps(number: int) -> None:
     ring.tick(40)
     assert ring[number].machines[0].damaged() == []
     assert not any(peer.groups.awake for peer in ring.peers.values())
+
+
+def tick_with_checks(ring: Ring, count: int) -> None:
+    for _ in range(count):
+        ring.tick()
+        for peer in ring.peers.values():
+            if (job := peer.driver.compactor.take_job()) is not None:
+                job.run()
+                peer.groups.finish_compaction(job)
+
+
+def spoil_snapshot(ring: Ring, number: int, how: str) -> None:
+    files = ring[number].files
+    path = f"snapshots/{max(files.list('snapshots'))}"
+    if how == "flipped":
+        files.flip_bit(path, 8 * (files.size(path) // 2))
+    else:
+        files.delete(path)
+
+
+@pytest.mark.parametrize("how", ["flipped", "removed"])
+@pytest.mark.parametrize("rows", [50, 53], ids=["at the last entry", "before it"])
+def test_a_peer_catches_up_although_the_leader_s_snapshot_is_damaged(how: str, rows: int) -> None:
+    ring = stored_ring(0)
+    ring.crash(3)
+    ring.write(50)
+    ring[1].driver.snapshots.want()
+    ring[1].turn()
+    ring.write(rows - 50, first=50)
+    assert ring[1].raft.log.first_index > ring[3].raft.last_index + 1
+    spoil_snapshot(ring, 1, how)
+    ring.restart(3)
+    tick_with_checks(ring, 100)
+    assert ring[3].rows() == expected(rows)
+    assert len(ring[1].files.list("snapshots")) == 1

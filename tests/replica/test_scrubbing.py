@@ -6,7 +6,7 @@ import errno
 
 import pytest
 from node.ring import Ring, expected
-from replica.test_healing import stored_ring, table_paths
+from replica.test_healing import spoil_snapshot, stored_ring, table_paths, tick_with_checks
 
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
@@ -125,3 +125,16 @@ def test_nothing_is_checked_where_it_is_off_or_there_is_nothing() -> None:
     assert NodeOptions.scrub_interval_s is not None
     with pytest.raises(UsageError, match="scrub_interval_s"):
         RaftClusterConfig("c", ["h:1"], scrub_interval_s=-1)
+
+
+@pytest.mark.parametrize("how", ["flipped", "removed"])
+def test_a_damaged_snapshot_is_written_anew_before_a_start_needs_it(how: str) -> None:
+    ring = stored_ring(50)
+    driver = ring[2].driver
+    driver.compactor = Compactor(0, driver.machine, None, SCRUBS_MIN, driver.snapshots.store)
+    spoil_snapshot(ring, 2, how)
+    tick_with_checks(ring, 10)
+    ring.crash(2)
+    ring.restart(2)
+    ring.tick(10)
+    assert ring[2].rows() == expected(50)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import itertools
 import os
 import random
+import signal
 import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Any
 
 import pyarrow.compute as pc
@@ -19,7 +22,13 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.database import Database, Table
+from marble.errors import UnavailableError
+from marble.lsm.machine import TableMachine
+from marble.node.engine import Engine
+from marble.node.node import Node
+from marble.node.options import NodeOptions
 from marble.runtime.deadlines import left_s
+from marble.runtime.env import SystemFiles
 from marble.runtime.main_thread import beside
 from marble.runtime.threads import Event
 from marble.runtime.waiting_lines import WaitingLines
@@ -277,3 +286,40 @@ def test_duckdb_asks_nothing_of_a_table_on_the_main_thread(db: Database) -> None
     assert engine.query("select * from t", None, {"t": Rows()}).num_rows == MANY.num_rows
     assert threading.main_thread().name not in called
     interrupt(table.dataset, lambda: None)
+
+
+def test_a_stop_goes_on_and_the_next_one_waits_for_it(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(1)
+    server, goes_on = cluster.servers[1], Event()
+
+    def hand_over(_: float) -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        goes_on.wait(WAIT_S)
+
+    monkeypatch.setattr(server.backend.node, "hand_over", hand_over)
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            server.stop()
+        with pytest.raises(UnavailableError, match="node 1 is being stopped"):
+            server.stop(0.01)
+    finally:
+        goes_on.set()
+        signal.signal(signal.SIGUSR1, before)
+    server.stop()
+    assert cluster.start_node(1).is_running()
+
+
+def test_a_start_leaves_no_thread_of_the_engine_behind(tmp_path: Path) -> None:
+    interruptions = Interruptions(within=inspect.getfile(Engine))
+    threads = set(threading.enumerate())
+    while True:
+        node = Node(NodeOptions("c", 1, {1: "here"}), SystemFiles(tmp_path), TableMachine())
+        interrupted = interruptions.next(node.start)
+        node.stop()
+        assert not {thread for thread in threading.enumerate() if thread.name.startswith("marble-")} - threads
+        if interrupted is None:
+            break
+    assert interruptions.count > 3

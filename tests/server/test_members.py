@@ -275,6 +275,27 @@ def test_a_member_that_moved_is_found_at_its_new_address(make_cluster: MakeClust
     assert ack.error_code is None
 
 
+def test_a_node_that_moved_and_leads_is_followed_by_one_that_has_not_heard_of_the_move(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = make_cluster()
+    cluster.create_table("t")
+    before, (place,) = cluster.config, free_endpoints(1)
+    for node in (3, 2, 1):
+        cluster.stop_node(node)
+    # The members have never changed, so that each has only its configuration.
+    cluster.config = dataclasses.replace(before, node_endpoints=[place, before.endpoints[2], before.endpoints[3]])
+    moved = cluster.start_node(1)
+    cluster.start_node(2)
+    cluster.config = before
+    with ClusterAdmin(f"grpc://{place}", timeout_s=WAIT_S) as operator:
+        if moved.wait_for_leader(WAIT_S) != place:
+            operator.transfer_leadership(1)
+        operator.change_membership([Change(ChangeKind.ADD_VOTER, 1)], {1: place})
+    away = cluster.start_node(3)
+    eventually(lambda: away.get_cluster_status()["nodes"]["1"] == place, "node 3 to hear of the move")
+
+
 @pytest.mark.parametrize("where", ["elsewhere", "to each other's addresses"])
 def test_a_cluster_that_moved_as_a_whole_finds_a_leader_and_says_what_is_to_be_told(
     make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture, where: str

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -133,6 +135,32 @@ def test_a_survivor_is_asked_where_it_answers(make_cluster: MakeCluster, tmp_pat
     del cluster.joined[2]
     cluster.join_node(2)
     assert main(["backup", f"grpc://{cluster.joined[2]}", str(tmp_path / "saved"), "--survivors"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "named"), [("test", [1]), ("test", [2, 1, 3]), ("other", [1])], ids=["emptied", "all named", "foreign"]
+)
+def test_nodes_that_have_begun_anew_are_no_survivors(
+    make_cluster: MakeCluster, tmp_path: Path, name: str, named: list[int]
+) -> None:
+    cluster = make_cluster(3)
+    filled(cluster)
+    incarnations = lambda: cluster.servers[1].get_cluster_status()["incarnations"]  # noqa: E731
+    eventually(lambda: len(incarnations()) == 3, "node 1 to know the others")
+    for node in (2, 3):
+        cluster.stop_node(node)
+        shutil.rmtree(cluster.directory / str(node))
+    eventually(lambda: _leaderless(cluster), "the survivor to know that nobody leads")
+    cluster.config = dataclasses.replace(cluster.config, cluster_id=name)
+    for node in (2, 3):
+        cluster.start_node(node)
+    cluster.servers[2].wait_for_leader(WAIT_S)
+    _, remains = back_up_survivors(url_of(cluster, *named), tmp_path / "saved")
+    assert [each.survivors for each in remains] == [{1}] * (1 + PARTITIONS)
+    assert not any(each.is_whole for each in remains)
+    if name == "other":
+        with pytest.raises(UsageError, match="are not of one cluster: name only"):
+            back_up_survivors(url_of(cluster), tmp_path / "mixed")
 
 
 def test_a_node_without_whom_there_would_be_no_majority_must_answer(make_cluster: MakeCluster) -> None:

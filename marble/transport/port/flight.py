@@ -303,6 +303,10 @@ class FlightTransport(Messaging):
         link = self._peers.links.get(peer)
         return [] if link is None else [address for address, answers, _ in link.states() if answers]
 
+    def visitors_at(self) -> Mapping[int, str]:
+        """Where the nodes that have a stream open to this one say that they are found."""
+        return self._peers.visitors_at
+
     def round_trip_s(self, peer: int) -> float | None:
         """How long an empty packet takes to the process of `peer` and back, smoothed; None before it is known."""
         link = self._peers.links.get(peer)
