@@ -798,11 +798,10 @@ class Node:
             peers.update(driver.peers)
         peers.pop(self.options.node_id, None)
         way = self._transport if isinstance(self._transport, ConnectedTransport) else None
-        reached_at, said = (lambda _: (), {}) if way is None else (way.reached_at, way.visitors_at())
         # Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place.
         leader = self._requests[GROUP].leader if GROUP in self._requests else NO_NODE
-        said = {leader: said[leader]} if leader in said else {}
-        peers = self._places.choose(peers, reached_at, self._clock.monotonic(), said)
+        said = {} if way is None else {node: at for node, at in way.visitors_at().items() if node == leader}
+        peers = self._places.choose(peers, way.reached_at if way else lambda _: (), self._clock.monotonic(), said)
         if peers == self._peers or self._transport is None:
             return
         self._peers = peers

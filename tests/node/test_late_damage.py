@@ -12,6 +12,7 @@ from server.cluster import WAIT_S, eventually
 
 import marble
 from marble.errors import CorruptionError
+from marble.lsm.machine import caches_of
 
 ROWS, KEY, BASE = 100_000, 75_000, 0x1122330000
 READS: dict[str, Callable[[marble.Table], object]] = {
@@ -30,24 +31,30 @@ def flip(directory: Path, value: int) -> None:
         file.write(struct.pack("q", value ^ 1 << 20))
 
 
-@pytest.mark.parametrize("read", READS.values(), ids=READS)
-def test_it_is_checked_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[marble.Table], object]
-) -> None:
-    monkeypatch.setattr("marble.node.engine.CHECKS_LAST_S", 0.1)
+def filled(directory: Path) -> marble.Database:
     rows = pa.table({"id": range(ROWS), "n": range(BASE, BASE + ROWS)})
-    with marble.open(tmp_path) as db:
-        table = db.create_table("t", rows.schema, ["id"])
-        table.write(rows)
-        db._backend.node.snapshot().result(WAIT_S)
+    db = marble.open(directory)
+    db.create_table("t", rows.schema, ["id"]).write(rows)
+    db._backend.node.snapshot().result(WAIT_S)
+    return db
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_it_is_checked_again(tmp_path: Path, read: Callable[[marble.Table], object]) -> None:
+    with filled(tmp_path) as db:
+        table = db.table("t")
         read(table)
         flip(tmp_path, BASE + KEY)
+        (cache,) = caches_of([db._backend.node.machine])
+        cache.expire_checks()
+        with pytest.raises(CorruptionError):
+            read(table)
 
-        def is_refused() -> bool:
-            try:
-                read(table)
-            except CorruptionError:
-                return True
-            return False
 
-        eventually(is_refused, "the damage to be found", 20)
+def test_checks_expire_by_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.node.engine.CHECKS_LAST_S", 0.1)
+    with filled(tmp_path) as db:
+        db.table("t").scan().to_table()
+        flip(tmp_path, BASE + KEY)
+        with pytest.raises(CorruptionError):
+            eventually(lambda: db.table("t").scan().to_table().num_rows != ROWS, "an error")
