@@ -182,7 +182,6 @@ class Engine:
         self._syncing_ticks = 0
         """How long the present sync has lasted. A clock would also count while the process is paused."""
         self._hanging_ticks = math.ceil(1000 * options.read_timeout_s / options.tick_ms)
-        self._checks_ticks = math.ceil(1000 * CHECKS_LAST_S / options.tick_ms)
         self._started = self._lacks_space = self._gave_up_space = False
         self._process = os.getpid()
         _engines.add(self)
@@ -494,7 +493,7 @@ class Engine:
                 self._ticks += 1
                 # Whether a node answers where it is looked for may have changed without any entry.
                 self._peers_stale |= self._ticks % self._options.election_ticks == 0
-                if self._ticks % self._checks_ticks == 0:
+                if self._ticks % math.ceil(1000 * CHECKS_LAST_S / self._options.tick_ms) == 0:
                     for cache in caches_of(driver.machine for driver in self._groups):
                         cache.expire_checks()
                 for group in [*self._owing]:

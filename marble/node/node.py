@@ -800,7 +800,8 @@ class Node:
         way = self._transport if isinstance(self._transport, ConnectedTransport) else None
         # Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place.
         leader = self._requests[GROUP].leader if GROUP in self._requests else NO_NODE
-        said = {} if way is None else {node: at for node, at in way.visitors_at().items() if node == leader}
+        at = way.visitors_at().get(leader) if way else None
+        said = {leader: at} if at else {}
         peers = self._places.choose(peers, way.reached_at if way else lambda _: (), self._clock.monotonic(), said)
         if peers == self._peers or self._transport is None:
             return
