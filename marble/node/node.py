@@ -801,7 +801,7 @@ class Node:
         # Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place.
         leader = self._requests[GROUP].leader if GROUP in self._requests else NO_NODE
         at = way.visitors_at().get(leader) if way else None
-        said = {leader: at} if at else {}
+        said: dict[int, str] = {leader: at} if at else {}
         peers = self._places.choose(peers, way.reached_at if way else lambda _: (), self._clock.monotonic(), said)
         if peers == self._peers or self._transport is None:
             return
