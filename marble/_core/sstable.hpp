@@ -396,9 +396,12 @@ inline size_t TableFile::FindBlock(std::string_view key, uint64_t word) const no
 }
 
 inline arrow::Result<std::shared_ptr<const Block>> TableFile::Load(size_t i) const {
+  const uint64_t epoch = cache_->epoch();
   if (auto block = Cached(i)) return block;
-  ARROW_ASSIGN_OR_RAISE(auto block, Decode(i, !checked_[i].load(std::memory_order_relaxed)));
-  checked_[i].store(true, std::memory_order_relaxed);
+  const bool check = !checked_[i].load(std::memory_order_relaxed);
+  ARROW_ASSIGN_OR_RAISE(auto block, Decode(i, check));
+  if (check) checked_[i].store(true, std::memory_order_relaxed);
+  if (cache_->epoch() != epoch) return block;  // What it relied on has expired meanwhile.
   const auto bytes = static_cast<uint64_t>(block->nbytes);
   return cache_->Put(&slots_[i], std::move(block), bytes);
 }

@@ -23,6 +23,7 @@ from marble.sql.parameters import DIGITS_MAX, nodes_of, queries_of
 from marble.sql.statements import explained, read_statement, syntax_tree
 
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?")
+_REFUSAL: Final = re.compile("Binder Error|Conversion Error: Unimplemented type for cast")
 _ARITHMETIC: Final = ("+", "-", "*", "/", "//", "%")
 _GIVE_NUMBERS: Final = (
     *_ARITHMETIC,
@@ -53,8 +54,8 @@ def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Tab
     try:
         return db.sql(statement, likely)
     except UsageError as error:
-        # DuckDB refuses to order text by a number, before anything is done.
-        if likely == surely or not str(error).startswith("Binder Error"):
+        # DuckDB refuses to compare text or an interval with a number, before anything is done.
+        if likely == surely or not _REFUSAL.match(str(error)):
             raise
     return db.sql(statement, surely)
 
@@ -68,7 +69,9 @@ def _uses(statement: str, count: int, tables: Sequence[TableInfo]) -> Mapping[st
     for field in (field for info in tables if info.name.lower() in named for field in info.schema):
         kinds[field.name.lower()].add(_kind(field.type))
     for node, _ in nodes:
-        kinds[str(node.get("alias")).lower()].add("exact" if node.get("function_name") in _GIVE_NUMBERS else "unknown")
+        kinds[str(node.get("alias")).lower()].add(
+            "computed" if node.get("function_name") in _GIVE_NUMBERS else "unknown"
+        )
     uses: dict[str, set[str]] = defaultdict(set)
     for node, operands in nodes:
         if "class" in node:
@@ -90,7 +93,7 @@ def _kinds_of(expression: dict[str, Any], columns: Mapping[str, set[str]]) -> se
     if expression.get("function_name") in _KEEP_THE_TYPE:
         _, operands = next(nodes_of(expression))
         return _kinds_of(operands[0], columns) if len(operands) == 1 else set()
-    return {"exact"} if expression.get("function_name") in _GIVE_NUMBERS else set()
+    return {"computed"} if expression.get("function_name") in _GIVE_NUMBERS else set()
 
 
 def _use(expression: dict[str, Any], kinds: set[str]) -> str:
@@ -99,6 +102,8 @@ def _use(expression: dict[str, Any], kinds: set[str]) -> str:
         return "reckoned"
     if not expression["type"].startswith("COMPARE_"):
         return "other"
+    if "computed" in kinds and kinds <= {"computed", "exact"}:
+        return "ordered"  # Only a guess: the difference of two moments is no number.
     if len(kinds) == 1 and kinds != {"unknown"}:
         return kinds.pop()
     return "ordered" if any(word in expression["type"] for word in _ORDERING) else "other"

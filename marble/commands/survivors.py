@@ -21,7 +21,7 @@ from marble.model.schema import TableInfo
 from marble.node.node import GROUP
 from marble.replica.backup import Progress
 from marble.replica.cluster_backup import Place, back_up_cluster
-from marble.replica.survivors import Copy, Remains, copy_of, disowns, has_keys, remains_of
+from marble.replica.survivors import Copy, Remains, agree, copy_of, disowns, has_keys, remains_of
 from marble.replica.survivors_backup import fit_together
 from marble.replica.verify import Verified
 from marble.runtime.env import Files, SystemFiles
@@ -144,7 +144,7 @@ class _Survivors:
         answers = self._answers(endpoints)
         statuses = [status for status, _ in answers.values()]
         kept = {at: each for at, each in answers.items() if not any(disowns(status, each[0]) for status in statuses)}
-        if not kept:
+        if not kept or not agree(status for status, _ in kept.values()):
             raise UsageError(f"{_enumerated(answers)} are not of one cluster: name only nodes that have your rows")
         reached = {at: status["node_id"] for at, (status, _) in kept.items()}
         for status, _ in kept.values():

@@ -78,6 +78,12 @@ def disowns(witness: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     return witness["cluster_id"] != other["cluster_id"] or (None not in (has, had) and has != had)
 
 
+def agree(statuses: Iterable[Mapping[str, Any]]) -> bool:
+    """Whether these nodes know each node by one directory. Else some have joined a cluster that began anew."""
+    known = {each for status in statuses for each in status.get("incarnations", {}).items()}
+    return len(known) == len({node for node, _ in known})
+
+
 def remains_of(name: str, copies: Iterable[Copy]) -> Remains:
     """The best of `copies`, which are those of all survivors. One without entries is none: its node was only about to get some."""
     found = [copy for copy in copies if copy.last_index]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import TypeVar
 
@@ -37,6 +39,22 @@ def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] 
     finally:
         if leave is not None and not done.done():
             leave()
+
+
+@contextlib.contextmanager
+def ctrl_c_put_off() -> Iterator[None]:
+    """For work with a deadline that must stay on this thread: in a handler of a signal, another one may wait for a lock that this has."""
+    if not is_main() or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    heard: list[int] = []
+    try:
+        signal.signal(signal.SIGINT, lambda number, _: heard.append(number))
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        if heard:
+            raise KeyboardInterrupt
 
 
 def beside(work: Callable[[], T], name: str, done: Future[T]) -> None:

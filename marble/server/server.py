@@ -18,7 +18,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import os
-import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -37,10 +36,9 @@ from marble.node.checkpointing import place_as_it_is, place_whole
 from marble.node.local import LocalBackend
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
-from marble.runtime.main_thread import interruptible
+from marble.runtime.main_thread import ctrl_c_put_off
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
-from marble.runtime.uninterrupted import acquired
 from marble.server.running import STOP_GRACE_S, RunningServer
 from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTables
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
@@ -160,7 +158,6 @@ class RaftServer:
         self._config: RaftClusterConfig | None = None
         self._options: NodeOptions | None = None
         self._running: RunningServer | None = None
-        self._stopping = threading.RLock()
         self._databases: dict[type[LeaderTables], ServerDatabase] = {}
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -264,7 +261,7 @@ class RaftServer:
         """End all calls and streams, leave the cluster's traffic, close the log. Idempotent.
 
         What clients have under way and is not decided yet ends in OutcomeUnknownError. In a callback it returns at once, and a
-        thread of its own stops the node. So it does after Ctrl-C; another `stop` waits for that.
+        thread of its own stops the node. Ctrl-C takes effect when it has ended.
 
         Parameters
         ----------
@@ -279,12 +276,7 @@ class RaftServer:
         if is_calling_back():
             set_aside("marble-stop", lambda: self.stop(timeout_s))
             return
-        interruptible(lambda: self._stop(timeout_s), "marble-stop")
-
-    def _stop(self, timeout_s: float) -> None:
-        with acquired(self._stopping, timeout_s) as is_next:
-            if not is_next:
-                raise UnavailableError(f"node {self.node_id} is being stopped, and has not ended in {timeout_s:.3g} s")
+        with ctrl_c_put_off():
             started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED
             if started and self._running is not None:
                 self._running.stop(timeout_s)

@@ -41,6 +41,8 @@ def data(tmp_path: Path) -> Path:
         ("select id from stock group by id having max(qty) in (?, ?)", ["2.4", "3"], ["3"]),
         ("select id from stock group by id having max(code) = ?", ["7.0"], []),
         ("select count(*) as n from stock having n = ?", ["3.4"], []),
+        ("select id from stock where make_timestamp(qty * 1000000) - make_timestamp(0) > ?", ["2.5"], ["3"]),
+        ("select id from stock where make_timestamp(qty * 1250000) - make_timestamp(0) = ?", ["2.5"], ["2"]),
         ("delete from stock where qty + 1 = ? returning id", ["3.4"], []),
         ("delete from stock where qty >= ? returning id", ["2.4"], ["3"]),
         ("delete from stock where id in (?) and qty > 0 returning id", ["2.6"], []),

@@ -22,7 +22,6 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.database import Database, Table
-from marble.errors import UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.node.engine import Engine
 from marble.node.node import Node
@@ -288,27 +287,18 @@ def test_duckdb_asks_nothing_of_a_table_on_the_main_thread(db: Database) -> None
     interrupt(table.dataset, lambda: None)
 
 
-def test_a_stop_goes_on_and_the_next_one_waits_for_it(
+def test_a_stop_gives_back_port_and_directory(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = make_cluster(1)
-    server, goes_on = cluster.servers[1], Event()
-
-    def hand_over(_: float) -> None:
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
-        goes_on.wait(WAIT_S)
-
-    monkeypatch.setattr(server.backend.node, "hand_over", hand_over)
-    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    monkeypatch.setattr(cluster.servers[1].backend.node, "hand_over", lambda _: signal.raise_signal(signal.SIGINT))
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            server.stop()
-        with pytest.raises(UnavailableError, match="node 1 is being stopped"):
-            server.stop(0.01)
+            cluster.stop_node(1)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     finally:
-        goes_on.set()
-        signal.signal(signal.SIGUSR1, before)
-    server.stop()
+        signal.signal(signal.SIGINT, before)
     assert cluster.start_node(1).is_running()
 
 

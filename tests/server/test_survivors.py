@@ -158,9 +158,12 @@ def test_nodes_that_have_begun_anew_are_no_survivors(
     _, remains = back_up_survivors(url_of(cluster, *named), tmp_path / "saved")
     assert [each.survivors for each in remains] == [{1}] * (1 + PARTITIONS)
     assert not any(each.is_whole for each in remains)
-    if name == "other":
-        with pytest.raises(UsageError, match="are not of one cluster: name only"):
-            back_up_survivors(url_of(cluster), tmp_path / "mixed")
+    # The survivor has never heard of one that joins them.
+    cluster.join_node(4)
+    assert main(["members", url_of(cluster, 2), "--learner", f"4={cluster.joined[4]}"]) == 0
+    eventually(lambda: len(cluster.servers[4].get_cluster_status()["incarnations"]) > 1, "node 4 to meet them")
+    with pytest.raises(UsageError, match="are not of one cluster: name only"):
+        back_up_survivors(url_of(cluster), tmp_path / "mixed")
 
 
 def test_a_node_without_whom_there_would_be_no_majority_must_answer(make_cluster: MakeCluster) -> None:
