@@ -77,7 +77,8 @@ class ChangesWitness:
         if result.index or result.error_code is not None:
             pass  # A repeat, or refused.
         elif EntryKind.CREATE_TABLE in (kind, kind == EntryKind.CREATE_KEEPING and table):
-            self._tables[result.value] = TableInfo(result.value, *payload.decode_create_table(data))
+            # One that is made again stays as it has become.
+            self._tables.setdefault(result.value, TableInfo(result.value, *payload.decode_create_table(data)))
         elif kind == EntryKind.ALTER_TABLE and self._model is not None:
             known = self._tables[table]
             self._tables[result.value] = altered(known, payload.decode_alter_table(data), result.value, self.index)

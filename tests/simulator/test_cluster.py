@@ -46,6 +46,10 @@ def test_fresh_seeds(offset: int) -> None:
     simulate(SWARM, FRESH_SEED + offset, STEPS)
 
 
+def test_the_history_in_which_an_altered_table_is_made_again() -> None:
+    assert simulate("swarm-files", 1288272224, 4000).injected["tables altered"]
+
+
 def test_a_fresh_seed_with_tables_in_files() -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     simulate(SWARM_FILES, FRESH_SEED, STEPS)
