@@ -211,6 +211,7 @@ inline arrow::Status TableFile::Open(std::shared_ptr<arrow::Buffer> bytes, std::
   return Guarded([&]() -> arrow::Status {
     auto file = std::make_shared<TableFile>();
     file->name_ = std::move(name);
+    file->epoch_ = cache->epoch();
     file->cache_ = std::move(cache);
     ARROW_ASSIGN_OR_RAISE(file->file_schema_, FileSchema(*layout));
     file->layout_ = file->written_ = std::move(layout);

@@ -97,23 +97,23 @@ def _kinds_of(expression: dict[str, Any], columns: Mapping[str, set[str]]) -> se
 
 
 def _use(expression: dict[str, Any], kinds: set[str]) -> str:
-    """What it does with its operands: "reckoned", "ordered", "other", or the one kind of what it compares."""
+    """What it does with its operands: "reckoned", "guessed", "other", or the one kind of what it compares."""
     if expression.get("function_name") in _ARITHMETIC:
         return "reckoned"
     if not expression["type"].startswith("COMPARE_"):
         return "other"
     if "computed" in kinds and kinds <= {"computed", "exact"}:
-        return "ordered"  # Only a guess: the difference of two moments is no number.
+        return "guessed"  # The difference of two moments is no number.
     if len(kinds) == 1 and kinds != {"unknown"}:
         return kinds.pop()
-    return "ordered" if any(word in expression["type"] for word in _ORDERING) else "other"
+    return "guessed" if any(word in expression["type"] for word in _ORDERING) else "other"
 
 
 def _value(text: str, uses: set[str], *, guesses: bool) -> object:
     if uses == {"uuid"}:
         with contextlib.suppress(ValueError):
             return uuid.UUID(text)
-    if not uses or not _NUMBER.fullmatch(text) or not uses <= {"reckoned", "exact", "ordered" if guesses else "exact"}:
+    if not uses or not _NUMBER.fullmatch(text) or not uses <= {"reckoned", "exact", "guessed" if guesses else "exact"}:
         return text
     number = Decimal(text)
     if "reckoned" not in uses and number == number.to_integral_value():

@@ -383,7 +383,9 @@ class FileReader:
     def damage(self, offset: int, what: str) -> CorruptionError:
         """The error that says so."""
         where = self._files.describe(self._path)
-        return CorruptionError(f"a snapshot is damaged: {what}: replace its node, or restore a backup", where, offset)
+        return CorruptionError(
+            f"a snapshot is damaged: {what}: replace its node, or restore a sound backup", where, offset
+        )
 
 
 def _raise_if_disk(error: Exception) -> None:

@@ -13,6 +13,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from marble._core.entry_batch import Proposal
@@ -101,7 +102,7 @@ class ConnectedTransport(Protocol):
     def connected(self, peer: int) -> bool: ...
     def reached_at(self, peer: int) -> Collection[str]: ...
     def refusal(self, peer: int) -> str: ...
-    def visitors_at(self) -> Mapping[int, str]: ...
+    def advertised_by(self, peer: int) -> str | None: ...
 
 
 class Node:
@@ -797,12 +798,8 @@ class Node:
         for driver in reversed([*self._groups]):  # What group 0 says of a node counts most.
             peers.update(driver.peers)
         peers.pop(self.options.node_id, None)
-        way = self._transport if isinstance(self._transport, ConnectedTransport) else None
-        # Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place.
-        leader = self._requests[GROUP].leader if GROUP in self._requests else NO_NODE
-        at = way.visitors_at().get(leader) if way else None
-        said: dict[int, str] = {leader: at} if at else {}
-        peers = self._places.choose(peers, way.reached_at if way else lambda _: (), self._clock.monotonic(), said)
+        reached_at = partial(_reached_at, self._transport)
+        peers = self._places.choose(peers, reached_at, self._clock.monotonic(), self._advertised_by_leader())
         if peers == self._peers or self._transport is None:
             return
         self._peers = peers
@@ -813,6 +810,15 @@ class Node:
         except UsageError:
             # What was replicated was looked at before; this is for what an older leader let through.
             logger.exception("node %d cannot talk to all of %s", self.options.node_id, peers)
+
+    def _advertised_by_leader(self) -> dict[int, str]:
+        """Another node that has moved is to stay out until all are told: if it led, clients would be sent to its old place."""
+        transport: object = self._transport
+        if GROUP not in self._requests or not isinstance(transport, ConnectedTransport):
+            return {}
+        leader = self._requests[GROUP].leader
+        place = transport.advertised_by(leader)
+        return {} if place is None else {leader: place}
 
     def _pressure(self) -> float:
         """What lags behind of the tables' files, as a part of what may before writers are refused."""
@@ -855,6 +861,10 @@ class Node:
     def _live(self) -> set[int]:
         """The nodes that are there, as far as this one hears."""
         return {self.options.node_id, *(peer for peer in self._peers if not self.misses(peer))}
+
+
+def _reached_at(transport: object, node: int) -> Collection[str]:
+    return transport.reached_at(node) if isinstance(transport, ConnectedTransport) else ()
 
 
 def _levels_of(transport: object) -> LevelTransport | None:

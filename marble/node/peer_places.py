@@ -46,10 +46,12 @@ class PeerPlaces:
         chosen = {}
         for node, place in agreed.items():
             known = addresses_of(place)
-            own = said.get(node, place)
-            if (answers := set(known) & set(reached_at(node))) and node in said:
-                self._said_there.setdefault((node, place), own)
-            hints = self._configured.get(node, place), place if own == self._said_there.get((node, place)) else own
+            answers = not set(known).isdisjoint(reached_at(node))
+            hints = [self._configured.get(node, place)]
+            if node in said and answers:
+                self._said_there.setdefault((node, place), said[node])
+            elif node in said and said[node] != self._said_there.get((node, place)):
+                hints.append(said[node])
             others = {each: None for hint in hints for each in addresses_of(hint) if each not in known}
             if answers or not others:
                 self._missed_since.pop(node, None)

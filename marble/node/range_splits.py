@@ -209,9 +209,10 @@ class RangeSplits:
             return  # The target has the rows, and this node has yet to apply that.
         if theirs.closed:
             copy = self._copies.get(origin)
-            if copy is None or copy.failed or (copy.split, copy.definition) != (split, here.info.id):
+            if copy is None or copy.split != split:  # Not at each attempt: all tables of the node pay for it.
                 for cache in caches_of([self._running[source]]):
                     cache.expire_checks()  # What is read here becomes the rows of all replicas.
+            if copy is None or copy.failed or (copy.split, copy.definition) != (split, here.info.id):
                 rows = here.scan(keys=KeyRange(split.key, part.upper), batch_bytes_max=FILL_BYTES)
                 copy = self._copies[origin] = _Copy(split, _small(rows), here.info.id)
             self._fill(target, copy)

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -174,6 +175,28 @@ def test_a_range_splits_in_its_middle_also_when_a_file_is_damaged_for_a_while(
     assert sorted(key for keys in found for key in keys) == [*range(100)]
     assert found[1] == [*range(50, 100)]
     assert len(found[2]) == 25
+
+
+def test_a_split_has_blocks_checked_again_before_it_copies_and_not_at_each_attempt(
+    host: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache, offer_to, expired = mock.Mock(), host.offer_to, list[int]()
+
+    def refuse_rows(group: int, proposal: Proposal) -> Future[int]:
+        if proposal.kind != EntryKind.FILL_SPAN:
+            return offer_to(group, proposal)
+        expired.append(cache.expire_checks.call_count)
+        refused: Future[int] = Future()
+        refused.set_exception(UnavailableError("the disk is full"))
+        return refused
+
+    monkeypatch.setattr("marble.node.range_splits.caches_of", lambda machines: [cache])
+    monkeypatch.setattr(host, "offer_to", refuse_rows)
+    splits = RangeSplits(host, host.machines, 1000, 1 << 24)
+    for _ in range(200):
+        splits.tick(host.tables())
+    assert len(expired) > 1
+    assert set(expired) == {1}
 
 
 def test_who_comes_to_lead_waits_until_it_has_heard_that_the_target_has_all_rows(host: Group) -> None:

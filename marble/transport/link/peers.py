@@ -40,8 +40,8 @@ class Peers:
         """By id. Replaced, never changed: it may be read without the lock."""
         self.visitors: dict[int, int] = {}
         """How many streams each node that has one keeps open to this one."""
-        self.visitors_at: Mapping[int, str] = {}
-        """Where these have said last that they are found. Replaced, never changed."""
+        self.advertised: dict[int, str] = {}
+        """Where these have said last that they are found."""
         self._node_id = node_id
         self._make = make
         self._lock = threading.Lock()
@@ -169,7 +169,7 @@ class Peers:
                 self.links = {**self.links, sender: fresh}
             self.visitors[sender] = self.visitors.get(sender, 0) + 1
             with contextlib.suppress(UsageError):
-                self.visitors_at = {**self.visitors_at, sender: canonical_endpoint(endpoint)}
+                self.advertised[sender] = canonical_endpoint(endpoint)
             link = self.links[sender]
         if fresh is not None:
             fresh.start()
@@ -184,7 +184,7 @@ class Peers:
             self.visitors[sender] -= 1
             if not self.visitors[sender]:
                 del self.visitors[sender]
-                self.visitors_at = {peer: at for peer, at in self.visitors_at.items() if peer != sender}
+                self.advertised.pop(sender, None)
                 if not self.is_named(sender):
                     gone = self.links.get(sender)
                     self._leave([] if gone is None else [gone])

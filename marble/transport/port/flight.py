@@ -303,9 +303,9 @@ class FlightTransport(Messaging):
         link = self._peers.links.get(peer)
         return [] if link is None else [address for address, answers, _ in link.states() if answers]
 
-    def visitors_at(self) -> Mapping[int, str]:
-        """Where the nodes that have a stream open to this one say that they are found."""
-        return self._peers.visitors_at
+    def advertised_by(self, peer: int) -> str | None:
+        """Where `peer` says that it is found, while it has a stream open to this node."""
+        return self._peers.advertised.get(peer)
 
     def round_trip_s(self, peer: int) -> float | None:
         """How long an empty packet takes to the process of `peer` and back, smoothed; None before it is known."""
