@@ -193,7 +193,7 @@ def test_a_slow_listener_gets_what_has_gathered_in_one_batch_for_each_set_of_col
                     if number == 6:
                         await (await db.table("t")).alter(add={"more": pa.int8()})
                     await table.write(row(number))
-                    await take(quick, 1)
+                    await take(quick, 2 if number == 6 else 1)  # The alteration is a change, too.
                 found = [(await anext(slow))["id"].drop_null().to_pylist() for _ in range(2)]
                 assert found == [[*range(6)], [*range(6, 10)]]
 
