@@ -1,11 +1,12 @@
 """The values of ``marble query``. A terminal has nothing but text, which DuckDB casts to what stands beside it: ``'2.4'`` to 2.
 
-Rule 1: a value stays text wherever that keeps it as it is. Which type a column has is only guessed here, by its name.
+Rule 1: a value stays text wherever that keeps it as it is. The type beside it is asked of DuckDB, since a name may mean anything.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import uuid
 from collections import defaultdict
@@ -14,106 +15,80 @@ from decimal import Decimal
 from typing import Any, Final
 
 import pyarrow as pa
-import pyarrow.types as pt
 
 from marble.database.database import Database
+from marble.database.sql_columns import in_sql
 from marble.errors import UsageError
-from marble.model.schema import TableInfo
-from marble.sql.parameters import DIGITS_MAX, nodes_of, queries_of
-from marble.sql.statements import explained, read_statement, syntax_tree
+from marble.sql.engine import query
+from marble.sql.naming import named_tables
+from marble.sql.parameters import DIGITS_MAX, nodes_of, queries_of, values_for
+from marble.sql.statements import Insert, explained, read_statement, syntax_tree
 
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?")
-_REFUSAL: Final = re.compile("Binder Error|Conversion Error: Unimplemented type for cast")
+_EXACT: Final = re.compile(r"[A-Z]*INT|U?INTEGER|DECIMAL\(\d+, ?\d+\)")
 _ARITHMETIC: Final = ("+", "-", "*", "/", "//", "%")
-_GIVE_NUMBERS: Final = (
-    *_ARITHMETIC,
-    "sum",
-    "count",
-    "count_star",
-    "abs",
-    "round",
-    "length",
-    "year",
-    "month",
-    "day",
-    "hour",
-)
-_KEEP_THE_TYPE: Final = ("min", "max")
-_ORDERING: Final = ("LESSTHAN", "GREATERTHAN", "BETWEEN")
+_OF_ONE_TYPE: Final = re.compile("COMPARE_.*|OPERATOR_COALESCE|greatest|least|nullif")
+"""What casts all of its operands to one type."""
+
+_PROBE: Final = "select struct_extract({'a': 0}, '<type ' || typeof(coalesce(0, 0)) || '>')"
+"""Fails before any row is read, with the name of a type in its error."""
 
 
 def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Table:
     """What `Database.sql` returns, with numbers for those of `texts` that are reckoned or compared with numbers."""
     if not texts:
         return db.sql(statement)
-    uses = _uses(statement, len(texts), db.tables())
-    surely, likely = (
-        [_value(text, uses[str(number)], guesses=guesses) for number, text in enumerate(texts, start=1)]
-        for guesses in (False, True)
-    )
-    try:
-        return db.sql(statement, likely)
-    except UsageError as error:
-        # DuckDB refuses to compare text or an interval with a number, before anything is done.
-        if likely == surely or not _REFUSAL.match(str(error)):
-            raise
-    return db.sql(statement, surely)
-
-
-def _uses(statement: str, count: int, tables: Sequence[TableInfo]) -> Mapping[str, set[str]]:
-    """For each parameter what is done with it, by the words of `_use`."""
-    read = read_statement(statement, [None] * count)
-    nodes = [node for query, _ in queries_of(read, ()) for node in nodes_of(syntax_tree(explained(query)))]
-    named = {str(node.get("table_name")).lower() for node, _ in nodes}
-    kinds: dict[str, set[str]] = defaultdict(set)
-    for field in (field for info in tables if info.name.lower() in named for field in info.schema):
-        kinds[field.name.lower()].add(_kind(field.type))
-    for node, _ in nodes:
-        kinds[str(node.get("alias")).lower()].add(
-            "computed" if node.get("function_name") in _GIVE_NUMBERS else "unknown"
-        )
+    read = read_statement(statement, [None] * len(texts))
+    schemas = {info.name.lower(): in_sql(info).schema for info in db.tables()}
+    uuids = {field.name.lower() for schema in schemas.values() for field in schema if field.type == pa.binary(16)}
+    given = {str(number): text for number, text in enumerate(texts, start=1)}
     uses: dict[str, set[str]] = defaultdict(set)
-    for node, operands in nodes:
-        if "class" in node:
-            use = _use(node, {kind for each in operands for kind in _kinds_of(each, kinds)})
-            for each in operands:
-                if each["class"] == "PARAMETER":
-                    uses[each["identifier"]].add(use)
-    return uses
+    asked = []
+    for place, (text, _) in enumerate(queries_of(read, ())):
+        named = named_tables(text, schemas).tables
+        tables = {name: schema.empty_table() for name, schema in schemas.items() if named is None or name in named}
+        if place and isinstance(read, Insert) and (own := schemas.get(read.table.lower())):
+            tables[read.table.lower()] = own.append(pa.field("excluded", pa.struct(own))).empty_table()
+        for node, operands in nodes_of(tree := syntax_tree(explained(text))):
+            names = {each["identifier"] for each in operands if each["class"] == "PARAMETER" and "class" in node}
+            if names and _OF_ONE_TYPE.fullmatch(node.get("function_name", node["type"])):
+                asked.append((names, tree, node, operands, tables))
+            else:
+                for name in names:
+                    uses[name].add("reckoned" if node.get("function_name") in _ARITHMETIC else "other")
+    so_far = [_value(text, uses[name]) for name, text in given.items()]
+    doubtful = {
+        name for name, text in given.items() for use in ("exact", "uuid") if _value(text, uses[name] | {use}) != text
+    }
+    for names, tree, node, operands, tables in asked:
+        type_ = _type_of(tree, node, operands, so_far, tables) if names & doubtful else ""
+        is_uuid = type_ == "BLOB" and any(each.get("column_names", [""])[-1].lower() in uuids for each in operands)
+        for name in names if type_ else ():
+            uses[name].add("uuid" if is_uuid else "exact" if _EXACT.fullmatch(type_) else "other")
+    return db.sql(statement, [_value(text, uses[name]) for name, text in given.items()])
 
 
-def _kind(type_: pa.DataType) -> str:
-    return "exact" if pt.is_integer(type_) or pt.is_decimal(type_) else "uuid" if type_ == pa.binary(16) else "other"
+def _type_of(
+    tree: object, node: dict[str, Any], operands: object, values: Sequence[object], tables: Mapping[str, pa.Table]
+) -> str:
+    """That which the `operands` of `node` are cast to. Empty if DuckDB does not come to it, or repeats it from ``group by``."""
+    (probe,) = syntax_tree(_PROBE)["statements"][0]["node"]["select_list"]
+    next(each for each, _ in nodes_of(probe) if each.get("type") == "OPERATOR_COALESCE")["children"] = operands
+    changed = json.dumps(tree).replace(json.dumps(node), json.dumps(probe | {"alias": node["alias"]}))
+    try:
+        text = query("select json_deserialize_sql(?)", [changed], {})[0][0].as_py()
+        query(f"describe {text}", values_for(text, values), tables)
+    except UsageError as error:
+        if found := re.search('key "<type (.*)>"', str(error)):
+            return found[1]
+    return ""
 
 
-def _kinds_of(expression: dict[str, Any], columns: Mapping[str, set[str]]) -> set[str]:
-    """As far as its own name or that of its column tells."""
-    if expression["class"] == "COLUMN_REF":
-        return columns[expression["column_names"][-1].lower()]
-    if expression.get("function_name") in _KEEP_THE_TYPE:
-        _, operands = next(nodes_of(expression))
-        return _kinds_of(operands[0], columns) if len(operands) == 1 else set()
-    return {"computed"} if expression.get("function_name") in _GIVE_NUMBERS else set()
-
-
-def _use(expression: dict[str, Any], kinds: set[str]) -> str:
-    """What it does with its operands: "reckoned", "guessed", "other", or the one kind of what it compares."""
-    if expression.get("function_name") in _ARITHMETIC:
-        return "reckoned"
-    if not expression["type"].startswith("COMPARE_"):
-        return "other"
-    if "computed" in kinds and kinds <= {"computed", "exact"}:
-        return "guessed"  # The difference of two moments is no number.
-    if len(kinds) == 1 and kinds != {"unknown"}:
-        return kinds.pop()
-    return "guessed" if any(word in expression["type"] for word in _ORDERING) else "other"
-
-
-def _value(text: str, uses: set[str], *, guesses: bool) -> object:
+def _value(text: str, uses: set[str]) -> object:
     if uses == {"uuid"}:
         with contextlib.suppress(ValueError):
             return uuid.UUID(text)
-    if not uses or not _NUMBER.fullmatch(text) or not uses <= {"reckoned", "exact", "guessed" if guesses else "exact"}:
+    if not uses or not _NUMBER.fullmatch(text) or not uses <= {"reckoned", "exact"}:
         return text
     number = Decimal(text)
     if "reckoned" not in uses and number == number.to_integral_value():

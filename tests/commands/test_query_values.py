@@ -60,6 +60,18 @@ def data(tmp_path: Path) -> Path:
         ("select id from stock where id = $1 or contains(code, $1)", ["7"], ["1", "2"]),
         ("insert into stock (id, x) values (1, ?), (2, ?) returning x", ["6.626e-34", "1e16"], ["6.626e-34", "1e+16"]),
         ("select id from stock where u = ?", [str(ID)], ["1"]),
+        ("select count(*) as n from (values ('2.50'), ('2.5')) v(n) where n = ?", ["2.5"], ["1"]),
+        ("with v(qty) as (values ('2.50')) select id from v, stock where v.qty in (?)", ["2.5"], []),
+        ("from (values (2), (3)) v(n) where n = ?", ["2.4"], []),
+        ("select id from stock s where exists (from range(9) r(n) where coalesce(s.qty, n) = ?)", ["2.4"], []),
+        ("select qty >= $1 as many, count(*) from stock group by qty >= $1 having many", ["2.4"], ["true,1"]),
+        ("select greatest(qty, ?) from stock where id = 1", ["2.4"], ["2.4"]),
+        ("select id from stock where (x / 5)::float = ? and id = 1", ["1e-1"], ["1"]),
+        (
+            "insert into stock (id, qty) values (1, 2) on conflict do update set qty = 9 where excluded.qty < ? returning qty",
+            ["2.4"],
+            ["9"],
+        ),
     ],
 )
 def test_it_is_not_rounded(
