@@ -158,6 +158,7 @@ inline arrow::Status FindInLevel(const Level& level, const KeyColumn& keys, cons
     file = level.FindFile(ViewOf(keys, open[at]), file);
     if (file == level.files.size()) break;
     const TableFile& table = *level.files[file];
+    ARROW_RETURN_NOT_OK(table.CheckForLookUps());
     at = FindBlocks(table, keys, hashes, open, at, &asked);
     parts.Expect(asked.size());
     for (size_t first = 0, end = 0; first < asked.size(); first = end) {

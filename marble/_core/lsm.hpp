@@ -233,6 +233,7 @@ class LsmReader {
         const size_t at = level.files.size() == 1 ? 0 : level.FindFile(key);
         if (at == level.files.size()) continue;
         const TableFile& file = *level.files[at];
+        ARROW_RETURN_NOT_OK(file.CheckForLookUps());
         size_t number = 0;
         // The filter says no most quickly, and the keys of runs mostly overlap.
         if (!file.MayContain(hash) || !file.FindRange(key, &number)) continue;

@@ -14,11 +14,14 @@
 //   3. What is wrong with the bytes is an IOError with a DamageDetail: the file and the offset of the damaged part.
 //   4. A file that was written in former columns of its table is shown in the present ones (`Map`): blocks are, once they are read
 //      and checked. Zone maps keep the former names, and single rows of it are never read alone.
+//   5. Damage that comes to the index later hides no row once checks have expired. What every read goes by is a copy; the larger parts
+//      are checked again before they are used (`CheckForLookUps`, `CheckZones`). Wrong checksums of parts can only give errors.
 #pragma once
 
 #include "block.hpp"
 #include "block_cache.hpp"
 #include "bloom.hpp"
+#include "checked_span.hpp"
 #include "column_mapping.hpp"
 #include "damage.hpp"
 #include "file_parts.hpp"
@@ -82,6 +85,11 @@ class TableFile {
   std::string_view first_key() const noexcept { return first_key(0); }
   std::string_view last_key() const noexcept { return last_key(blocks() - 1); }
 
+  // Comes before the filter is asked, and before rows are read alone.
+  arrow::Status CheckForLookUps() const {
+    const uint64_t now = cache_->epoch();
+    return bloom_span_.IsSound(now) && words_span_.IsSound(now) ? arrow::Status::OK() : IndexDamaged();
+  }
   // False if no row has the key of this hash (HashKey).
   bool MayContain(uint64_t hash) const noexcept { return bloom_.MayContain(hash); }
   const BloomFilter& bloom() const noexcept { return bloom_; }
@@ -134,6 +142,10 @@ class TableFile {
 
   // Smallest and largest values and number of nulls of columns: see sstable_zones.hpp. A row for each block.
   arrow::Status ReadZones(std::shared_ptr<arrow::RecordBatch>* out) const noexcept;
+  // Comes before each use of what that has given, which lies in the mapping.
+  arrow::Status CheckZones() const noexcept {
+    return Guarded([&] { return zones_span_.IsSound(cache_->epoch()) ? arrow::Status::OK() : IndexDamaged(); });
+  }
 
   // Reads the whole file and checks what can be checked, past the cache. `name` becomes its name by content.
   arrow::Status Verify(std::string* name) const noexcept;
@@ -150,6 +162,8 @@ class TableFile {
   arrow::Status CheckEnds();
   arrow::Status CheckSchema() const;
   arrow::Status CheckIndex();
+  void KeepIndex();
+  arrow::Status IndexDamaged() const { return Wrong(seal_.index, "the index is damaged"); }
   arrow::Status CheckEntries() const;
   arrow::Status CheckKeys(const Block& block, size_t i) const;
   // As FindBlock above, for a key that begins as all of the file do; `word` is what follows.
@@ -189,10 +203,11 @@ class TableFile {
   FileSeal seal_;
   uint64_t head_offset_ = 0;  // Of IndexHead in the file.
   IndexHead head_;
-  // Into the mapping:
-  const BlockEntry* entries_ = nullptr;
-  const char* keys_ = nullptr;
+  std::shared_ptr<BlockEntry[]> entries_;
+  std::shared_ptr<char[]> own_keys_;
+  const char* keys_ = nullptr;  // In these, or in the mapping.
   BloomFilter bloom_;
+  CheckedSpan bloom_span_, words_span_, zones_span_;
   std::string common_;                 // The bytes that all keys of the file begin with,
   uint64_t skip_ = 0;                  // and how many they are.
   std::vector<uint64_t> words_;        // For each block the eight bytes of its last key after these,
@@ -237,8 +252,12 @@ inline arrow::Status TableFile::Map(const TableFile& file, std::shared_ptr<const
     mapped->head_offset_ = file.head_offset_;
     mapped->head_ = file.head_;
     mapped->entries_ = file.entries_;
+    mapped->own_keys_ = file.own_keys_;
     mapped->keys_ = file.keys_;
     mapped->bloom_ = file.bloom_;
+    mapped->bloom_span_.Set(file.bloom_span_);
+    mapped->words_span_.Set(file.words_span_);
+    mapped->zones_span_.Set(file.zones_span_);
     mapped->common_ = file.common_;
     mapped->skip_ = file.skip_;
     mapped->words_ = file.words_;
@@ -259,10 +278,11 @@ inline arrow::Status TableFile::OpenBytes(std::shared_ptr<arrow::Buffer> bytes) 
   ARROW_RETURN_NOT_OK(CheckEnds());
   ARROW_RETURN_NOT_OK(CheckSchema());
   ARROW_RETURN_NOT_OK(CheckIndex());
+  KeepIndex();
   ARROW_RETURN_NOT_OK(CheckEntries());
   const auto* sums = reinterpret_cast<const uint32_t*>(bytes_->data() + head_offset_ + head_.parts.offset);
   const auto* steps = reinterpret_cast<const uint64_t*>(bytes_->data() + head_offset_ + head_.words.offset);
-  if (!parts_.Set(bytes_->data(), {entries_, head_.blocks}, keys_, {sums, head_.parts.bytes / 4},
+  if (!parts_.Set(bytes_->data(), {entries_.get(), head_.blocks}, keys_, {sums, head_.parts.bytes / 4},
                   {steps, head_.words.bytes / 8})) {
     return Wrong(head_offset_, "the index has parts of other blocks");
   }
@@ -321,9 +341,7 @@ inline arrow::Status TableFile::CheckSchema() const {
 
 inline arrow::Status TableFile::CheckIndex() {
   const uint8_t* data = bytes_->data();
-  if (ChecksumOf(data + seal_.index, seal_.index_bytes) != seal_.index_checksum) {
-    return Wrong(seal_.index, "the index is damaged");
-  }
+  if (ChecksumOf(data + seal_.index, seal_.index_bytes) != seal_.index_checksum) return IndexDamaged();
   head_offset_ = AlignUp(seal_.index + kMessagePrefixBytes, kFileAlignment);
   const uint64_t end = seal_.index + seal_.index_bytes;
   const uint64_t head_bytes = seal_.version == kFileVersionMin ? kFirstHeadBytes : sizeof(IndexHead);
@@ -340,10 +358,23 @@ inline arrow::Status TableFile::CheckIndex() {
       head_.bloom.bytes % kBloomLineBytes != 0) {
     return Wrong(head_offset_, "the index names parts that are not there");
   }
-  entries_ = reinterpret_cast<const BlockEntry*>(data + head_offset_ + head_.entries.offset);
-  keys_ = reinterpret_cast<const char*>(data + head_offset_ + head_.keys.offset);
-  bloom_ = BloomFilter(data + head_offset_ + head_.bloom.offset, head_.bloom.bytes / kBloomLineBytes);
   return arrow::Status::OK();
+}
+
+inline void TableFile::KeepIndex() {
+  constexpr uint64_t kKeysShare = 16;  // Keys so long that they are more than this part of their file would fill the memory.
+  const uint8_t* head = bytes_->data() + head_offset_;
+  entries_.reset(new BlockEntry[head_.blocks]);
+  std::memcpy(entries_.get(), head + head_.entries.offset, head_.entries.bytes);
+  keys_ = reinterpret_cast<const char*>(head + head_.keys.offset);
+  if (head_.keys.bytes <= seal_.size / kKeysShare) {
+    own_keys_.reset(new char[head_.keys.bytes]);
+    keys_ = static_cast<const char*>(std::memcpy(own_keys_.get(), keys_, head_.keys.bytes));
+  }
+  bloom_ = BloomFilter(head + head_.bloom.offset, head_.bloom.bytes / kBloomLineBytes);
+  bloom_span_.Set(head + head_.bloom.offset, head_.bloom.bytes, epoch_);
+  words_span_.Set(head + head_.words.offset, head_.words.bytes, epoch_);
+  zones_span_.Set(head + head_.zones.offset, head_.zones.bytes, epoch_);
 }
 
 // Blocks follow each other from the header to the index, and so do their keys.

@@ -47,6 +47,7 @@ cdef extern from "sstable.hpp" namespace "marble" nogil:
         string_view first_key() noexcept
         string_view last_key() noexcept
         CStatus ReadZones(shared_ptr[CRecordBatch]* out) noexcept
+        CStatus CheckZones() noexcept
         CStatus Verify(string* name) noexcept
 
 

@@ -340,6 +340,7 @@ cdef class SSTable:
     def zone_maps(self):
         cdef shared_ptr[CRecordBatch] zones
         cdef CStatus status
+        raise_read_status(self.file.get().CheckZones())
         if self.zones.get() == NULL:
             with nogil:
                 status = self.file.get().ReadZones(&zones)

@@ -7,7 +7,7 @@
 //   [footer, size)   footer, its length, magic                    FileSeal::footer_checksum, its own digits as '0'
 // The footer carries the metadata key `marble.sstable`: `marble-sstable:` and the numbers of FileSeal, 16 lower-case
 // hex digits each. It is text because readers in other languages refuse metadata that is not UTF-8, and it is short
-// because the index section, which it names, is used in place in the mapping.
+// because the index section, which it names, is mostly used in place in the mapping.
 // The index section begins with 8 bytes end of stream and zeros up to a multiple of 64 of the file, then IndexHead,
 // then what IndexHead names.
 // Ownership: plain values. Thread safety: pure functions.

@@ -45,6 +45,7 @@ inline arrow::Status FindInFile(const TableFile& file, const KeyColumn& keys, co
                                 std::vector<std::shared_ptr<const Block>>* held) {
   constexpr size_t kAhead = 16;  // Lines of the filter that are on their way from memory at a time.
   std::vector<uint64_t> asked;   // Block << 32 | position of the key: sorting puts the keys of a block together.
+  ARROW_RETURN_NOT_OK(file.CheckForLookUps());
   const std::string_view first = file.first_key();
   const std::string_view last = file.last_key();
   for (size_t i = 0; i < std::min(kAhead, open.size()); ++i) file.bloom().Prefetch(hashes[open[i]]);

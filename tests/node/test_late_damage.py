@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import struct
 from collections.abc import Callable
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from server.cluster import WAIT_S, eventually
 
@@ -49,6 +51,42 @@ def test_it_is_checked_again(tmp_path: Path, read: Callable[[marble.Table], obje
         cache.expire_checks()
         with pytest.raises(CorruptionError):
             read(table)
+
+
+# In the order in which the index names them.
+INDEX_PARTS = ("entries", "keys", "bloom", "zones", "parts", "words")
+INDEX_READS: dict[str, Callable[[marble.Table], object]] = {
+    "rows": lambda table: [table.get(key) for key in range(0, ROWS, 997)],
+    "many rows": lambda table: table.get_many(range(0, ROWS, 997)),
+    "a range": lambda table: table.scan(between=(KEY, KEY + 9)).to_table(),
+    "a filter": lambda table: table.scan(filter=pc.field("n") == BASE + KEY).to_table(),
+    "a count": lambda table: table.count_rows(),
+}
+
+
+def zero_in_index(directory: Path, part: str) -> None:
+    path = max(directory.glob("tables/*.arrow"), key=lambda each: each.stat().st_size)
+    seal = path.read_bytes().rpartition(b"marble-sstable:")[2]
+    head = -(-(int(seal[4 * 16 : 5 * 16], 16) + 8) // 64) * 64
+    with path.open("r+b") as file:
+        file.seek(head + 64 + 16 * INDEX_PARTS.index(part))
+        offset, length = struct.unpack("QQ", file.read(16))
+        assert length
+        file.seek(head + offset)
+        file.write(bytes(length))
+
+
+@pytest.mark.parametrize("part", INDEX_PARTS)
+def test_damage_to_the_index_hides_no_rows(tmp_path: Path, part: str) -> None:
+    with filled(tmp_path) as db:
+        table = db.table("t")
+        right = {name: read(table) for name, read in INDEX_READS.items()}
+        zero_in_index(tmp_path, part)
+        (cache,) = caches_of([db._backend.node.machine])
+        cache.expire_checks()
+        for name, read in INDEX_READS.items():
+            with contextlib.suppress(CorruptionError):
+                assert read(table) == right[name], name
 
 
 def test_checks_expire_by_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
