@@ -19,7 +19,6 @@ from marble.database.window import failed
 from marble.database.write_gathering import Divided
 from marble.errors import MovedError, UnavailableError
 from marble.model.key_ranges import KeyRanges, moved
-from marble.model.refusals import table_dropped, table_unlisted
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import until
 
@@ -42,14 +41,14 @@ class KeyRouting:
     Parameters
     ----------
     find
-        The table of a name as the catalog has it now.
+        A table as the catalog has it now; raises if it is gone.
     closed
         Ends all waiting.
     timeout_s
         How long keys may be on their way.
     """
 
-    def __init__(self, find: Callable[[str], TableInfo | None], closed: threading.Event, timeout_s: float) -> None:
+    def __init__(self, find: Callable[[TableInfo], TableInfo], closed: threading.Event, timeout_s: float) -> None:
         self._find = find
         self._closed = closed
         self._timeout_s = timeout_s
@@ -75,9 +74,7 @@ class KeyRouting:
 
     def present(self, table: TableInfo) -> KeyRanges:
         """What the catalog says now. Raises UsageError if the table is gone, MovedError while it is restored."""
-        present = self._find(table.name)
-        if present is None or present.origin != table.origin:
-            raise (table_unlisted if present is None else table_dropped)(table.name)
+        present = self._find(table)
         if present.partitioning is None or present.partitioning.ranges is None:
             raise moved(table.name)  # Without ranges no keys move: it is being restored.
         return present.partitioning.ranges

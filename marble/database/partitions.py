@@ -189,7 +189,7 @@ class Partitions:
         """Whether `close` has sent what waited, so that no partition is needed any more."""
         self._codecs: dict[int, KeyCodec] = {}
         self._decided_at: dict[int, float] = {}
-        self._routing = KeyRouting(catalog.find, self._closed, self._write_s)
+        self._routing = KeyRouting(partial(_present, catalog), self._closed, self._write_s)
 
     # -- which partition -----------------------------------------------------------------------------------------------
 
@@ -276,10 +276,7 @@ class Partitions:
 
     def _check_there(self, table: TableInfo) -> None:
         """Raise UsageError if `table` is gone."""
-        known = self._catalog.find(table.name)
-        if known is None or known.origin != table.origin:
-            raise (table_unlisted if known is None else table_dropped)(table.name)
-        if known.id < table.id:
+        if _present(self._catalog, table).id < table.id:
             raise UsageError(
                 f"a restore has taken an alteration of table {table.name!r} back: look it up by name again"
             )
@@ -1276,6 +1273,18 @@ def _index_of_scans(table: TableInfo, numbers: Iterable[int], sources: Sequence[
 
 def _is_ranged(table: TableInfo) -> bool:
     return table.partitioning is not None and table.partitioning.ranges is not None
+
+
+def _present(catalog: Backend, table: TableInfo) -> TableInfo:
+    """`table` as `catalog` has it now. Raises UsageError if it is gone."""
+    known = catalog.find(table.name)
+    if known is None and isinstance(catalog, CountingBackend):
+        # A node lists no table that the caller may not read: only a read tells him so.
+        with contextlib.suppress(UsageError):
+            catalog.count_rows(table, "linearizable")
+    if known is None or known.origin != table.origin:
+        raise (table_unlisted if known is None else table_dropped)(table.name)
+    return known
 
 
 def _division(table: TableInfo) -> Partitioning:

@@ -23,7 +23,7 @@ def split_at(*starts: bytes) -> TableInfo:
 @pytest.mark.parametrize("restored", [(), (b"x",)])
 def test_a_split_that_was_taken_back_is_forgotten(looked_up: tuple[bytes, ...], restored: tuple[bytes, ...]) -> None:
     table, catalog = split_at(*looked_up), {"t": split_at(b"m")}
-    routing = KeyRouting(catalog.get, threading.Event(), 1)
+    routing = KeyRouting(lambda known: catalog[known.name], threading.Event(), 1)
     routing.look_again(table)
     assert routing.ranges(table).starts == (b"", b"m")
     catalog["t"] = split_at(*restored)

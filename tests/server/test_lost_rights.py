@@ -23,7 +23,7 @@ from marble.client import call_streams
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
 from marble.database.outcomes import PartialOutcomes
-from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError, UsageError
+from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
 from marble.runtime.metrics import Metrics
 from marble.transport.security.reloading import WatchedSecurity
 
@@ -106,14 +106,16 @@ def take_back(node: Node, token: str, then: str) -> None:
         error_of(lambda: table.get(0), (UnauthenticatedError, ForbiddenError))
 
 
-def test_who_may_read_ranges_no_more_is_not_just_told_that_they_were_dropped(node: Node) -> None:
+def test_who_may_read_partitions_no_more_is_told_so(node: Node) -> None:
     with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as leaver:
         ops.create_table("t", SCHEMA, key=["id"], partitions=2, partition_by=marble.ranges)
-        its = leaver.table("t")
+        ops.create_table("hashed", SCHEMA, key=["id"], partitions=2)
+        tables = leaver.table("t"), leaver.table("hashed")
         take_back(node, LEAVER, STAYS + LEAVES + 'tables = ["other"]\n')
-        for read in (its.count_rows, its.scan().to_table):
-            with pytest.raises(UsageError, match="may read it no more"):
-                read()
+        for its in tables:
+            for read in (its.count_rows, its.scan().to_table, its.changes):
+                with pytest.raises(ForbiddenError, match=f"needs read access to table '{its.name}'"):
+                    read()
 
 
 def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
