@@ -7,10 +7,12 @@ Rule 3: who wants to rest, and has no such call, joins a relay: one stream for a
 Rule 4: whose call ends after it has long been quiet, as all do with their leader, catches up by a stream that ends by itself, and calls
 again. So thousands need no more threads than a few. Such a stream needs a leader; while there is none for long, one that lasts does.
 Rule 5: who has had the drop of all his tables asks nobody again: a partition may be gone by then.
+Rule 6: a call knows no last entry. What it brings behind that is dropped here, and its word on how far nothing has happened is looked for.
 """
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import math
 import threading
@@ -60,7 +62,8 @@ ELECTION_S: Final = 5.0
 """How long Rule 4 waits for a leader."""
 
 QUIET_S: Final = 10.0
-"""So often a position moves on while nothing happens to the tables."""
+ENDING_S: Final = 0.25
+"""So often a position moves on while nothing happens to the tables; and for who ends at some entry, if the node has told it."""
 
 Wait = Callable[[int, Sequence[TableInfo]], Followed | None]
 """Begins a call that waits for changes of tables after an entry, at the leader; None: there is none that could."""
@@ -136,6 +139,7 @@ class RemoteChanges:
         self._there = 0
         """Changes up to this entry are known to be there."""
         self._until = INDEX_MAX if request.until is None else request.until
+        self._quiet_s = QUIET_S if request.until is None else ENDING_S
         self._waiting: Followed | None = None
         self._tables = {info.id: TableChanges(info, before=request.before) for info in request.tables}
         """For what calls bring, which they do only for who names the present definition."""
@@ -205,7 +209,7 @@ class RemoteChanges:
         elif self._waiting is None or self._has_more:
             return False
         else:
-            self._waiting.rest(wake, QUIET_S)
+            self._waiting.rest(wake, self._quiet_s)
         return True
 
     def ask_soon(self) -> bool:
@@ -309,7 +313,7 @@ class RemoteChanges:
         """The next step, from whoever gives it; None at the end."""
         while not self._closed.is_set() and not self._client_closed.is_set():
             if self._begun and self._reader is None and self._waits():
-                step = self._waited(0.0 if self._relayed else min(QUIET_S, self._left_s))
+                step = self._waited(0.0 if self._relayed else min(self._quiet_s, self._left_s))
                 if step is not None:
                     return step
                 continue
@@ -416,16 +420,18 @@ class RemoteChanges:
             return False
         if self.index is None or self._has_more or self._left_s < WORTH_S:
             return False
+        if (reader := self._reader) and self._request.until is not None and self._applied(reader[0]) >= self._until:
+            self._there = self._until
+            return False
         if self._is_altered:
             self._learn_columns()
-        waiting, reader = self._wait(self.index, [each.info for each in self._tables.values()]), self._reader
+        waiting = self._wait(self.index, [each.info for each in self._tables.values()])
         if waiting is None or (reader is not None and not waiting.begins(min(BEGIN_S, self._left_s))):
             self._wait_later()
             if reader is not None:
                 self._there = self._applied(reader[0])
-                if self._request.until is None:
-                    # A stream goes on at any node, so that nothing else would tell of another leader.
-                    self._seek(min(BEGIN_S, self._left_s))
+                # A stream goes on at any node, so that nothing else would tell of another leader.
+                self._seek(min(BEGIN_S, self._left_s))
             return False
         self._waiting, self._quiet_since = waiting, time.monotonic()
         self._end_reader()
@@ -456,8 +462,11 @@ class RemoteChanges:
         """What the call has brought; None: a stream is to tell it."""
         waiting = self._waiting
         assert waiting is not None
-        self.index, entries, goes_on = waiting.take(patience_s)
-        if not goes_on:
+        index, entries, goes_on = waiting.take(patience_s)
+        self.index = min(index, self._until)
+        if index >= self._until:
+            self.close()
+        elif not goes_on:
             self._waiting = None
             # A slow taker also finds a call long after it was refused.
             if time.monotonic() >= self._quiet_since + STILL_S and waiting.begins(0.0):
@@ -470,6 +479,8 @@ class RemoteChanges:
         self._again_s, self._quiet_since, self._catch_ups = AGAIN_MIN_S, time.monotonic(), 0
         batches = [decode_payload(each, ENTRY_SCHEMA) for each in entries]
         joined = pa.concat_batches(batches) if len(batches) > 1 else batches[0]
+        if index > self._until:
+            joined = joined.slice(0, bisect.bisect_right(joined["index"].to_pylist(), self._until))
         return ChangeStep(changes_in(joined, self._tables, CERTAIN), self.index)
 
     def _begin(self, lasts_s: float) -> tuple[str, fl.FlightStreamReader]:

@@ -1008,10 +1008,7 @@ class RemoteBackend:
 
         def wait(since: int, tables: Sequence[TableInfo]) -> Followed | None:
             leader = self._tracker.leader
-            # The last entry wanted only a stream finds.
-            if leader is None or request.until is not None:
-                return None
-            stream = self._call_streams.at(leader)
+            stream = None if leader is None else self._call_streams.at(leader)
             ids = [info.id for info in tables]
             return stream and stream.follow(self._group, ids, ids[0] if is_plain else 0, since)
 
@@ -1023,7 +1020,7 @@ class RemoteBackend:
             self._closed,
             self._tracker,
             wait,
-            self._applied,
+            self._applied if self._group or request.until is not None else lambda _: 0,
             self._seek_now_and_then,
             self._check_not_dropped,
             self._turns,
@@ -1043,8 +1040,11 @@ class RemoteBackend:
                 self._seek_leader(now + timeout_s)
 
     def _applied(self, endpoint: str) -> int:
-        """Up to which entry a node has applied, at least. Only who follows partitions has a use for more than this."""
-        return 0
+        """Up to which entry a node has applied, at least. Only who follows partitions, or up to some entry, has a use for it."""
+        try:
+            return int(self.ask_one(endpoint, "status", BRIEF, PROBE_TIMEOUT_S)["applied_index"])
+        except MarbleError:
+            return 0
 
     @in_time
     def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:
@@ -1286,12 +1286,6 @@ class RemotePartition(RemoteBackend):
 
     def _replicas(self, consistency: str) -> None:
         """Any: no user has named its nodes, and it may have left them."""
-
-    def _applied(self, endpoint: str) -> int:
-        try:
-            return int(self.ask_one(endpoint, "status", BRIEF, PROBE_TIMEOUT_S)["applied_index"])
-        except MarbleError:
-            return 0
 
     def _look_around(self) -> None:
         # All of its nodes may have been removed since it was made.

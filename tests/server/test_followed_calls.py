@@ -313,6 +313,31 @@ def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
         assert sorted(key for batch in follower.found for key in batch["id"].to_pylist()) == [*range(20, 60)]
 
 
+@pytest.mark.parametrize("then", ["its own", "nothing"])
+def test_nor_does_who_waits_for_a_last_entry_and_he_gets_none_behind_it(db: Database, table: str, then: str) -> None:
+    followed, other = db.table(table), db.create_table(f"{table}_other", SCHEMA, ["id"])
+    written = [followed.write(rows(0, 1))]
+    begin, until = written[0] - 1, written[0] + 20
+    with followed.changes(begin, until=until) as changes:
+        found = next(changes)[INDEX].to_pylist()
+        eventually(lambda: changes._stream._waits() and waits_by_call(changes), "a call that waits")
+        while (last := other.write(rows(0, 1))) < until:
+            if last < until - 1 and then == "its own":
+                written.append(followed.write(rows(0, 1)))
+        for _ in range(3 if then == "its own" else 0):
+            followed.write(rows(1, 2))
+        found += [index for batch in changes for index in batch[INDEX].to_pylist()]
+        assert (found, changes.index) == ([index for index in written if index <= until], until)
+
+
+def test_who_wants_what_is_there_makes_no_call(db: Database, table: str) -> None:
+    followed = db.table(table)
+    written = [followed.write(rows(id_, id_ + 1)) for id_ in range(3)]
+    followed.count_rows()  # All is applied.
+    with mock.patch.object(RemoteChanges, "_waited", side_effect=AssertionError("it waits by a call")):
+        assert sum(batch.num_rows for batch in followed.changes(written[0], until=written[-1])) == 2
+
+
 @pytest.mark.parametrize("partitions", [None, 3])
 def test_who_goes_on_where_nothing_happens_begins_at_once(
     db: Database, table: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch
