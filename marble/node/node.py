@@ -592,7 +592,7 @@ class Node:
         """Hand the leadership to node `to`; the future ends when that leads.
 
         Or with NotLeaderError, UsageError (`to` is no voter), or UnavailableError: it did not take over within an election
-        timeout. While it is not reached, writes go on.
+        timeout. Until it answers, writes go on.
         """
         future: Future[None] = promise()
         requests = self.requests(group)

@@ -26,6 +26,7 @@ from marble.node.held_offers import HeldOffers
 from marble.node.latency import LatencyTracker
 from marble.node.options import NodeOptions
 from marble.raft.messages import RoleChanged
+from marble.raft.progress import ProgressState
 from marble.replica.driver import Driver, Outcome
 from marble.replica.futures import Committed, Offer, PendingFutures, promise, stopped_before
 from marble.replica.memtable_memory import MemtableMemory
@@ -51,7 +52,7 @@ class _Handover:
     future: Future[None]
     deadline: float
     ticks_left: int
-    """For how long it may begin anew when it was called off: a node that has just started is reached in a moment."""
+    """For how long it may begin, also anew when it was called off: a node that has just started is reached in a moment."""
 
 
 class PendingRequests:
@@ -290,9 +291,14 @@ class PendingRequests:
 
     def transfer_leadership(self, target: int, future: Future[None], now: float) -> None:
         """Hand the leadership over; `future` ends when `target` leads, or does not in time."""
+        raft = self.driver.raft
         try:
-            if not self._backlog_of(target):
-                self.driver.raft.transfer_leadership(target)
+            if raft.role is Role.LEADER and target in raft.voters and target != raft.id:
+                # Writes wait during a transfer, so it begins only when the target has answered this probe.
+                raft.wake()
+                raft.report_way_lost(target)
+            else:
+                raft.transfer_leadership(target)
         except (UsageError, NotLeaderError) as error:
             future.set_exception(self._placed(error))
         else:
@@ -321,17 +327,17 @@ class PendingRequests:
         for handover in self._handovers:
             if handover.ticks_left:
                 handover.ticks_left -= 1
-                self._hand_over_again(handover.target)
+                self._try_handover(handover.target)
         if not self.pending.any:
             return bool(self._handovers)
         self.pending.expire(now)
         return True
 
-    def _hand_over_again(self, target: int) -> None:
+    def _try_handover(self, target: int) -> None:
         self.driver.enter()
         raft = self.driver.raft
-        is_back = raft.role is Role.LEADER and target in raft.voters and raft.progress[target].recent_active
-        if is_back and raft.transferee == NO_NODE and not self._backlog_of(target):
+        peer = raft.progress[target] if raft.role is Role.LEADER and target in raft.voters else None
+        if peer is not None and peer.state is ProgressState.REPLICATE and not peer.backlog:
             raft.transfer_leadership(target)
 
     def _backlog_of(self, node: int) -> int:

@@ -328,17 +328,28 @@ def test_a_handover_to_a_node_that_is_down_ends_and_writing_goes_on(cluster: Clu
     cluster.write(1, 0, 3)
 
 
-def test_a_handover_waits_for_a_node_that_is_about_to_come_and_writes_do_not(cluster: Cluster) -> None:
+@pytest.mark.parametrize("hangs", [False, True], ids=["stopped", "hung"])
+def test_a_handover_waits_for_a_node_that_is_about_to_come_and_writes_do_not(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, hangs: bool
+) -> None:
     cluster.stop(1)
     cluster.start(1, election_ticks=int(DEADLINE_S * 100), propose_timeout_s=DEADLINE_S)
     leader = cluster.lead(1)
     leader.propose(create()).result(DEADLINE_S)
-    cluster.stop(3)
+    if hangs:
+        monkeypatch.setattr(cluster.nodes[3]._engine, "receive", lambda envelopes: None)
+        cluster.nodes[3].status()  # What it had taken in is answered.
+        cluster.write(1, 0, 3)
+    else:
+        cluster.stop(3)
     handed = leader.transfer_leadership(3)
-    # One that comes in the very turn of the attempt is refused, and its client asks again.
-    eventually(lambda: leader.propose(write(0)).exception(DEADLINE_S) is None, "a write")
+    assert leader.status()["transferee"] == 0
+    cluster.write(1, 3, 6)
     assert not handed.done()
-    cluster.start(3)
+    if hangs:
+        monkeypatch.undo()
+    else:
+        cluster.start(3)
     assert handed.result(DEADLINE_S) is None
 
 
@@ -356,7 +367,7 @@ def test_who_waits_for_a_handover_or_a_snapshot_hears_when_the_node_stops(cluste
     leader.propose(create()).result(DEADLINE_S)
     cluster.stop(3)
     handover = leader.transfer_leadership(3)
-    eventually(lambda: leader.status()["transferee"] == 3, "the handover is under way")
+    leader.status()  # The engine has taken the wish in.
     cluster.stop(1)
     with pytest.raises(UnavailableError):
         handover.result(DEADLINE_S)
