@@ -45,6 +45,9 @@ ANSWER_WAIT_S: Final = 0.5
 CAUGHT_UP_LOOKS: Final = 5
 """Who had a leader and no backlog at so many looks has caught up. Its partitions' leaders may reach it later than that of group 0."""
 
+LEADERLESS_LOOKS: Final = 10
+"""After so many in a row without a leader, the log says so."""
+
 USUAL_S: Final = 15.0
 """Over how long it is seen how quick a node usually is ..."""
 
@@ -125,8 +128,8 @@ class Observer:
         self._asked_at = 0.0
         self._history = History()
         self._past: deque[tuple[float, int, int]] = deque(maxlen=64)
-        self._caught_up_looks = 0
         """When, the commit index, and the end of the log if this node led: one a second."""
+        self._caught_up_looks = self._leaderless_looks = 0
         self._turns: deque[float] = deque(maxlen=round(USUAL_S / INTERVAL_S))
         """How long the engine took for its answers, one a second."""
         self._stopping = threading.Event()
@@ -216,6 +219,13 @@ class Observer:
         self._past.append((now, status["commit_index"], written))
         self._turns.append(self._turn_s)
         self._caught_up_looks += bool(status["leader_id"]) and not status.get("unapplied")
+        self._leaderless_looks = 0 if status["leader_id"] else self._leaderless_looks + 1
+        if self._leaderless_looks == LEADERLESS_LOOKS and status["applied_index"]:
+            logger.warning(
+                "node %d finds no leader, and its local reads may be stale. Either it reaches no majority, or it was removed: then "
+                "it keeps its files, and is to be stopped. `marble doctor` says which",
+                self.node_id,
+            )
 
     # -- what was seen -----------------------------------------------------------------------------------------------
 

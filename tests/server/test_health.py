@@ -223,6 +223,20 @@ def test_an_answer_serves_all_who_ask_soon_after(tmp_path: Path) -> None:
     assert len(node.asked) == 2
 
 
+@pytest.mark.parametrize("applied", [0, 7], ids=["new", "old"])
+def test_a_node_that_stays_without_a_leader_says_once_that_it_may_have_been_removed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, applied: int
+) -> None:
+    node, clock, observer = watched(tmp_path)
+    for leader, looks, told in ((0, 9, 0), (2, 1, 0), (0, 9, 0), (0, 30, 1)):
+        status = STATUS | {"role": "follower", "leader_id": leader, "applied_index": applied}
+        node.answer = lambda future, status=status: future.set_result(status)
+        for _ in range(looks):
+            clock.advance(1.0)
+            observer.look(remember=True)
+        assert sum("it was removed" in text for text in caplog.messages) == (told if applied else 0)
+
+
 def test_an_engine_that_does_not_answer_is_asked_once_and_its_silence_is_measured(tmp_path: Path) -> None:
     node, clock, observer = watched(tmp_path)
     observer.look()
