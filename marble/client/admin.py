@@ -13,7 +13,8 @@ from typing import Any
 
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.config import parse_url
-from marble.errors import ProtocolError
+from marble.errors import ProtocolError, UnavailableError, UsageError
+from marble.model.refusals import CANNOT_LEAD
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 from marble.types import Change, Members, Transition
@@ -97,7 +98,7 @@ class ClusterAdmin:
         changes
             In one step. None at all: leave a joint group that waits for it.
         endpoints
-            Where nodes that are new are found.
+            Where nodes that are new are found, or members that have moved and are added again.
         transition
             See `Transition`.
         force
@@ -134,9 +135,14 @@ class ClusterAdmin:
         UsageError
             If `to` is no voter.
         UnavailableError
-            If it could not take over in time; the leader goes on.
+            If it does not answer, or could not take over in time; the leader goes on.
         """
-        self._backend.order("transfer_leadership", encode_json({"to": to}))
+        try:
+            self._backend.order("transfer_leadership", encode_json({"to": to}))
+        except UsageError as error:
+            if CANNOT_LEAD in str(error):
+                raise UnavailableError(str(error)) from None
+            raise
 
     def take_snapshots(self, endpoints: Sequence[str] = ()) -> dict[str, int]:
         """Let these nodes, or else those of the URL, write a snapshot now; the index that each covers, by endpoint."""

@@ -44,7 +44,7 @@ def add_member_commands(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID=HOST:PORT",
-        help="add a voter (it has join = true)",
+        help="add a voter (it has join = true), or say where one has moved",
     )
     members.add_argument(
         "--learner",

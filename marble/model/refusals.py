@@ -17,6 +17,8 @@ NOT_THE_CLUSTER: Final = "in another cluster than this connection was made to: c
 
 DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
 
+CANNOT_LEAD: Final = "does not answer, and so cannot lead"
+
 
 def is_dropped(error: BaseException) -> bool:
     """Whether `error` is what `table_dropped` makes, here or at a node."""

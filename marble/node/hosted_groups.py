@@ -256,7 +256,7 @@ class HostedGroups:
         """See `GroupHost`."""
         driver = self.requests[group].driver
         found, driver.strangers = driver.strangers, set()
-        return found
+        return found and found & self.endpoints.keys()  # Who is out of the cluster cannot be told.
 
     def take_calls(self) -> set[int]:
         """See `GroupHost`."""

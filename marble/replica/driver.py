@@ -256,22 +256,14 @@ class Driver:
         strangers = offered.keys() - {change.node for change in changes} - set(self.raft.members.all)
         if strangers:
             raise UsageError(f"endpoints of nodes {sorted(strangers)}, which neither take part nor are to")
-        # A member that is "added" at another place has moved there.
-        known, members = self.endpoints, self.raft.members
-        if not self._replicated and len(members.all) > 1:
-            known.pop(self.raft.id, None)  # Only its own configuration says so, which it got when it moved.
-        moved = [
-            change
-            for change in changes
-            if offered.get(change.node, known.get(change.node)) != known.get(change.node)
-            and (
-                (change.kind is ChangeKind.ADD_VOTER and change.node in members.voters)
-                or (change.kind is ChangeKind.ADD_LEARNER and change.node in members.learners)
-            )
-        ]
-        rest = [change for change in changes if change not in moved]
+        # To "add" a member with a place tells all where it is. Whether that is news this node cannot know: until the members first
+        # change, each has only its own configuration.
+        same = {ChangeKind.ADD_VOTER: self.raft.members.voters, ChangeKind.ADD_LEARNER: self.raft.members.learners}
+        named = [change.node for change in changes]
+        placed = {node for node in offered if named.count(node) == 1}
+        rest = [each for each in changes if not (each.node in placed and each.node in same.get(each.kind, ()))]
         self.gate.check_changes(rest)
-        position = self.raft.propose_membership(rest, transition, restate=bool(moved))
+        position = self.raft.propose_membership(rest, transition, restate=len(rest) < len(changes))
         self._offered = position, offered
         return position
 

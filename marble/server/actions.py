@@ -24,13 +24,13 @@ from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError,
 from marble.lsm import payload
 from marble.lsm.catalog import GIVEN_ID_MAX
 from marble.model.partitioning import PARTITIONS_MAX
-from marble.model.refusals import table_dropped
+from marble.model.refusals import CANNOT_LEAD, table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
-from marble.server.admission import check_change
+from marble.server.admission import check_change, why_silent
 from marble.server.backup_actions import BackupActions, Waiter
 from marble.server.bodies import stamp_of
 from marble.server.call_changes import check_size, checked_lease, checked_transaction, checked_wait
@@ -501,7 +501,13 @@ class Actions:
         to = check_node(asked["to"], "to")
 
         def transfer() -> bytes:
-            self._wait(self._node.transfer_leadership(to, self._group), self._timeout_s, UnavailableError)
+            try:
+                self._wait(self._node.transfer_leadership(to, self._group), self._timeout_s, UnavailableError)
+            except UnavailableError:
+                # Clients and relays repeat what is unavailable, which only helps with a node that runs.
+                if self._node.is_running and to in self._node.endpoints and (why := why_silent(self._node, to)):
+                    raise UsageError(f"node {to} {CANNOT_LEAD}; start it, or choose another one: {why}") from None
+                raise
             return b"{}"
 
         # A repeat asks the one who leads then; if that is the one that was wanted, there is nothing to do.

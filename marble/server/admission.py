@@ -1,7 +1,8 @@
 """What a change of the members would do to the cluster, found out by its leader before it is proposed.
 
-Invariants, unless who asks insists:
+Invariants, the last one unless who asks insists:
 - nobody gets a vote of whom nothing is heard where he is to be, if the others are no majority without him;
+- no member that answers where it is gets an address at which it does not;
 - nobody loses his place on whom a partition depends: one that has others who can go on, or who is there and could hand it over first.
 
 Rule 1: who takes part in a partition its own nodes say, not the plan: that may name others already.
@@ -49,6 +50,12 @@ def check_change(
     check_endpoints(changes, endpoints, node.endpoints)
     answers = _who_answers(node, endpoints)
     silent = {other: why for other, why in answers.items() if why}
+    for other in sorted(silent.keys() & endpoints.keys() & node.endpoints.keys()):
+        if not why_silent(node, other):
+            raise UsageError(
+                f"node {other} runs at {node.endpoints[other]}, and {silent[other]}. To move it, stop it first; a new node needs an "
+                "id that none has had"
+            )
     _check_majority(node, changes, silent)
     leaving = {change.node for change in changes if change.kind is ChangeKind.REMOVE}
     _check_empty(node, leaving)
@@ -89,7 +96,7 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
     known = node.endpoints
     # Also those to which a stream is open: it stays so for a while when a machine has gone.
     places, own = {**known, **endpoints}, node.options.node_id
-    if len(places) == 1 or endpoints.get(own) in (None, known.get(own)):
+    if endpoints.get(own) in (None, known.get(own)):
         places.pop(own, None)  # Else the others must find it where it is to be.
     with ThreadPoolExecutor(max(1, len(places)), "marble-admission") as threads:
         asked = {other: threads.submit(_identify, node, place) for other, place in places.items()}
@@ -106,6 +113,15 @@ def _who_answers(node: Node, endpoints: Mapping[int, str]) -> dict[int, str]:
                 raise UsageError(f"at {endpoints[other]} is node {there}, not {other}")
             found[other] = "" if there == other else f"node {there} is in its place"
     return {own: ""} | found
+
+
+def why_silent(node: Node, member: int) -> str:
+    """Why `member` does not answer where it is known to be; "" if it does."""
+    try:
+        there = _identify(node, node.endpoints[member])
+    except (UnavailableError, ProtocolError) as error:
+        return str(error)
+    return "" if there == member else f"node {there} is in its place"
 
 
 def _identify(node: Node, place: str) -> int:

@@ -125,6 +125,7 @@ def test_what_cannot_be_changed_is_refused_and_leaves_nothing_behind() -> None:
         ([Change(ADD, 4)], {4: ""}, "host:port"),
         ([Change(ADD, 4)], {5: "host:1"}, "neither take part"),
         ([], {}, "joint"),
+        ([Change(ADD, 2), Change(REMOVE, 2)], {2: "elsewhere:1"}, "named twice"),
     ):
         with pytest.raises(UsageError, match=match):
             driver.propose_membership(changes, endpoints)
@@ -134,6 +135,18 @@ def test_what_cannot_be_changed_is_refused_and_leaves_nothing_behind() -> None:
     driver.propose_membership([Change(ADD, 4)], {4: "host4:1"})
     with pytest.raises(UnavailableError, match="under way"):
         driver.propose_membership([Change(ADD, 5)], {5: "host5:1"})
+
+
+@pytest.mark.parametrize("node", [1, 2], ids=["leader", "follower"])
+def test_all_are_told_where_a_member_is_whatever_the_leader_knew(node: int) -> None:
+    """Until the members first change, each node has only its own configuration."""
+    ring = Ring()
+    place = ring[1].driver._configured[node] = f"host{node}:1"
+    assert ring[3].driver.endpoints.get(node) != place
+    for _ in range(2):
+        change(ring, (ADD, node))
+        assert [ring[each].driver.endpoints[node] for each in (1, 2, 3)] == [place] * 3
+        assert ring[3].raft.members == Members((1, 2, 3))
 
 
 def test_a_node_that_is_no_member_talks_to_all_that_it_knows_of() -> None:

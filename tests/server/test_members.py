@@ -218,6 +218,17 @@ def test_a_removed_node_that_runs_on_keeps_no_client_from_the_others(make_cluste
             table.write(rows(0, 20))
 
 
+def test_a_removed_node_that_asks_for_votes_is_not_taken_for_a_partition_that_cannot_move(
+    lonely: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    group = lonely.servers[1].database.create_table("t", SCHEMA, ["id"], partitions=1).info.group(0)
+    node = lonely.servers[1].backend.node
+    driver = node.requests(group).driver
+    node.call(lambda raft: (raft.wake(), driver.strangers.add(9)), group).result(WAIT_S)
+    eventually(lambda: not node.call(lambda raft: raft.wake() or driver.strangers, group).result(WAIT_S), "a look")
+    assert not [text for text in caplog.messages if "cannot move" in text]
+
+
 def test_changes_that_are_too_old_say_so_though_a_node_says_neither(make_cluster: MakeCluster) -> None:
     """As one does that has given a partition up."""
     cluster = make_cluster(1, snapshot_distance=20, changes_bytes_max=0)
@@ -260,7 +271,7 @@ def test_a_member_that_moved_is_found_at_its_new_address(make_cluster: MakeClust
     cluster.joined[moved] = free_endpoints(1)[0]
     with admin(cluster) as operator:
         with pytest.raises(UsageError, match="is a voter already"):
-            operator.change_membership([Change(ChangeKind.ADD_VOTER, moved)], {moved: cluster.config.endpoints[moved]})
+            operator.change_membership([Change(ChangeKind.ADD_VOTER, moved)])
         operator.change_membership([Change(ChangeKind.ADD_VOTER, moved)], cluster.joined)
         assert operator.members().endpoints == {**cluster.config.endpoints, **cluster.joined}
         assert operator.members().members == Members((1, 2, 3))
@@ -273,6 +284,34 @@ def test_a_member_that_moved_is_found_at_its_new_address(make_cluster: MakeClust
     cluster.stop_node(next(node for node in cluster.servers if node not in (moved, cluster.leader())))
     (ack,) = cluster.put(moved, ["t"], [rows(0, 1)])
     assert ack.error_code is None
+
+
+@pytest.mark.parametrize("kind", [ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER])
+def test_a_member_that_runs_is_not_moved_to_where_nobody_answers(shared: Cluster, node: int, kind: ChangeKind) -> None:
+    places, (slip,) = shared.config.endpoints, free_endpoints(1)
+    with admin(shared) as operator:
+        with pytest.raises(UsageError, match=f"node {node} runs at {places[node]}.*{slip}.*stop it first"):
+            operator.change_membership([Change(kind, node)], {node: slip})
+        assert operator.members().endpoints == places
+
+
+def test_nor_is_the_only_node(lonely: Cluster) -> None:
+    (slip,) = free_endpoints(1)
+    with pytest.raises(UsageError, match="node 1 runs at"):
+        lonely.servers[1].add_node(1, slip)
+    lonely.stop_node(1)
+    lonely.config = dataclasses.replace(lonely.config, node_endpoints=[slip])
+    lonely.start_node(1)
+    with admin(lonely) as operator:
+        operator.change_membership([Change(ChangeKind.ADD_VOTER, 1)], {1: slip})
+
+
+def test_a_transfer_to_a_node_that_is_gone_is_not_tried_again(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    gone = cluster.follower()
+    cluster.stop_node(gone)
+    with admin(cluster) as operator, pytest.raises(UnavailableError, match=f"node {gone} does not answer.*start it"):
+        operator.transfer_leadership(gone)
 
 
 def test_a_node_that_moved_and_leads_is_followed_by_one_that_has_not_heard_of_the_move(
