@@ -29,6 +29,7 @@ from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
 from marble.client.relays import Relay
 from marble.client.turns import Turns
+from marble.client.watchdog import OpenScan
 from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.model.changes import DROP, NOT_KEPT, OPERATION, ChangesRequest, ChangeStep
@@ -68,7 +69,7 @@ ENDING_S: Final = 0.25
 Wait = Callable[[int, Sequence[TableInfo]], Followed | None]
 """Begins a call that waits for changes of tables after an entry, at the leader; None: there is none that could."""
 
-Follow = Callable[[bytes, threading.Event], tuple[str, fl.FlightStreamReader]]
+Follow = Callable[[bytes, threading.Event], tuple[str, OpenScan]]
 """Begins the stream of a ticket at some node that has what it asks for; its endpoint, and the stream. The event ends the search."""
 
 Watch = Callable[[fl.FlightStreamReader, float, str], contextlib.AbstractContextManager[None]]
@@ -129,7 +130,7 @@ class RemoteChanges:
         self._closed = Event()
         self.deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._backoff: Backoff | None = None
-        self._reader: tuple[str, fl.FlightStreamReader] | None = None
+        self._reader: tuple[str, OpenScan] | None = None
         self._wait = wait
         self._tracker = tracker or EndpointTracker(())
         self._applied = applied
@@ -322,9 +323,10 @@ class RemoteChanges:
                     return self._read(*found)
                 return self._go_on() if self._begun else self._read(*self._begin(self._left_s))
             except StopIteration:
-                if found is not None and found is self._ending_reader:
+                goes_on = found is not None and found is self._ending_reader
+                self._end_reader()
+                if goes_on:
                     self._again = 0.0
-                    self._end_reader()
                     continue
                 self._closed.set()
                 return None
@@ -343,12 +345,12 @@ class RemoteChanges:
             self._check_end()
         return None
 
-    def _read(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
+    def _read(self, endpoint: str, reader: OpenScan) -> ChangeStep:
         return self._give_out(self._next_of(endpoint, reader))
 
-    def _next_of(self, endpoint: str, reader: fl.FlightStreamReader) -> ChangeStep:
-        with self._watched(reader, SILENCE_S, endpoint):
-            chunk = reader.read_chunk()
+    def _next_of(self, endpoint: str, reader: OpenScan) -> ChangeStep:
+        with self._watched(reader.stream(), SILENCE_S, endpoint):
+            chunk = reader.stream().read_chunk()
         return decode_step(self._request.tables, chunk.data, chunk.app_metadata)
 
     def _give_out(self, step: ChangeStep) -> ChangeStep:
@@ -400,7 +402,6 @@ class RemoteChanges:
         return step
 
     def _end_reader(self) -> None:
-        # It has its socket for as long as it lives.
         reader, self._reader, self._ending_reader = self._reader, None, None
         if reader is not None:
             reader[1].cancel()
@@ -483,7 +484,7 @@ class RemoteChanges:
             joined = joined.slice(0, bisect.bisect_right(joined["index"].to_pylist(), self._until))
         return ChangeStep(changes_in(joined, self._tables, CERTAIN), self.index)
 
-    def _begin(self, lasts_s: float) -> tuple[str, fl.FlightStreamReader]:
+    def _begin(self, lasts_s: float) -> tuple[str, OpenScan]:
         # Of a state a part may have come, with the end of all rows before it: then nothing but a whole one will do.
         asked = replace(self._request, since=self.index, timeout_s=None if lasts_s == math.inf else lasts_s)
         found = self._follow(encode_changes_ticket(asked), self._closed)

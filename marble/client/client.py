@@ -909,8 +909,8 @@ class RemoteBackend:
 
     def _streamed(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
         """The rows as a node gives them by Flight, and what ends them early."""
-        scan, schema, batches = self._begin_scan(table, request)
-        said = schema.metadata or {}
+        scan, batches = self._begin_scan(table, request)
+        said = scan.schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
         if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
@@ -922,16 +922,14 @@ class RemoteBackend:
             if request.entries and (read is None or not names_agree(table, read)):
                 scan.cancel()
                 return self._streamed(table, dataclasses.replace(request, entries=None))
-        return Batches(schema.remove_metadata(), batches, index, definition), scan.cancel
+        return Batches(scan.schema.remove_metadata(), batches, index, definition), scan.cancel
 
-    def _begin_scan(
-        self, table: TableInfo, request: ScanRequest
-    ) -> tuple[OpenScan, pa.Schema, Iterator[pa.RecordBatch]]:
+    def _begin_scan(self, table: TableInfo, request: ScanRequest) -> tuple[OpenScan, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
         ticket = fl.Ticket(encode_ticket(table.name, request))
         deadline = until(self._options.timeout_s)
 
-        def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
+        def begin(endpoint: str, left: float) -> tuple[str, OpenScan]:
             # Flight's deadline covers the whole of a scan, so it is generous, and the watch ends a scan that stands still.
             options = call_options(SCAN_TIMEOUT_S, definition=table.origin)
             return endpoint, self._do_get(endpoint, ticket, options, left, deadline)
@@ -941,8 +939,7 @@ class RemoteBackend:
             nodes = tuple(dict.fromkeys([request.holder, *self._tracker.candidates()]))
         backoff = Backoff(deadline, self._closed)
         while True:
-            endpoint, reader = self._call(begin, nodes, watched=True)
-            scan = self._watchdog.own(reader)
+            endpoint, scan = self._call(begin, nodes, watched=True)
             try:
                 # Finding them may take longer than one attempt of a call.
                 first = next(self._batches(scan, endpoint), None)
@@ -951,20 +948,20 @@ class RemoteBackend:
                 backoff.wait(UnavailableError(str(error)))  # By then others have been tried.
             else:
                 if first is None:
-                    return scan, reader.schema, iter(())
-                index = decode_index((reader.schema.metadata or {}).get(INDEX_KEY))
+                    return scan, iter(())
+                index = decode_index((scan.schema.metadata or {}).get(INDEX_KEY))
                 # By an index, or at a moment, the same state need not give the same rows.
                 if request.repeatable or index is None or request.entries or request.moment is not None:
                     rest = self._batches(scan, endpoint if request.repeatable else None)
-                    return scan, reader.schema, itertools.chain([first], rest)
+                    return scan, itertools.chain([first], rest)
                 again = partial(self._begin_scan, table, dataclasses.replace(request, at_index=index, holder=None))
-                moving = MovingScan(scan, reader.schema, again, min(self._options.timeout_s, ATTEMPT_TIMEOUT_S))
+                moving = MovingScan(scan, again, min(self._options.timeout_s, ATTEMPT_TIMEOUT_S))
                 own = itertools.chain([first], self._batches(scan, endpoint, moving.leave))
-                return scan, reader.schema, moving.batches(own)
+                return scan, moving.batches(own)
 
     def _do_get(
         self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, share_s: float, deadline: float
-    ) -> fl.FlightStreamReader:
+    ) -> OpenScan:
         """See `StreamWatchdog.do_get`. A node that is there gets more than its share of the time: it may search an index first."""
         self._start_watch()
         if share_s < CONNECT_MS / 1000:
@@ -1047,7 +1044,7 @@ class RemoteBackend:
             return 0
 
     @in_time
-    def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, fl.FlightStreamReader]:
+    def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, OpenScan]:
         """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
         without: set[str] = set()
         deadline = until(self._options.timeout_s)
@@ -1058,11 +1055,11 @@ class RemoteBackend:
                 if not is_dropped(error):  # Else nobody leads it any more, and its last changes may be there.
                     raise
 
-        def begin(endpoint: str, left: float) -> tuple[str, fl.FlightStreamReader]:
+        def begin(endpoint: str, left: float) -> tuple[str, OpenScan]:
             if closed.is_set():
                 raise UsageError("the changes are closed")
             try:
-                reader = self._do_get(endpoint, fl.Ticket(ticket), call_options(None), left, deadline)
+                return endpoint, self._do_get(endpoint, fl.Ticket(ticket), call_options(None), left, deadline)
             except STREAM_ERRORS as failure:
                 error = from_flight_error(failure, peer=endpoint)
                 if isinstance(error, UsageError) and str(error).startswith(OLD_TICKET):
@@ -1075,7 +1072,6 @@ class RemoteBackend:
                     raise error from None
                 without.add(endpoint)
                 raise UnavailableError(str(error)) from None
-            return endpoint, reader
 
         return self._call(begin, watched=True)
 
@@ -1088,7 +1084,8 @@ class RemoteBackend:
         while True:
             asked = time.monotonic()
             try:
-                batch = self._next_batch(scan, endpoint, leave)
+                with self._watched(scan.stream(), self._options.timeout_s, endpoint, leave):
+                    batch = scan.stream().read_chunk().data
             except StopIteration:
                 return
             except STREAM_ERRORS as failure:
@@ -1099,12 +1096,6 @@ class RemoteBackend:
                     raise BrokenScanError(f"the scan broke off ({error}): begin it again") from None
                 raise error from None
             yield batch
-
-    def _next_batch(self, scan: OpenScan, endpoint: str | None, leave: Leave) -> pa.RecordBatch:
-        if (reader := scan.reader) is None:
-            raise fl.FlightCancelledError("the scan was ended")
-        with self._watched(reader, self._options.timeout_s, endpoint, leave):
-            return reader.read_chunk().data
 
     # -- plumbing ----------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import within
 from marble.runtime.threads import set_aside
 
-Begin = Callable[[], tuple[OpenScan, pa.Schema, Iterator[pa.RecordBatch]]]
+Begin = Callable[[], tuple[OpenScan, Iterator[pa.RecordBatch]]]
 
 
 class MovingScan:
@@ -24,15 +24,14 @@ class MovingScan:
 
     Parameters
     ----------
-    scan, schema
-        Its stream, and the columns of that.
+    scan
+        Its stream.
     again, patience_s
         Begins the same from its first row, at the same index; and how long that may take.
     """
 
-    def __init__(self, scan: OpenScan, schema: pa.Schema, again: Begin, patience_s: float) -> None:
+    def __init__(self, scan: OpenScan, again: Begin, patience_s: float) -> None:
         self._scan = scan
-        self._schema = schema
         self._again = again
         self._patience_s = patience_s
         self._moving = threading.Lock()
@@ -50,13 +49,13 @@ class MovingScan:
                 return
             try:
                 with within(self._patience_s):
-                    successor, schema, batches = self._again()
+                    successor, batches = self._again()
             except MarbleError as error:
                 # After an election the watchdog comes again. Any other error says that the state is not kept.
                 self._is_decided = not isinstance(error, UnavailableError)
                 return
             self._is_decided, self._scan.successor = True, successor
-            if (reader := self._scan.reader) is None or not schema.equals(self._schema):
+            if (reader := self._scan.reader) is None or not successor.schema.equals(self._scan.schema):
                 successor.cancel()
                 return
             self._elsewhere = batches

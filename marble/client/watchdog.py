@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
+import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
@@ -66,11 +67,17 @@ class _Wait:
 
 @dataclass(eq=False)
 class OpenScan:
-    """Has the stream of a scan, and so its socket, until `cancel`."""
+    """Has the stream of a scan or of changes, and so its socket, until `cancel`. Nobody else keeps it, or a traceback would."""
 
     reader: fl.FlightStreamReader | None
+    schema: pa.Schema = None
     successor: OpenScan | None = None
     """Gives the rest of its rows."""
+
+    def stream(self) -> fl.FlightStreamReader:
+        if (reader := self.reader) is None:
+            raise fl.FlightCancelledError("the stream was ended")
+        return reader
 
     def cancel(self) -> None:
         reader, self.reader = self.reader, None
@@ -144,12 +151,6 @@ class StreamWatchdog:
         if probe is not None:
             probe.join()
 
-    def own(self, reader: fl.FlightStreamReader) -> OpenScan:
-        """`reader` as a scan that ends with the client, also if nobody reads on."""
-        with self._lock:
-            self._scans.add(scan := OpenScan(reader))
-        return scan
-
     def watched(
         self, reader: fl.FlightStreamReader, timeout_s: float, endpoint: str | None = None, leave: Leave = None
     ) -> contextlib.AbstractContextManager[None]:
@@ -158,18 +159,21 @@ class StreamWatchdog:
         """
         return self._watched_until(reader, until(timeout_s), endpoint, leave)
 
-    def do_get(
-        self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, deadline: float
-    ) -> fl.FlightStreamReader:
-        """A stream that has given its schema, by `deadline` (``time.monotonic()``) and from a node that says meanwhile that it is there."""
+    def do_get(self, endpoint: str, ticket: fl.Ticket, options: fl.FlightCallOptions, deadline: float) -> OpenScan:
+        """A stream that has given its schema, by `deadline` (``time.monotonic()``) and from a node that says meanwhile that it is there.
+
+        It ends with the client, also if nobody reads on.
+        """
         beginning = Beginning()
         try:
             with self._watched_until(beginning, deadline, endpoint):
-                reader = beginning.do_get(self._clients.get(endpoint), ticket, options)
-                reader.schema  # noqa: B018
+                scan = OpenScan(beginning.do_get(self._clients.get(endpoint), ticket, options))
+                with self._lock:
+                    self._scans.add(scan)
+                scan.schema = scan.stream().schema
         except fl.FlightCancelledError:
             raise UnavailableError(f"{endpoint}: no answer in time") from None
-        return reader
+        return scan
 
     @contextlib.contextmanager
     def _watched_until(

@@ -474,6 +474,8 @@ print(sockets())
 """
 
 CLOSED = """
+import gc
+gc.disable()
 with marble.connect(sys.argv[1]) as db:
     table = db.create_table("left", pa.schema([("id", "int64")]), key=["id"], exist_ok=True)
     table.write({"id": 1})
@@ -487,6 +489,12 @@ with marble.connect(sys.argv[1]) as db:
         kept = error  # With its traceback.
     with table.changes() as closed:
         left_open = table.changes()
+    unread, ended = table.changes(snapshot=True), table.changes(timeout_s=0)
+    assert not [*ended]
+    try:
+        table.changes(10**9)
+    except marble.UsageError as error:
+        refusal = error
     assert sockets() > 0
 assert kept and [thread.name for thread in threading.enumerate() if "calls" in thread.name] == []
 """

@@ -18,6 +18,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused
 import marble
 from marble.client.changes import RemoteChanges
 from marble.client.client import RemoteBackend
+from marble.client.watchdog import OpenScan
 from marble.database import Database
 from marble.errors import UsageError
 from marble.model.changes import INDEX, OPERATION, ChangesRequest, ChangeStep
@@ -218,7 +219,7 @@ def test_half_a_state_is_followed_by_a_whole_one_and_never_by_changes() -> None:
 
     def follow(ticket: bytes, closed: threading.Event) -> Any:
         asked.append(decode_changes_ticket(ticket))
-        return "a:1", readers.pop(0)
+        return "a:1", OpenScan(readers.pop(0), stream_schema((info,)))
 
     request = ChangesRequest((info,), since=5, snapshot=True)
     changes = RemoteChanges(request, follow, lambda *_: contextlib.nullcontext(), WAIT_S, threading.Event())

@@ -268,7 +268,7 @@ def test_a_scan_that_is_given_up_blames_no_connection(db: marble.Database, monke
     with contextlib.ExitStack() as stack:
         stack.callback(over.set)
         for _ in range(40):
-            reader, _, batches = db._backend._begin_scan(info, ScanRequest())
+            reader, batches = db._backend._begin_scan(info, ScanRequest())
             (timer := threading.Timer(0.003, reader.cancel)).start()
             stack.callback(timer.join)
             with pytest.raises(UnavailableError, match="no more rows"):

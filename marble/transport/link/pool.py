@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Final
 
 import pyarrow.flight as fl
 
@@ -25,6 +27,8 @@ LOOK_S: Final = 1.0
 
 ANSWER_S: Final = 0.5
 """How long an address may take to accept a connection before the next one is tried."""
+
+Headers = tuple[tuple[bytes, bytes], ...]
 
 
 class ClientPool:
@@ -45,9 +49,10 @@ class ClientPool:
         """Keeps gRPC running while there is no other: it may find no descriptors to begin again."""
         self._chosen: dict[str, tuple[str, float]] = {}
         self._called: dict[str, str] = {}
+        self._lent: weakref.WeakValueDictionary[tuple[int, Headers], _GroupClient] = weakref.WeakValueDictionary()
         self._closed = False
         self._cluster = KnownCluster()
-        self.headers: tuple[tuple[bytes, bytes], ...] = ()
+        self.headers: Headers = ()
         """What `GroupClients` sends with each call."""
 
     def meet(self, status: Mapping[str, Any]) -> None:
@@ -77,6 +82,12 @@ class ClientPool:
                 self._last = None
             self._called[address] = endpoint
             return client
+
+    def lend(self, endpoint: str, headers: Headers) -> fl.FlightClient:
+        """As `get`, for calls with these headers, and only until `close`: the traceback of an error is not to keep a socket."""
+        client = self.get(endpoint)
+        with self._lock:
+            return self._lent.setdefault((id(client), headers), _GroupClient(client, headers))
 
     def _drop(self, *addresses: str) -> None:
         for address in addresses:
@@ -122,6 +133,8 @@ class ClientPool:
         with self._lock:
             self._closed = True
             self._clients, self._last = {}, None
+            for each in self._lent.values():
+                each.shared = None
 
 
 class GroupClients:
@@ -133,7 +146,7 @@ class GroupClients:
         self.renew = pool.renew
 
     def get(self, endpoint: str) -> fl.FlightClient:
-        return _GroupClient(self.pool.get(endpoint), (*self._headers, *self.pool.headers))
+        return self.pool.lend(endpoint, (*self._headers, *self.pool.headers))
 
     def is_of(self, client: fl.FlightClient, endpoint: str) -> bool:
         """Whether `client`, one of these, is the one that `get` gives."""
@@ -143,20 +156,26 @@ class GroupClients:
         return self.pool.forget(client.shared)
 
 
-class _GroupClient(NamedTuple):
+@dataclass(eq=False)
+class _GroupClient:
     """What marble's client needs of a `pyarrow.flight.FlightClient`."""
 
-    shared: fl.FlightClient
-    headers: tuple[tuple[bytes, bytes], ...]
+    shared: fl.FlightClient | None
+    headers: Headers
+
+    def _open(self) -> fl.FlightClient:
+        if (shared := self.shared) is None:
+            raise UnavailableError("the connections are closed")
+        return shared
 
     def do_action(self, action: fl.Action, options: CallOptions) -> Any:
-        return self.shared.do_action(action, options.with_headers(self.headers))
+        return self._open().do_action(action, options.with_headers(self.headers))
 
     def do_get(self, ticket: fl.Ticket, options: CallOptions) -> Any:
-        return self.shared.do_get(ticket, options.with_headers(self.headers))
+        return self._open().do_get(ticket, options.with_headers(self.headers))
 
     def do_exchange(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
-        return self.shared.do_exchange(descriptor, options.with_headers(self.headers))
+        return self._open().do_exchange(descriptor, options.with_headers(self.headers))
 
     def get_flight_info(self, descriptor: fl.FlightDescriptor, options: CallOptions) -> Any:
-        return self.shared.get_flight_info(descriptor, options.with_headers(self.headers))
+        return self._open().get_flight_info(descriptor, options.with_headers(self.headers))
