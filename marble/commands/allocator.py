@@ -20,6 +20,10 @@ VARIABLE: Final = "ARROW_DEFAULT_MEMORY_POOL"
 WANTED: Final = ("jemalloc", "system")
 """Those that share what threads have freed, the best first."""
 
+JEMALLOC_VARIABLE: Final = "JE_ARROW_MALLOC_CONF"
+JEMALLOC_OPTIONS: Final = "dirty_decay_ms:10000,muzzy_decay_ms:0"
+"""Freed pages stay for 10 s. After Arrow's one second, those of a memtable are gone before the next one needs them, and fault in again."""
+
 
 def take_allocator() -> None:
     """Begin this process anew if Arrow has another allocator. To be called first: whatever was begun ends with it."""
@@ -27,6 +31,7 @@ def take_allocator() -> None:
         return
     known = pa.supported_memory_backends()
     os.environ[VARIABLE] = next(name for name in WANTED if name in known)
+    os.environ.setdefault(JEMALLOC_VARIABLE, JEMALLOC_OPTIONS)
     sys.stdout.flush()
     sys.stderr.flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
