@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import math
 import struct
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -26,6 +27,7 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.settling import is_telling
+from marble.runtime.uninterrupted import acquired
 from marble.transport.stream._calls import CallStream, CallTable
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
@@ -129,6 +131,7 @@ class SmallReads:
         """For what comes before a call's time begins to count."""
         self._places: dict[tuple[int, str], _Place] = {}
         """By the id that a caller knows, which may be a former one, and the consistency."""
+        self._seeking = threading.Lock()
         self._sought_in_vain = -math.inf
         self._definitions = 0
 
@@ -256,14 +259,19 @@ class SmallReads:
         return place, calls
 
     def _to_leader(self, seek_s: float | None) -> CallStream | None:
+        if seek_s and self._tracker.leader is None:
+            self._seek(until(seek_s))
         leader = self._tracker.leader
-        if leader is None and seek_s and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
-            try:
-                self._locate(until(seek_s))
-            except MarbleError:
-                self._sought_in_vain = time.monotonic()
-            leader = self._tracker.leader
         return None if leader is None else self._streams.at(leader, connected=seek_s is None)
+
+    def _seek(self, deadline: float) -> None:
+        """One asks for all: the questions of a thousand threads would take longer than any of them waits."""
+        with acquired(self._seeking, max(0.0, deadline - time.monotonic())) as held:
+            if held and self._tracker.leader is None and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
+                try:
+                    self._locate(deadline)
+                except MarbleError:
+                    self._sought_in_vain = time.monotonic()
 
     def _to_replica(self, seek_s: float | None) -> CallStream | None:
         tracker = self._tracker
