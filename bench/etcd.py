@@ -64,13 +64,13 @@ class Work(NamedTuple):
 
 
 WORK: Final = {
-    "get": Work("linearizable look-ups, a thread each", {1: 3, 16: 2, 64: 8}),
+    "get": Work("linearizable look-ups, a thread each", {1: 3, 16: 2, 64: 8, 1000: 0}),
     "aio": Work("linearizable look-ups by marble.aio, a task each", {1000: 6}),
     "get_many": Work("look-ups of 1,000 keys", {1: 0}),
     "get_local": Work("look-ups of what one node has", {1: 0, 16: 0}),
     "between": Work("linearizable scans of ten rows", {1: 0, 16: 0}),
     "mixed": Work("as get, but every tenth call is a write", {1: 0, 16: 0}),
-    "write": Work("a row of 1 KiB, a thread each", {1: 2, 16: 0, 64: 6}),
+    "write": Work("a row of 1 KiB, a thread each", {1: 2, 16: 0, 64: 6, 1000: 0}),
     "write_async": Work("rows of 1 KiB, so many in flight", {1: 0, 64: 0, 1000: 0}),
     "batch": Work("1,000 rows a write, a thread each", {1: 0, 8: 0}),
     "delete": Work("of one row", {1: 0.9, 16: 0.9}, beside="write"),

@@ -70,8 +70,10 @@ def run_threads(steps: Sequence[Step], seconds: float) -> None:
     """Each step again and again, on a thread of its own."""
     taken: list[float] = []
     now = time.perf_counter
+    all_there = threading.Event()
 
     def repeat(step: Step) -> None:
+        all_there.wait()  # Among busy threads the last ones would take long to begin.
         try:
             while True:
                 since = now()
@@ -84,6 +86,7 @@ def run_threads(steps: Sequence[Step], seconds: float) -> None:
     threads = [threading.Thread(target=repeat, args=(step,), name="caller") for step in steps]
     for thread in threads:
         thread.start()
+    all_there.set()
     report(taken, seconds)
     threads[0].join()
 

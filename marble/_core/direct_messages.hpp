@@ -92,12 +92,12 @@ class DirectWriter {
     return offsets[0] == 0 && AddBits(column.buffers[2], 0, 8 * int64_t{offsets[column.length]});
   }
 
-  arrow::Result<std::shared_ptr<arrow::Buffer>> Finish() const {
+  arrow::Result<std::shared_ptr<arrow::Buffer>> Finish(arrow::MemoryPool* pool = arrow::default_memory_pool()) const {
     using arrow::bit_util::RoundUpToMultipleOf8;
     int64_t body_bytes = 0;
     for (const auto& buffer : buffers_) body_bytes += RoundUpToMultipleOf8(std::ssize(buffer));
     const auto front = MessageFront::Of(nodes_.front().length, std::ssize(nodes_), std::ssize(buffers_), body_bytes);
-    ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> message, arrow::AllocateBuffer(front.end()));
+    ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> message, arrow::AllocateBuffer(front.end(), pool));
     auto* const start = message->mutable_data_as<std::byte>();
     std::byte* next = start;
     const auto put = [&next](const auto& value) { next = std::ranges::copy(std::as_bytes(std::span(&value, 1)), next).out; };

@@ -26,8 +26,8 @@ namespace marble {
 using ColumnParts = std::vector<std::shared_ptr<arrow::ArrayData>>;
 
 // Values of `bytes` bytes each, none of them null.
-inline arrow::Result<std::shared_ptr<arrow::Buffer>> JoinValues(const ColumnParts& parts, int64_t rows, int64_t bytes) {
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> joined, arrow::AllocateBuffer(rows * bytes));
+inline arrow::Result<std::shared_ptr<arrow::Buffer>> JoinValues(const ColumnParts& parts, int64_t rows, int64_t bytes, arrow::MemoryPool* pool) {
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> joined, arrow::AllocateBuffer(rows * bytes, pool));
   uint8_t* to = joined->mutable_data();
   for (const auto& part : parts) {
     const auto size = static_cast<size_t>(part->length * bytes);
@@ -50,9 +50,9 @@ inline int64_t TextBytes(const ColumnParts& parts) {
 }
 
 // Texts of `bytes` in all, none of them null.
-inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinTexts(const ColumnParts& parts, int64_t rows, int64_t bytes) {
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> offsets, arrow::AllocateBuffer((rows + 1) * 4));
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> texts, arrow::AllocateBuffer(bytes));
+inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinTexts(const ColumnParts& parts, int64_t rows, int64_t bytes, arrow::MemoryPool* pool) {
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> offsets, arrow::AllocateBuffer((rows + 1) * 4, pool));
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<arrow::Buffer> texts, arrow::AllocateBuffer(bytes, pool));
   auto* end = offsets->mutable_data_as<uint32_t>();
   *end = 0;
   for (const auto& part : parts) {
@@ -64,25 +64,26 @@ inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinTexts(const ColumnPa
   return arrow::ArrayData::Make(parts[0]->type, rows, {nullptr, std::move(offsets), std::move(texts)}, 0);
 }
 
-inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinColumn(const ColumnParts& parts, int64_t rows) {
+inline arrow::Result<std::shared_ptr<arrow::ArrayData>> JoinColumn(const ColumnParts& parts, int64_t rows, arrow::MemoryPool* pool) {
   const auto& type = parts[0]->type;
   const bool full = std::ranges::all_of(parts, [](const auto& part) { return part->length > 0 && !part->MayHaveNulls(); });
   if (full && arrow::is_binary_like(type->id())) {
-    if (const int64_t bytes = TextBytes(parts); bytes >= 0) return JoinTexts(parts, rows, bytes);
+    if (const int64_t bytes = TextBytes(parts); bytes >= 0) return JoinTexts(parts, rows, bytes, pool);
   }
   if (full && arrow::is_fixed_width(type->id()) && type->id() != arrow::Type::DICTIONARY && type->bit_width() % 8 == 0) {
-    ARROW_ASSIGN_OR_RAISE(auto values, JoinValues(parts, rows, type->bit_width() / 8));
+    ARROW_ASSIGN_OR_RAISE(auto values, JoinValues(parts, rows, type->bit_width() / 8, pool));
     return arrow::ArrayData::Make(type, rows, {nullptr, std::move(values)}, 0);
   }
   arrow::ArrayVector arrays;
   arrays.reserve(parts.size());
   for (const auto& part : parts) arrays.push_back(arrow::MakeArray(part));
-  ARROW_ASSIGN_OR_RAISE(const auto joined, arrow::Concatenate(arrays));
+  ARROW_ASSIGN_OR_RAISE(const auto joined, arrow::Concatenate(arrays, pool));
   return joined->data();
 }
 
 // `batches`, at least one, are of one schema.
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyBatches(const arrow::RecordBatchVector& batches) {
+inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyBatches(const arrow::RecordBatchVector& batches,
+                                                                      arrow::MemoryPool* pool = arrow::default_memory_pool()) {
   int64_t rows = 0;
   for (const auto& batch : batches) rows += batch->num_rows();
   std::vector<std::shared_ptr<arrow::ArrayData>> columns;
@@ -90,7 +91,7 @@ inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> CopyBatches(const arro
   for (int column = 0; column < batches[0]->num_columns(); ++column) {
     for (size_t i = 0; i < batches.size(); ++i) parts[i] = batches[i]->column_data(column);
     columns.emplace_back();
-    ARROW_ASSIGN_OR_RAISE(columns.back(), JoinColumn(parts, rows));
+    ARROW_ASSIGN_OR_RAISE(columns.back(), JoinColumn(parts, rows, pool));
   }
   return arrow::RecordBatch::Make(batches[0]->schema(), rows, std::move(columns));
 }

@@ -107,17 +107,17 @@ inline Result<std::shared_ptr<RecordBatch>> DecodePayload(std::shared_ptr<Buffer
 }
 
 // The encapsulated IPC message of `batch`, its end filled with zeros to a whole number of 64 bytes.
-inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch) {
+inline Result<std::shared_ptr<Buffer>> EncodePayload(const RecordBatch& batch, arrow::MemoryPool* pool = arrow::default_memory_pool()) {
   const auto& columns = batch.column_data();
   DirectWriter usual(columns.size());
-  if (!columns.empty() && std::ranges::all_of(columns, [&](const auto& column) { return usual.Add(*column); })) return usual.Finish();
+  if (!columns.empty() && std::ranges::all_of(columns, [&](const auto& column) { return usual.Add(*column); })) return usual.Finish(pool);
   auto options = arrow::ipc::IpcWriteOptions::Defaults();
   options.alignment = kPayloadAlignment;
   arrow::ipc::IpcPayload payload;
   ARROW_RETURN_NOT_OK(arrow::ipc::GetRecordBatchPayload(batch, options, &payload));
   const int64_t size = arrow::ipc::GetPayloadSize(payload, options);
   const int64_t padded = arrow::bit_util::RoundUpToMultipleOf64(size);
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> buffer, arrow::AllocateBuffer(padded));
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> buffer, arrow::AllocateBuffer(padded, pool));
   std::memset(buffer->mutable_data() + size, 0, static_cast<size_t>(padded - size));
   arrow::io::FixedSizeBufferWriter stream(buffer);
   int32_t metadata_length = 0;

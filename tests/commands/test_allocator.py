@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
 
 from marble.commands.allocator import JEMALLOC_VARIABLE, VARIABLE, WANTED
@@ -46,7 +45,6 @@ def test_it_is_the_same_process_with_the_same_arguments(program: Path) -> None:
     assert (own, arguments, safe) == (pid, ["serve", "--config", "a b"], True)
 
 
-@pytest.mark.skipif("jemalloc" not in pa.supported_memory_backends(), reason="this Arrow has no jemalloc")
 @pytest.mark.parametrize(("own", "kept_ms"), [({}, 10_000), ({JEMALLOC_VARIABLE: "dirty_decay_ms:7"}, 7)])
 def test_jemalloc_keeps_freed_pages(program: Path, own: dict[str, str], kept_ms: int) -> None:
     program.write_text(PROGRAM.replace("sys.flags.safe_path", f"os.environ['{JEMALLOC_VARIABLE}']"))

@@ -110,7 +110,7 @@ cdef extern from "call_stream.hpp" namespace "marble" nogil:
         CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
         void Leave(const shared_ptr[CFollowed]& followed)
         void SetLine(uint64_t line, shared_ptr[CPipeline] pipeline)
-        shared_ptr[CCaller] NewCaller()
+        shared_ptr[CCaller] NewCaller(double patience_s)
         cbool MaySend()
         void Send()
         void Hurry(int64_t unread_max)
@@ -298,11 +298,11 @@ cdef class CallStream:
         cdef shared_ptr[CAsked] asked
         if not encode_key(table.core.get().codec.get()[0], key, &encoded):
             return NotImplemented
-        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
         with nogil:
             asked = self.core.get().Get(table.core, encoded, caller, &row)
             caller.get().Wait()
-        if not self._wait(caller.get(), patience_s):
+        if not self._wait(caller.get()):
             return False
         if asked.get().state < 0:
             return NotImplemented if asked.get().answer.outcome == kTooMany else False
@@ -311,19 +311,19 @@ cdef class CallStream:
     def get_many(self, CallTable table not None, keys, double patience_s):
         cdef shared_ptr[CKeyColumn] encoded = table.encode(keys)
         cdef shared_ptr[CAsked] asked
-        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
         with nogil:
             asked = self.core.get().GetMany(table.core, encoded.get()[0], caller, 0)
             caller.get().Wait()
-        if not self._wait(caller.get(), patience_s):
+        if not self._wait(caller.get()):
             return None
         if asked.get().state < 0:
             return (None, 0) if asked.get().answer.outcome == kTooMany else None
         return table.row(asked.get()[0], kAllRows)
 
-    cdef int _wait(self, CCaller* caller, double patience_s) except -1:
+    cdef int _wait(self, CCaller* caller) except -1:
         try:
-            return wait_for(caller, patience_s)
+            return wait_for(caller)
         finally:
             if self.core.get().MaySend():
                 with nogil:
@@ -332,11 +332,11 @@ cdef class CallStream:
     cdef shared_ptr[CAsked] _ask(self, const CCall& head, const string& payload, double patience_s) except *:
         """Null: it has no answer in time."""
         cdef shared_ptr[CAsked] asked
-        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
         with nogil:
             asked = self.core.get().Ask(head, payload, caller)
             caller.get().Wait()
-        return asked if self._wait(caller.get(), patience_s) else shared_ptr[CAsked]()
+        return asked if self._wait(caller.get()) else shared_ptr[CAsked]()
 
     def scan(self, CallTable table not None, bytes payload not None, cbool by_index, schema, double patience_s):
         cdef shared_ptr[CAsked] asked = self._ask(table.scan_head(by_index), payload, patience_s)

@@ -27,6 +27,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
     cdef cppclass CCaller "marble::Caller":
         uint64_t index
         cbool answered()
+        cbool late()
         void Wait()
         void Leave()
 
@@ -67,7 +68,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
         shared_ptr[CPlainCodec] codec
         int WaitForRoom(int64_t bytes, double slice_s)
         uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller, cbool awaited)
-        shared_ptr[CCaller] NewCaller()
+        shared_ptr[CCaller] NewCaller(double patience_s)
         cbool Abandon(CCaller* caller)
         cbool MaySend()
         int64_t unanswered_bytes()
@@ -117,6 +118,6 @@ cdef class Pipeline:
     cdef int tell(self) except -1
 
 
-cdef int wait_for(CCaller* caller, double patience_s) except -1
+cdef int wait_for(CCaller* caller) except -1
 cdef int64_t unread_bytes_max() except -1
 cdef int send_aside(send) except -1

@@ -106,13 +106,12 @@ cdef class Message:
         self.value.session = self.value.sequence = 0
 
 
-cdef int wait_for(CCaller* caller, double patience_s) except -1:
-    """Whether `caller` has its answer within so long. It waits no more after this."""
-    cdef double until = 0 if caller.answered() else monotonic() + patience_s
+cdef int wait_for(CCaller* caller) except -1:
+    """Whether `caller` has its answer in time. It waits no more after this."""
     try:
         while not caller.answered():
             PyErr_CheckSignals()
-            if monotonic() >= until:
+            if caller.late():
                 return 0
             with nogil:
                 caller.Wait()
@@ -250,10 +249,10 @@ cdef class Pipeline:
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s):
         cdef double timeout_s = left_s(self._timeout_s)
         patience_s = min(patience_s, timeout_s + <double>limits.LATE_MAX_S)
-        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller()
+        cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
         cdef uint64_t ticket = self._add(rows, timeout_s, caller, None, True)
         try:
-            if not wait_for(caller.get(), patience_s):
+            if not wait_for(caller.get()):
                 raise OutcomeUnknownError(f"the write was not decided within {patience_s:g} s: it may still take effect")
             if caller.get().index == 0:
                 raise self._errors[ticket]

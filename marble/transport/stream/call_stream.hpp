@@ -83,7 +83,7 @@ class CallStream final : public LineStream {
   CallStream(std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer, std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader)
       : writer_(std::move(writer)), reader_(std::move(reader)) {}
 
-  CallerRef NewCaller() const { return std::make_shared<Caller>(waking_); }
+  CallerRef NewCaller(double patience_s) const { return std::make_shared<Caller>(waking_, patience_s); }
   // After a caller has left: whether `Send` is to follow. Takes no lock, as `Hold`.
   bool MaySend() const { return gathered_ > 0 && gathered_ >= *waking_; }
   void Send() {
@@ -211,7 +211,7 @@ class CallStream final : public LineStream {
     }
   }
   arrow::Status Write(PartWrite place, uint32_t kind, const std::shared_ptr<arrow::RecordBatch>& rows) override {
-    ARROW_ASSIGN_OR_RAISE(auto payload, EncodePayload(*rows));
+    ARROW_ASSIGN_OR_RAISE(auto payload, EncodePayload(*rows, PoolForMessage(BytesOfBuffers(*rows))));
     std::unique_lock lock(mutex_);
     if (ended_) return arrow::Status::IOError("the stream has ended");
     written_bytes_ += payload->size();

@@ -81,6 +81,9 @@ inline int64_t BytesOf(const arrow::RecordBatch& rows) {
   return total <= 64 * 1024 ? total : arrow::util::ReferencedBufferSize(rows).ValueOr(total);
 }
 
+// For a message of about `bytes`. Any caller may be the one who sends, and Arrow's usual allocator would keep up to 4 MiB for each thread that ever did.
+inline arrow::MemoryPool* PoolForMessage(int64_t bytes) { return bytes <= 512 << 10 ? arrow::system_memory_pool() : arrow::default_memory_pool(); }
+
 class Pipeline {
  public:
   static constexpr int64_t kGatherWriteMax = 64 * 1024;    // larger writes are worth a message of their own
@@ -128,7 +131,7 @@ class Pipeline {
     return closing_ ? -1 : found;
   }
 
-  CallerRef NewCaller() const { return std::make_shared<Caller>(waking_); }
+  CallerRef NewCaller(double patience_s) const { return std::make_shared<Caller>(waking_, patience_s); }
   // Takes a write in and returns its ticket; 0 if the stream closes. `caller`: who blocks for it; null: nobody.
   uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller, bool awaited) {
     const std::lock_guard lock(mutex_);
@@ -464,12 +467,14 @@ class Pipeline {
     if (writes.size() == 1) return {1};
     arrow::RecordBatchVector parts;
     std::vector<JoinedWrite> joined;
+    int64_t bytes = 0;
     for (const Write& write : writes) {
       if (!write.rows->schema()->Equals(*writes.front().rows->schema())) return {1};
       parts.push_back(write.rows);
       joined.emplace_back(write.rows->num_rows(), write.awaited);
+      bytes += write.bytes;
     }
-    if (!JoinBatches(parts).Value(rows).ok() || !FitsEntry(**rows)) return {1};
+    if (!CopyBatches(parts, PoolForMessage(bytes)).Value(rows).ok() || !FitsEntry(**rows)) return {1};
     if (codec == nullptr) return {writes.size()};
     return WritesPerEntry(*codec, **rows, joined).ValueOr(std::vector<size_t>{1});
   }
