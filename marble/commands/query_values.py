@@ -40,7 +40,6 @@ def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Tab
         return db.sql(statement)
     read = read_statement(statement, [None] * len(texts))
     schemas = {info.name.lower(): in_sql(info).schema for info in db.tables()}
-    uuids = {field.name.lower() for schema in schemas.values() for field in schema if field.type == pa.binary(16)}
     given = {str(number): text for number, text in enumerate(texts, start=1)}
     uses: dict[str, set[str]] = defaultdict(set)
     asked = []
@@ -62,10 +61,19 @@ def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Tab
     }
     for names, tree, node, operands, tables in asked:
         type_ = _type_of(tree, node, operands, so_far, tables) if names & doubtful else ""
-        is_uuid = type_ == "BLOB" and any(each.get("column_names", [""])[-1].lower() in uuids for each in operands)
+        is_uuid = type_ == "BLOB" and _names_uuids(operands, tables)
         for name in names if type_ else ():
             uses[name].add("uuid" if is_uuid else "exact" if _EXACT.fullmatch(type_) else "other")
     return db.sql(statement, [_value(text, uses[name]) for name, text in given.items()])
+
+
+def _names_uuids(operands: Sequence[object], tables: Mapping[str, pa.Table]) -> bool:
+    """Whether all columns of bytes that they may mean have 16: to DuckDB those are any bytes."""
+    named = {
+        node["column_names"][-1].lower() for each in operands for node, _ in nodes_of(each) if "column_names" in node
+    }
+    types = {field.type for table in tables.values() for field in table.schema if field.name.lower() in named}
+    return pa.binary(16) in types and not types & {pa.binary(), pa.large_binary(), pa.binary_view()}
 
 
 def _type_of(

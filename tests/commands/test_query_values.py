@@ -60,6 +60,8 @@ def data(tmp_path: Path) -> Path:
         ("select id from stock where id = $1 or contains(code, $1)", ["7"], ["1", "2"]),
         ("insert into stock (id, x) values (1, ?), (2, ?) returning x", ["6.626e-34", "1e16"], ["6.626e-34", "1e+16"]),
         ("select id from stock where u = ?", [str(ID)], ["1"]),
+        ("select id from stock group by id having max(u) = ?", [str(ID)], ["1"]),
+        ("select count(*) from (values ($1::blob)) v(u) where u = $2", [ID.hex, ID.hex], ["1"]),
         ("select count(*) as n from (values ('2.50'), ('2.5')) v(n) where n = ?", ["2.5"], ["1"]),
         ("with v(qty) as (values ('2.50')) select id from v, stock where v.qty in (?)", ["2.5"], []),
         ("from (values (2), (3)) v(n) where n = ?", ["2.4"], []),
