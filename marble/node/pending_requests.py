@@ -296,7 +296,10 @@ class PendingRequests:
             if raft.role is Role.LEADER and target in raft.voters and target != raft.id:
                 # Writes wait during a transfer, so it begins only when the target has answered this probe.
                 raft.wake()
-                raft.report_way_lost(target)
+                if (
+                    raft.progress[target].state is ProgressState.REPLICATE
+                ):  # Else one is under way, and keeps its place.
+                    raft.report_way_lost(target)
             else:
                 raft.transfer_leadership(target)
         except (UsageError, NotLeaderError) as error:

@@ -328,6 +328,16 @@ def test_a_handover_to_a_node_that_is_down_ends_and_writing_goes_on(cluster: Clu
     cluster.write(1, 0, 3)
 
 
+def test_a_handover_to_a_node_that_was_never_heard_does_not_send_it_the_log_from_the_start(cluster: Cluster) -> None:
+    cluster.lead(2).propose(create()).result(DEADLINE_S)
+    cluster.write(2, 0, 3)
+    cluster.stop(3)
+    leader = cluster.lead(1)
+    before = leader.call(lambda raft: raft.progress[3].next_index).result(DEADLINE_S)
+    leader.transfer_leadership(3)
+    assert leader.call(lambda raft: raft.progress[3].next_index).result(DEADLINE_S) == before > 1
+
+
 @pytest.mark.parametrize("hangs", [False, True], ids=["stopped", "hung"])
 def test_a_handover_waits_for_a_node_that_is_about_to_come_and_writes_do_not(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, hangs: bool
