@@ -14,8 +14,9 @@
 //   3. What is wrong with the bytes is an IOError with a DamageDetail: the file and the offset of the damaged part.
 //   4. A file that was written in former columns of its table is shown in the present ones (`Map`): blocks are, once they are read
 //      and checked. Zone maps keep the former names, and single rows of it are never read alone.
-//   5. Damage that comes to the index later hides no row once checks have expired. What every read goes by is a copy; the larger parts
-//      are checked again before they are used (`CheckForLookUps`, `CheckZones`). Wrong checksums of parts can only give errors.
+//   5. Damage that comes to the index later hides no row once checks have expired. What every read goes by is a copy, unless keys
+//      are very long (`KeepIndex`); the larger parts are checked again before they are used (`CheckForLookUps`, `CheckZones`). Wrong
+//      checksums of parts can only give errors.
 #pragma once
 
 #include "block.hpp"
@@ -362,12 +363,13 @@ inline arrow::Status TableFile::CheckIndex() {
 }
 
 inline void TableFile::KeepIndex() {
-  constexpr uint64_t kKeysShare = 16;  // Keys so long that they are more than this part of their file would fill the memory.
+  // Keys so long that they are more than both would fill the memory.
+  constexpr uint64_t kKeysShare = 16, kKeysFew = 64 << 10;
   const uint8_t* head = bytes_->data() + head_offset_;
   entries_.reset(new BlockEntry[head_.blocks]);
   std::memcpy(entries_.get(), head + head_.entries.offset, head_.entries.bytes);
   keys_ = reinterpret_cast<const char*>(head + head_.keys.offset);
-  if (head_.keys.bytes <= seal_.size / kKeysShare) {
+  if (head_.keys.bytes <= std::max(seal_.size / kKeysShare, kKeysFew)) {
     own_keys_.reset(new char[head_.keys.bytes]);
     keys_ = static_cast<const char*>(std::memcpy(own_keys_.get(), keys_, head_.keys.bytes));
   }
