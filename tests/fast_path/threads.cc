@@ -447,7 +447,7 @@ void WriteAndWait(Pipeline* pipeline) {
     writers.emplace_back([=] {
       uint64_t last = 0;
       for (int64_t key = 0; key < kWritesEach; ++key) {
-        const auto caller = pipeline->NewCaller();
+        const auto caller = pipeline->NewCaller(60);
         Check(pipeline->Add(Row(key), 8, 1e18, caller, true) > 0, "a write was not taken");
         pipeline->Send();
         if (key % 10 == 3) {
@@ -573,7 +573,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
       for (int64_t i = 0; i < kWritesEach || !enough(); ++i) {
         Check(enough() || std::chrono::steady_clock::now() < deadline, "hardly anything was looked up, or nothing refused");
         const uint32_t group = static_cast<uint32_t>(i) % kGroups;
-        const auto waiter = stream.NewCaller();
+        const auto waiter = stream.NewCaller(60);
         if (i % 8 == 7) {
           Call change{};
           change.kind = kTransaction;

@@ -73,15 +73,15 @@ def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
         eventually(lambda: not followers(), "the end of the threads")
 
 
-@pytest.mark.parametrize(("table", "threads"), [("embedded", 0), ("remote", PARTITIONS)], indirect=["table"])
-def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table, threads: int) -> None:
-    """They would keep it, and the others waiting. A call cannot end at an entry, so from afar these cannot rest."""
+def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table) -> None:
+    """They would keep it, and the others waiting."""
     with table.changes(until=dict.fromkeys(range(PARTITIONS), 10**6)) as changes, ThreadPoolExecutor(1) as taker:
         try:
             taken = taker.submit(written, changes)
-            eventually(lambda: followers() == threads, "that all wait")
+            eventually(lambda: not followers(), "that all wait")
             table.write(rows(0, ROWS))
             assert taken.result(WAIT_S)[0] == [*range(ROWS)]
+            eventually(lambda: not followers(), "that all wait again")
         finally:
             changes.close()
 
