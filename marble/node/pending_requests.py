@@ -26,7 +26,7 @@ from marble.node.held_offers import HeldOffers
 from marble.node.latency import LatencyTracker
 from marble.node.options import NodeOptions
 from marble.raft.messages import RoleChanged
-from marble.raft.progress import ProgressState
+from marble.raft.progress import Progress, ProgressState
 from marble.replica.driver import Driver, Outcome
 from marble.replica.futures import Committed, Offer, PendingFutures, promise, stopped_before
 from marble.replica.memtable_memory import MemtableMemory
@@ -293,15 +293,13 @@ class PendingRequests:
         """Hand the leadership over; `future` ends when `target` leads, or does not in time."""
         raft = self.driver.raft
         try:
-            if raft.role is Role.LEADER and target in raft.voters and target != raft.id:
-                # Writes wait during a transfer, so it begins only when the target has answered this probe.
-                raft.wake()
-                if (
-                    raft.progress[target].state is ProgressState.REPLICATE
-                ):  # Else one is under way, and keeps its place.
-                    raft.report_way_lost(target)
-            else:
+            if (peer := self._follower(target)) is None:
                 raft.transfer_leadership(target)
+            else:
+                # Writes wait during a transfer, so it begins only when the target has answered a probe. One that is under way will do.
+                raft.wake()
+                if peer.state is ProgressState.REPLICATE:
+                    raft.report_way_lost(target)
         except (UsageError, NotLeaderError) as error:
             future.set_exception(self._placed(error))
         else:
@@ -338,14 +336,14 @@ class PendingRequests:
 
     def _try_handover(self, target: int) -> None:
         self.driver.enter()
-        raft = self.driver.raft
-        peer = raft.progress[target] if raft.role is Role.LEADER and target in raft.voters else None
+        peer = self._follower(target)
         if peer is not None and peer.state is ProgressState.REPLICATE and not peer.backlog:
-            raft.transfer_leadership(target)
+            self.driver.raft.transfer_leadership(target)
 
-    def _backlog_of(self, node: int) -> int:
+    def _follower(self, node: int) -> Progress | None:
+        """What this node knows of another voter, if it leads."""
         raft = self.driver.raft
-        return raft.progress[node].backlog if raft.role is Role.LEADER and node in raft.voters else 0
+        return raft.progress[node] if raft.role is Role.LEADER and node in raft.voters and node != raft.id else None
 
     def publish(self) -> Outcome:
         """Tell those who wait what the last turn decided, and return it."""
@@ -412,8 +410,8 @@ class PendingRequests:
                 handover.future.set_result(None)
             elif raft.role is Role.LEADER and raft.transferee != handover.target and not handover.ticks_left:
                 why = "is it stopped, or far behind?"
-                if backlog := self._backlog_of(handover.target):
-                    why = f"try again when it has applied {backlog:,} more entries"
+                if (peer := self._follower(handover.target)) is not None and peer.backlog:
+                    why = f"try again when it has applied {peer.backlog:,} more entries"
                 handover.future.set_exception(
                     UnavailableError(f"node {handover.target} did not take over, so node {raft.id} still leads: {why}")
                 )

@@ -130,11 +130,11 @@ def test_its_own_process_waits_for_it_once_and_then_reads_at_the_others(
 @pytest.mark.parametrize("back", [None], indirect=True)
 def test_a_transfer_to_it_is_put_off(back: Return) -> None:
     leader = back.cluster.servers[back.cluster.leader()]
-    backlog = leader.backend.node.requests()._backlog_of
-    eventually(lambda: backlog(back.node), "the leader to hear of it")
+    follower = leader.backend.node.requests()._follower
+    eventually(lambda: follower(back.node).backlog, "the leader to hear of it")
     with pytest.raises(UnavailableError, match=r"still leads: try again when it has applied \d+ more entries"):
         leader.transfer_leadership(back.node)
     back.goes_on.set()
-    eventually(lambda: not backlog(back.node), "it to catch up")
+    eventually(lambda: not follower(back.node).backlog, "it to catch up")
     leader.transfer_leadership(back.node)
     assert back.cluster.leader() == back.node
