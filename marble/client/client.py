@@ -371,6 +371,8 @@ class RemoteBackend:
         backoff, why = Backoff(deadline, self._closed), ""
         while True:
             with tracker.presence.searching(deadline, self._group):
+                if (leader := tracker.leader) is not None and tracker.is_fresh(leader):
+                    return self._client(leader)  # Another thread has found it meanwhile.
                 leader, found = self._seek_leader(deadline)
             if leader is not None:
                 return self._client(leader)
@@ -678,15 +680,23 @@ class RemoteBackend:
     @in_time
     def tables(self) -> Sequence[TableInfo]:
         token = self._options.credentials.token
-        # First: the list is then that of this mark, or the mark has changed for good.
-        mark = self._small_reads.catalog_mark(), token and token()
-        known_mark, tables = self._catalog_known
-        if mark[0] is None or mark != known_mark:
+        mark: tuple[bytes | None, object] = None, None
+
+        def kept() -> list[TableInfo] | None:
+            nonlocal mark
+            # First: the list is then that of this mark, or the mark has changed for good.
+            mark = self._small_reads.catalog_mark(), token and token()
+            known_mark, tables = self._catalog_known
+            return None if mark[0] is None or mark != known_mark else tables
+
+        def fetch() -> list[TableInfo]:
             text = self._call(lambda endpoint, left: self._action(endpoint, "tables", b"", left))
             tables = self._catalog_decoder.decode(text)
             self._catalog_known = mark, tables
             self._learn_limit()
-        return [*tables]
+            return tables
+
+        return [*self._small_reads.or_else(kept, fetch)]
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         raise UsageError(
@@ -706,7 +716,8 @@ class RemoteBackend:
     @in_time
     def find(self, name: str) -> TableInfo | None:
         self._start_watch()  # Who does nothing else must hear of new nodes, too.
-        found = self._small_reads.find(name) or self._find(name, "linearizable")
+        reads = self._small_reads
+        found = reads.or_else(partial(reads.find, name), partial(self._find, name, "linearizable"))
         self._learn_limit()
         return found
 
@@ -819,8 +830,14 @@ class RemoteBackend:
     def _look_up(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int | None]:
-        if at_index is None and (found := self._small_reads.get_many(table, keys, consistency)) is not None:
-            return found
+        by_flight = partial(self._exchange_keys, table, keys, consistency, at_index)
+        if at_index is not None:
+            return by_flight()
+        return self._small_reads.or_else(partial(self._small_reads.get_many, table, keys, consistency), by_flight)
+
+    def _exchange_keys(
+        self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
+    ) -> tuple[pa.RecordBatch, int | None]:
         path = (table.name, GET, consistency) if at_index is None else (table.name, GET, consistency, str(at_index))
 
         def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int | None]:
@@ -841,7 +858,15 @@ class RemoteBackend:
     @in_time
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         asked = self._without_filter(table, request)
-        return self._filtered(table, request, asked, self._small_reads.scan(table, asked))
+        filtered = partial(self._filtered, table, request, asked)
+        if request.at_index is not None or request.moment is not None:
+            return filtered(None)
+
+        def small() -> Batches | None:
+            few = self._small_reads.scan(table, asked)
+            return None if few is None else filtered(few)
+
+        return self._small_reads.or_else(small, partial(filtered, None))
 
     def ask_scan(self, table: TableInfo, request: ScanRequest) -> AskedScan | None:
         """See `marble.database.backend.ScanAskingBackend`."""
@@ -914,7 +939,7 @@ class RemoteBackend:
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
         if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
-            present = self.find(table.name)
+            present = self._find(table.name, "linearizable")
             if present is None or not (present.is_same_table(table) or _is_alike(present, table)):
                 scan.cancel()
                 raise table_dropped(table.name)

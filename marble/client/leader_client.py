@@ -6,6 +6,7 @@ Rule 2: what cannot be stamped is sent again only after a refusal.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import random
@@ -115,6 +116,16 @@ class Tried(NamedTuple):
         return cls(stamp, isinstance(error, OutcomeUnknownError) and not isinstance(error, SessionExpiredError))
 
 
+class _Session:
+    """Gives stamps without a lock: behind a thread that lost Python's while it had one, all others would queue up for good."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.sequences = itertools.count(sequence_start() + 1)
+        self.sequence_max = math.inf if number else 0
+        """Behind this number a new session begins. 0: it has ended."""
+
+
 class LeaderClient:
     """Sends actions to the leader. Thread-safe.
 
@@ -134,16 +145,14 @@ class LeaderClient:
         self._locate = locate
         self._timeout_s = timeout_s
         self._closed = closed
-        self._lock = threading.Lock()
-        self._session = 0
-        self._sequence = 0
-        self._sequence_max = math.inf
-        """Behind this number a new session begins."""
+        self._opening = threading.Lock()
+        self._session = _Session(0)
 
     @property
     def session(self) -> int:
         """The session of what is stamped; 0 if there is none now."""
-        return self._session
+        session = self._session
+        return session.number if session.sequence_max else 0
 
     def once(self, name: str, body: bytes) -> bytes:
         """Have the leader do what must not be repeated: sent again only after a refusal. Raises like `change`."""
@@ -241,38 +250,27 @@ class LeaderClient:
 
     def stamp_at_once(self) -> Stamp | None:
         """A new one, if that needs no waiting."""
-        with acquired(self._lock, 0) as held:
-            if not held or not self._has_room():
-                return None
-            self._sequence += 1
-            return Stamp(self._session, self._sequence)
+        session = self._session
+        sequence = next(session.sequences)
+        return Stamp(session.number, sequence) if sequence <= session.sequence_max else None
 
     def _next_stamp(self, client: fl.FlightClient, deadline: float, attempt_s: float) -> Stamp:
-        # Held while a session is opened, which all who wait are to share.
-        with acquired(self._lock, _left(deadline)) as held:
-            if not held:
-                raise UnavailableError("the leader did not open a session in time: nothing was sent")
-            if not self._has_room():
-                until_s = min(deadline, time.monotonic() + attempt_s)
-                session = open_session(client, until_s)
-                self._session, self._sequence, self._sequence_max = session, sequence_start(), math.inf
-            self._sequence += 1
-            return Stamp(self._session, self._sequence)
-
-    def _has_room(self) -> bool:
-        return self._session != 0 and self._sequence < self._sequence_max
+        while (stamp := self.stamp_at_once()) is None:
+            with acquired(self._opening, _left(deadline)) as held:
+                if not held:
+                    raise UnavailableError("the leader did not open a session in time: nothing was sent")
+                if self.stamp_at_once() is None:
+                    self._session = _Session(open_session(client, min(deadline, time.monotonic() + attempt_s)))
+        return stamp
 
     def _keep_answer(self, stamp: Stamp | None) -> None:
         """`stamp` is to be sent again after a pause, in which others must not fill its session until that forgets the answer."""
-        if stamp is not None and stamp.session == self._session:
-            self._sequence_max = min(self._sequence_max, stamp.sequence + SESSION_ANSWERS_MAX // 2)
+        if stamp is not None and stamp.session == (session := self._session).number:
+            session.sequence_max = min(session.sequence_max, stamp.sequence + SESSION_ANSWERS_MAX // 2)
 
     def _end_session(self, stamp: Stamp | None) -> None:
-        if stamp is None or stamp.session != self._session:
-            return  # Another one has taken its place, or is being opened.
-        with self._lock:
-            if stamp.session == self._session:
-                self._session = 0
+        if stamp is not None and stamp.session == (session := self._session).number:
+            session.sequence_max = 0
 
 
 def open_session(client: fl.FlightClient, deadline: float) -> int:

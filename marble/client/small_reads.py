@@ -1,19 +1,19 @@
 """A client's reads that are small calls: rows by their keys, scans of few rows, and the definition of a table.
 
 Rule 1: what gets no answer here is asked for by a call of Flight, which any node answers, and which has the errors.
-Rule 2: a local read goes to the node that such a call would ask first.
+Rule 2: few ask so at a time. Such a call costs a node a hundred small ones, and a thousand of them would keep it from electing a leader.
+Rule 3: a local read goes to the node that such a call would ask first.
 """
 
 from __future__ import annotations
 
 import functools
-import math
 import struct
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import pyarrow as pa
 
@@ -27,10 +27,12 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.settling import is_telling
-from marble.runtime.uninterrupted import acquired
+from marble.runtime.uninterrupted import Semaphore, acquired
 from marble.transport.stream._calls import CallStream, CallTable
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
+
+T = TypeVar("T")
 
 KEYS_MAX: Final = 16_384
 """More are looked up in a stream of their own, where their rows need not be in one message."""
@@ -41,8 +43,11 @@ BOUNDS_BYTES_MAX: Final = 16 * 1024
 ELSEWHERE_S: Final = 0.2
 """For how long a table is read in another way when a node has refused that."""
 
+ELSEWHERE_MAX: Final = 32
+"""So many threads read in another way at a time. Others wait for their turn, for up to half of their time."""
+
 SEEK_AGAIN_S: Final = 3.0
-"""For how long look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
+"""For how long at most look-ups go to any node when the leader was not found: perhaps only this client does not reach it."""
 
 DEFINITIONS_FEW: Final = 8
 """Who asks for no more is worth no stream. Transactions in partitions ask again and again, and may want nothing else of group 0."""
@@ -131,9 +136,22 @@ class SmallReads:
         """For what comes before a call's time begins to count."""
         self._places: dict[tuple[int, str], _Place] = {}
         """By the id that a caller knows, which may be a former one, and the consistency."""
+        self._elsewhere = Semaphore(ELSEWHERE_MAX)
         self._seeking = threading.Lock()
-        self._sought_in_vain = -math.inf
+        self._in_vain: tuple[float, float] | None = None
+        """From when until when the leader was sought and not reached."""
         self._definitions = 0
+
+    def or_else(self, small: Callable[[], T | None], by_flight: Callable[[], T]) -> T:
+        """What a `small` call gives, or else the same `by_flight`, which must not come here again."""
+        if (found := small()) is not None:
+            return found
+        with acquired(self._elsewhere, 0) as is_free:
+            if is_free or is_telling():
+                return by_flight()
+        with acquired(self._elsewhere, left_s(self._timeout_s) / 2):
+            found = small()  # There may be a leader by now.
+            return by_flight() if found is None else found
 
     def get_row(
         self, table: TableInfo, key: tuple[object, ...], consistency: str
@@ -194,7 +212,7 @@ class SmallReads:
         limit = _NO_LIMIT if request.limit is None else min(request.limit, _NO_LIMIT)
         whole, now = not (lower or entries) and request.upper is None and limit == _NO_LIMIT, time.monotonic()
         # Who only reads whole tables stays at the node that he has chosen, and no scan waits long for a leader.
-        seeks = not whole and now >= self._sought_in_vain + WITHOUT_S
+        seeks = not whole and self._may_seek(WITHOUT_S)
         place, calls = self._way(table, request.consistency, (self._brief_s if seeks else 0.0) if waits else None)
         if calls is None or (whole and now < place.large_until):
             return None
@@ -225,7 +243,7 @@ class SmallReads:
     def _definition(self, name: str) -> bytes | None:
         self._check_open()
         self._definitions += 1
-        seeks = self._definitions > DEFINITIONS_FEW and time.monotonic() >= self._sought_in_vain + WITHOUT_S
+        seeks = self._definitions > DEFINITIONS_FEW and self._may_seek(WITHOUT_S)
         calls = None if is_telling() else self._to_leader(self._brief_s if seeks else None)
         return None if calls is None else calls.definition(self._group, name.encode(), False, self._patience_s())
 
@@ -262,16 +280,25 @@ class SmallReads:
         if seek_s and self._tracker.leader is None:
             self._seek(until(seek_s))
         leader = self._tracker.leader
-        return None if leader is None else self._streams.at(leader, connected=seek_s is None)
+        calls = None if leader is None else self._streams.at(leader, connected=seek_s is None)
+        if calls is not None:
+            self._in_vain = None
+        return calls
+
+    def _may_seek(self, pause_max_s: float) -> bool:
+        """A pause is as long as all has been in vain: mostly that was an election, which is over by now."""
+        since, last = self._in_vain or (0.0, 0.0)
+        return time.monotonic() >= last + min(last - since, pause_max_s)
 
     def _seek(self, deadline: float) -> None:
         """One asks for all: the questions of a thousand threads would take longer than any of them waits."""
         with acquired(self._seeking, max(0.0, deadline - time.monotonic())) as held:
-            if held and self._tracker.leader is None and time.monotonic() >= self._sought_in_vain + SEEK_AGAIN_S:
+            if held and self._tracker.leader is None and self._may_seek(SEEK_AGAIN_S):
+                since, _ = self._in_vain or (time.monotonic(), 0.0)
                 try:
                     self._locate(deadline)
                 except MarbleError:
-                    self._sought_in_vain = time.monotonic()
+                    self._in_vain = since, time.monotonic()
 
     def _to_replica(self, seek_s: float | None) -> CallStream | None:
         tracker = self._tracker

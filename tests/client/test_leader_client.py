@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -58,6 +60,23 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
     go_on.set()
     patient.join(WAIT_S)
     assert (answers, leader.session) == ([b"first"], 7)
+
+
+def test_threads_that_interrupt_each_other_get_stamps_of_their_own_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_client, "open_session", lambda client, deadline: 7)
+    nobody: Any = None
+    leader = LeaderClient(lambda deadline, failed: nobody, WAIT_S, threading.Event())
+    first = leader.send("first", lambda client, stamp, left_s: stamp)
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(8) as threads:
+            taken = list(threads.map(lambda _: [leader.stamp_at_once() for _ in range(10_000)], range(8)))
+    finally:
+        sys.setswitchinterval(interval)
+    stamps = {first, *itertools.chain(*taken)}
+    assert None not in stamps
+    assert len(stamps) == 80_001
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,8 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -15,6 +17,7 @@ from server.cluster import eventually
 
 from marble.client import small_reads
 from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.endpoints import SEARCHES_MAX
 from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
@@ -112,6 +115,41 @@ def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_f
         assert reads.get_row(TABLE, (1,), "linearizable") is False
     assert len(sought) == 1
     assert sought[0] <= small_reads.SILENT_S
+
+
+def test_the_pause_after_a_search_in_vain_is_as_long_as_all_has_been_in_vain(
+    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads, now, sought = make(nodes[0].endpoint)._small_reads, [1000.0], []
+
+    def locate(_: float) -> None:
+        sought.append(now[0] - 1000)
+        now[0] += 1
+        raise UnavailableError("they elect")
+
+    monkeypatch.setattr(small_reads, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    reads._locate = locate
+    while now[0] < 1100:
+        assert reads.scan(TABLE, ScanRequest(lower=b"a", upper=b"b")) is None
+        now[0] += 0.5
+    assert sought == [0, 2, 6, 14, 30, 61, 92]
+
+
+def test_threads_that_have_lost_the_leader_take_what_one_of_them_finds(
+    nodes: list[Node], make: Callable[..., RemoteBackend]
+) -> None:
+    leader = nodes[0]
+    leader.says("leader", leader.endpoint, [leader.endpoint])
+    backend, go_on, searches, come = make(leader.endpoint), threading.Event(), [], []
+    seek, searching = backend._seek_leader, backend._tracker.presence.searching
+    backend._tracker.presence.searching = lambda *args: (come.append(args), searching(*args))[1]
+    backend._seek_leader = lambda deadline: (searches.append(go_on.wait(DEADLINE_S)), seek(deadline))[1]
+    with ThreadPoolExecutor(100) as threads:
+        found = [threads.submit(backend._locate, time.monotonic() + DEADLINE_S, True) for _ in range(100)]
+        eventually(lambda: len(come) == 100, "all of them")
+        go_on.set()
+    assert {each.result() for each in found} == {backend._client(leader.endpoint)}
+    assert len(searches) <= SEARCHES_MAX
 
 
 def test_an_idle_client_hears_of_new_nodes_when_its_first_one_has_gone(

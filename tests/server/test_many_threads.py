@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from machine import machine_lacks
 from server.cluster import WAIT_S, Cluster, eventually, rows
 from server.test_calls import connect
 from server.test_small_reads import by_call
 
+from marble import Database, Table
+from marble.client.small_reads import ELSEWHERE_MAX
+
 THREADS = 200
+
+READS: dict[str, Callable[[Database, Table], object]] = {
+    "get": lambda db, table: table.get(0),
+    "scan": lambda db, table: table.scan(between=(0, 5)).to_table(),
+    "table": lambda db, table: db.table(table.name).info,
+    "tables": lambda db, table: table.info in db.tables(),
+}
 
 
 def test_one_of_them_looks_for_the_leader(shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,6 +52,45 @@ def test_one_of_them_looks_for_the_leader(shared: Cluster, table: str, monkeypat
         with ThreadPoolExecutor(THREADS) as threads:
             assert list(threads.map(get, range(THREADS))) == [row] * THREADS
         assert len(searches) == 1
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_few_of_them_ask_by_flight_while_nobody_leads(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, read: Callable[[Database, Table], object]
+) -> None:
+    with connect(shared) as db:
+        found, backend = db.table(table), db._backend
+        found.write(rows(0, 1))
+        expected = by_call(lambda: read(db, found))
+        reads, elected, refused, by_flight = backend._small_reads, threading.Event(), set(), []
+        to_leader, call = reads._to_leader, backend._call
+
+        def refuse(seek_s: float | None) -> object:
+            refused.add(threading.get_ident())
+            return to_leader(seek_s) if elected.is_set() else None
+
+        def call_slowly(*args: object, **options: object) -> object:
+            by_flight.append(threading.get_ident())
+            assert elected.wait(WAIT_S)
+            return call(*args, **options)
+
+        monkeypatch.setattr(reads, "_to_leader", refuse)
+        monkeypatch.setattr(backend, "_call", call_slowly)
+        with ThreadPoolExecutor(THREADS) as threads:
+            answers = [threads.submit(read, db, found) for _ in range(THREADS)]
+            eventually(lambda: len(refused) == THREADS and len(by_flight) >= ELSEWHERE_MAX, "all callers")
+            at_once = len(by_flight)
+            elected.set()
+        assert [answer.result() for answer in answers] == [expected] * THREADS
+        assert at_once == ELSEWHERE_MAX
+
+
+def test_a_crowd_is_not_woken_all_at_once(tmp_path: Path) -> None:
+    if (compiler := shutil.which("g++")) is None:
+        machine_lacks("there is no g++")
+    source, program = Path(__file__).with_name("crowd.cc"), tmp_path / "crowd"
+    subprocess.run([compiler, "-std=c++20", "-fno-access-control", source, "-o", program], check=True)
+    assert subprocess.check_output([program], text=True).split() == ["3", "128", "1000"]
 
 
 def test_their_messages_take_no_pages_of_arrows_that_each_would_keep(shared: Cluster) -> None:

@@ -86,12 +86,14 @@ class Caller {
     // callers is no sign of it: a crowd that was woken at once would stay one.
     const auto now = Clock::now();
     const auto since = std::max(woken_, std::exchange(queue_->left, now));
-    queue_->Wake(&lock, now - since < kCrowded ? 1 : SIZE_MAX);
+    queue_->Wake(&lock, now - since < kCrowded ? 1 : kCrowdMax);
   }
 
  private:
   using Clock = std::chrono::steady_clock;
   static constexpr size_t kAwakeMax = 3;  // One has the lock, one is next, and one gets up.
+  // Who waits for Python's lock wakes every 5 ms. A thousand would fill two processors with that, and look like a thread that computes.
+  static constexpr size_t kCrowdMax = 128;
   static constexpr int kNoCpu = -1;
   static constexpr auto kPassing = std::chrono::microseconds(15);
   static constexpr std::chrono::duration<double> kSlice{0.05};
