@@ -10,7 +10,7 @@ import json
 import re
 import uuid
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
@@ -38,16 +38,10 @@ def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Tab
     """What `Database.sql` returns, with numbers for those of `texts` that are reckoned or compared with numbers."""
     if not texts:
         return db.sql(statement)
-    read = read_statement(statement, [None] * len(texts))
-    schemas = {info.name.lower(): in_sql(info).schema for info in db.tables()}
     given = {str(number): text for number, text in enumerate(texts, start=1)}
     uses: dict[str, set[str]] = defaultdict(set)
     asked = []
-    for place, (text, _) in enumerate(queries_of(read, ())):
-        named = named_tables(text, schemas).tables
-        tables = {name: schema.empty_table() for name, schema in schemas.items() if named is None or name in named}
-        if place and isinstance(read, Insert) and (own := schemas.get(read.table.lower())):
-            tables[read.table.lower()] = own.append(pa.field("excluded", pa.struct(own))).empty_table()
+    for text, tables in _queries(db, statement, len(texts)):
         for node, operands in nodes_of(tree := syntax_tree(explained(text))):
             names = {each["identifier"] for each in operands if each["class"] == "PARAMETER" and "class" in node}
             if names and _OF_ONE_TYPE.fullmatch(node.get("function_name", node["type"])):
@@ -65,6 +59,19 @@ def run_with_texts(db: Database, statement: str, texts: Sequence[str]) -> pa.Tab
         for name in names if type_ else ():
             uses[name].add("uuid" if is_uuid else "exact" if _EXACT.fullmatch(type_) else "other")
     return db.sql(statement, [_value(text, uses[name]) for name, text in given.items()])
+
+
+def _queries(db: Database, statement: str, values: int) -> Iterator[tuple[str, dict[str, pa.Table]]]:
+    """Those of a `statement` with so many `values`, each with the tables that it names, without their rows."""
+    read = read_statement(statement, [None] * values)
+    infos = {info.name.lower(): info for info in db.tables()}
+    for place, (text, _) in enumerate(queries_of(read, ())):
+        named = named_tables(text, infos).tables
+        schemas = {name: in_sql(info).schema for name, info in infos.items() if named is None or name in named}
+        if place and isinstance(read, Insert) and (info := infos.get(read.table.lower())) is not None:
+            own = in_sql(info).schema
+            schemas[read.table.lower()] = own.append(pa.field("excluded", pa.struct(own)))
+        yield text, {name: schema.empty_table() for name, schema in schemas.items()}
 
 
 def _names_uuids(operands: Sequence[object], tables: Mapping[str, pa.Table]) -> bool:
