@@ -833,7 +833,8 @@ class RemoteBackend:
         by_flight = partial(self._exchange_keys, table, keys, consistency, at_index)
         if at_index is not None:
             return by_flight()
-        return self._small_reads.or_else(partial(self._small_reads.get_many, table, keys, consistency), by_flight)
+        small = partial(self._small_reads.get_many, table, keys, consistency)
+        return self._small_reads.or_else(small, by_flight, consistency == "local")
 
     def _exchange_keys(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
@@ -866,7 +867,7 @@ class RemoteBackend:
             few = self._small_reads.scan(table, asked)
             return None if few is None else filtered(few)
 
-        return self._small_reads.or_else(small, partial(filtered, None))
+        return self._small_reads.or_else(small, partial(filtered, None), request.consistency == "local")
 
     def ask_scan(self, table: TableInfo, request: ScanRequest) -> AskedScan | None:
         """See `marble.database.backend.ScanAskingBackend`."""

@@ -142,12 +142,17 @@ class SmallReads:
         """From when until when the leader was sought and not reached."""
         self._definitions = 0
 
-    def or_else(self, small: Callable[[], T | None], by_flight: Callable[[], T]) -> T:
-        """What a `small` call gives, or else the same `by_flight`, which must not come here again."""
+    def or_else(self, small: Callable[[], T | None], by_flight: Callable[[], T], local: bool = False) -> T:
+        """What a `small` call gives, or else the same `by_flight`, which must not come here again.
+
+        A `local` read needs no leader, and does not wait behind those that do.
+        """
         if (found := small()) is not None:
             return found
+        if local or is_telling():
+            return by_flight()
         with acquired(self._elsewhere, 0) as is_free:
-            if is_free or is_telling():
+            if is_free:
                 return by_flight()
         with acquired(self._elsewhere, left_s(self._timeout_s) / 2):
             found = small()  # There may be a leader by now.

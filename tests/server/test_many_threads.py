@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -83,6 +84,24 @@ def test_few_of_them_ask_by_flight_while_nobody_leads(
             elected.set()
         assert [answer.result() for answer in answers] == [expected] * THREADS
         assert at_once == ELSEWHERE_MAX
+        assert len(by_flight) < THREADS
+
+
+def test_who_waits_for_a_leader_holds_up_no_local_read_and_others_for_half_of_their_time(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with connect(shared) as db:
+        found, reads, waits = db.table(table), db._backend._small_reads, []
+        found.write(rows(0, 1))
+        eventually(lambda: found.get(0, consistency="local"), "the row")
+        taken = SimpleNamespace(acquire=lambda blocking, timeout: bool(waits.append(timeout)))
+        monkeypatch.setattr(reads, "_elsewhere", taken)
+        monkeypatch.setattr(reads, "_to_leader", lambda seek_s: None)
+        monkeypatch.setattr(reads, "_to_replica", lambda seek_s: None)
+        assert found.scan(consistency="local").to_table().to_pylist() == [found.get(0, consistency="local")]
+        assert not waits
+        assert found.get(0) is not None
+        assert 0 < max(waits) <= db._backend.timeout_s / 2
 
 
 def test_a_crowd_is_not_woken_all_at_once(tmp_path: Path) -> None:
