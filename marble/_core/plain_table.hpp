@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "arrow/api.h"
+#include "arrow/util/byte_size.h"
 #include "expiry.hpp"
 #include "partition.hpp"
 #include "row_rules.hpp"
@@ -32,6 +33,15 @@ inline int64_t BytesOfBuffers(const std::vector<std::shared_ptr<arrow::ArrayData
   return bytes;
 }
 inline int64_t BytesOfBuffers(const arrow::RecordBatch& rows) { return BytesOfBuffers(rows.column_data()); }
+
+// What a write counts as: the bytes that it refers to, told exactly only where that matters.
+inline int64_t BytesOf(const arrow::RecordBatch& rows) {
+  const int64_t total = BytesOfBuffers(rows);
+  return total <= 64 * 1024 ? total : arrow::util::ReferencedBufferSize(rows).ValueOr(total);
+}
+
+// For a message of about `bytes`. Any caller may be the one who sends, and Arrow's usual allocator would keep up to 4 MiB for each thread that ever did.
+inline arrow::MemoryPool* PoolForMessage(int64_t bytes) { return bytes <= 512 << 10 ? arrow::system_memory_pool() : arrow::default_memory_pool(); }
 
 // How many columns there are, with those in them.
 inline int64_t CountColumns(const std::vector<std::shared_ptr<arrow::ArrayData>>& columns) {

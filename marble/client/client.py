@@ -58,6 +58,7 @@ from marble.config import parse_url
 from marble.database import Database
 from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
+from marble.database.window import outcome
 from marble.database.write_gathering import size_of
 from marble.errors import (
     CorruptionError,
@@ -280,6 +281,9 @@ class RemoteBackend:
         if is_telling():
             return self.write(table, batch).result()
         return self._stream(table, UPSERT, table.schema).write(batch, timeout_s)
+
+    def delete_now(self, table: TableInfo, keys: pa.RecordBatch, timeout_s: float) -> int:
+        return outcome(self.delete(table, keys), timeout_s)
 
     def writer(self, table: TableInfo) -> RemoteWriter | None:
         return RemoteWriter(

@@ -290,13 +290,17 @@ class PromptBackend(Protocol):
 
 @runtime_checkable
 class WaitingBackend(Protocol):
-    """A `Backend` that has a shorter way for a caller who waits for one write than through a future."""
+    """A `Backend` that has a shorter way for a caller who waits for one change than through a future."""
 
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
         """As `Backend.write`, but return the index, or raise what the write ended with.
 
         Raises OutcomeUnknownError if it has not ended after `timeout_s` seconds.
         """
+        ...
+
+    def delete_now(self, table: TableInfo, keys: pa.RecordBatch, timeout_s: float) -> int:
+        """The same of `Backend.delete`."""
         ...
 
 

@@ -531,8 +531,11 @@ class Table:
         batch = self._keys(keys)
         self._settle_abandoned()
         index = self._change_alone(EntryKind.DELETE, batch) if batch.num_rows else 0
-        if not index and batch.num_rows and self._spreader is not None and fits(batch, self._entry_bytes_max):
-            index = self._spreader.delete(batch, self._answer_s)
+        if not index and batch.num_rows and fits(batch, self._entry_bytes_max):
+            if self._spreader is not None:
+                index = self._spreader.delete(batch, self._answer_s)
+            elif self._waiting is not None:
+                index = self._waiting.delete_now(self.info, batch, self._answer_s)
         return index or outcome(self._send_delete(batch), self._answer_s)
 
     def _keys(self, keys: object) -> pa.RecordBatch:

@@ -159,6 +159,15 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
     vector[CLocalWrite] WriteOwn "marble::GroupTurns::Write"(vector[COwnChanges] changes, int64_t entry_bytes_max)
 
 
+cdef extern from "own_writers.hpp" namespace "marble" nogil:
+    cdef cppclass COwnWriter "marble::OwnWriters::Writer":
+        pass
+
+    cdef cppclass COwnWriters "marble::OwnWriters":
+        CLocalWrite Write(COwnWriter* me, COwnChanges changes, int64_t entry_bytes_max)
+        void Leave(COwnWriter* me)
+
+
 cdef class PeerStreams:
     cdef unique_ptr[CPeerStreams] core
     cdef readonly object owner
@@ -166,6 +175,7 @@ cdef class PeerStreams:
 
 cdef class Replicator:
     cdef unique_ptr[CReplicator] core
+    cdef COwnWriters writers
     cdef readonly object owner
     cdef FrameAppender segment
     cdef PeerStreams streams

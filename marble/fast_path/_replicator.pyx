@@ -71,6 +71,8 @@ def write_own(entries, int64_t entry_bytes_max):
     cdef vector[COwnChanges] changes
     cdef vector[CLocalWrite] writes
     cdef CPlainChange part
+    cdef COwnWriters* writers
+    cdef COwnWriter me
     kept = tuple(entries)
     for replicator, parts, known_at in kept:
         changes.resize(changes.size() + 1)
@@ -78,8 +80,14 @@ def write_own(entries, int64_t entry_bytes_max):
         for table, batch in parts:
             part.table, part.rows = &(<PlainTable?>table).core, unwrap_batch(batch).ValueOrDie()
             changes.back().parts.push_back(part)
-    with nogil:
-        writes = WriteOwn(changes, entry_bytes_max)
+    if changes.size() == 1:
+        writers = &(<Replicator>kept[0][0]).writers
+        with nogil:
+            writes.push_back(writers.Write(&me, changes[0], entry_bytes_max))
+        writers.Leave(&me)
+    else:
+        with nogil:
+            writes = WriteOwn(changes, entry_bytes_max)
     return [(each.index, each.term, each.answered()) if each.index else None for each in writes]
 
 

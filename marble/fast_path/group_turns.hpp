@@ -40,20 +40,25 @@ class GroupTurns {
   static std::vector<LocalWrite> Write(std::vector<OwnChanges> changes, int64_t entry_bytes_max) {
     const auto came = std::chrono::steady_clock::now();
     std::vector<LocalWrite> writes(changes.size());
-    std::vector<Replicator*> groups;
+    std::vector<std::pair<Replicator*, LocalWrite*>> appended;
     for (size_t i = 0; i < changes.size(); ++i) {
       auto& [group, parts, known_at] = changes[i];
-      if (group->AppendHere(std::move(parts), entry_bytes_max, known_at, &writes[i])) groups.push_back(group);
+      LocalWrite* const write = &writes[i];
+      if (group->AppendHere(std::move(parts), entry_bytes_max, known_at, {&write, 1})) appended.emplace_back(group, write);
     }
+    Commit(appended, came);
+    return writes;
+  }
+  // Its second half: has what is `appended` sent and synced, and waits.
+  static void Commit(const std::vector<std::pair<Replicator*, LocalWrite*>>& appended, std::chrono::steady_clock::time_point came) {
+    std::vector<Replicator*> groups;
+    for (const auto& [group, write] : appended) groups.push_back(group);
     const auto shared = std::ranges::find_if(groups, &Replicator::HasOtherVoters);
     const bool beside = shared != groups.end() && (*shared)->streams_->syncs.Ask(std::vector<GroupEnd*>(groups.begin(), groups.end()));
     GoOn(groups);
     const auto until = std::chrono::steady_clock::now() + kOwnWait;
     if (!beside && groups.size() > 1) GoOn(SyncOnce(groups, /*waits=*/false));
-    for (size_t i = 0; i < changes.size(); ++i) {
-      if (writes[i].index != 0) changes[i].group->AwaitHere(&writes[i], beside, came, until);
-    }
-    return writes;
+    for (const auto& [group, write] : appended) group->AwaitHere(write, beside, came, until);
   }
 
   // Sends the questions of these that may go now.

@@ -23,6 +23,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -67,6 +68,7 @@ struct Counts {
 
 class Replicator final : public GroupEnd {
   friend class GroupTurns;
+  friend class OwnWriters;
   friend class WriteLines;
   friend class CalledChanges;
   friend class TableWrites;
@@ -134,7 +136,7 @@ class Replicator final : public GroupEnd {
     }
     return given;
   }
-  // Writes of this process whose callers will ask the core what has become of them.
+  // Writes of this process whose callers will ask the core what has become of them: an entry once for each.
   std::vector<uint64_t> TakeLeft() { return std::exchange(left_, {}); }
   // The node stops: clients' writes that are under way have no answer here.
   void EndClients() {
@@ -520,12 +522,12 @@ class Replicator final : public GroupEnd {
   }
 
  private:
-  // Makes `changes` one entry for a caller of this process; `AwaitHere` follows. The tables are as they were when entry `known_at` had been applied.
-  // False: others are to take it.
-  bool AppendHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, LocalWrite* write) {
+  // Makes `changes` one entry for callers of this process, of whom each has one of the `writes`, and ends it by `AwaitHere` or `EndHere`. The tables
+  // are as they were when entry `known_at` had been applied. False: others are to take it.
+  bool AppendHere(std::vector<PlainChange> changes, int64_t entry_bytes_max, uint64_t known_at, std::span<LocalWrite* const> writes) {
     ProposalData entry;
     if (!ProposalOf(&changes, entry_bytes_max, &entry)) return false;
-    write->certain = std::ranges::all_of(changes, [](const PlainChange& each) { return each.table->IsCertain(*each.rows); });
+    const bool certain = std::ranges::all_of(changes, [](const PlainChange& each) { return each.table->IsCertain(*each.rows); });
     LastWrites::Slots slots;
     for (const auto& [table, rows] : changes) {
       const auto more = SlotsOf(*table, rows);
@@ -534,14 +536,16 @@ class Replicator final : public GroupEnd {
       slots.clear();  // Some of them would let a read pass the rest.
       break;
     }
-    write->bytes = entry.size();
+    const int64_t bytes = entry.size() / std::ssize(writes);
     SetChecksum(&entry);
     const std::lock_guard lock(mutex_);
     if (!leader_ || !accepts_ || std::max(other_, held_) > known_at || leader_->last() >= leader_->log.told() + kUnappliedMax) return false;
-    write->term = leader_->term();
-    write->index = write->certain ? AppendCertain(std::move(entry), NowUs(), slots) : AppendAwaited(std::move(entry), NowUs(), slots);
-    if (!write->certain) left_.push_back(write->index);
-    local_.push_back(write);
+    const uint64_t index = certain ? AppendCertain(std::move(entry), NowUs(), slots) : AppendAwaited(std::move(entry), NowUs(), slots);
+    for (LocalWrite* write : writes) {
+      *write = {.index = index, .term = leader_->term(), .certain = certain, .bytes = bytes};
+      if (!certain) left_.push_back(index);
+      local_.push_back(write);
+    }
     return true;
   }
   // Waits until `write` is committed, at most `until` then. `beside`: another thread syncs it.
@@ -564,11 +568,21 @@ class Replicator final : public GroupEnd {
       unwritten_ |= HasUnwritten();
       news = true;
     }
+    Forget(write, came);
+    lock.unlock();
+    if (news) News();
+  }
+  // The same without a wait. False: it is under way.
+  bool EndHere(LocalWrite* write, std::chrono::steady_clock::time_point came) {
+    const std::lock_guard lock(mutex_);
+    if (write->state == LocalWrite::State::kUnderWay) return false;
+    Forget(write, came);
+    return true;
+  }
+  void Forget(LocalWrite* write, std::chrono::steady_clock::time_point came) {
     if (write->answered()) answered_ = std::max<uint64_t>(answered_, write->index);
     if (write->state == LocalWrite::State::kCommitted) Count(came, 1, write->bytes);
     local_.erase(std::find(local_.begin(), local_.end(), write));
-    lock.unlock();
-    if (news) News();
   }
   bool HasOtherVoters() {
     const std::lock_guard lock(mutex_);

@@ -10,6 +10,7 @@ The engine thread owns it; `role`, `leader`, `leading_term`, `alone`, `members` 
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -127,8 +128,9 @@ class PendingRequests:
         self._held = HeldOffers(driver.machine, options.propose_timeout_s)
         self._new_kinds = False
         """Whether an offer may be of a kind that not every member knows."""
-        self._left: dict[tuple[int, int], Future[Committed]] = {}
-        """By index and term: writes that were taken over or claimed, and not yet both."""
+        self._left: dict[tuple[int, int, bool], list[Future[Committed]]] = {}
+        """Writes that were taken over or claimed, and not yet both: by index, term, and whether they were claimed."""
+        self._meeting = threading.RLock()
         self._abandoned = False
         self._stalled_since: float | None = None
         self._handovers: list[_Handover] = []
@@ -238,24 +240,25 @@ class PendingRequests:
     def take_over(self, indexes: Sequence[int], term: int) -> None:
         """Writes of this process that are under way at `indexes` were put there without this: somebody will `claim` their outcome."""
         for index in indexes:
-            future = self._meet(index, term)
+            future = self._meet(index, term, claims=False)
             if index <= self.driver.raft.applied_index:
                 future.set_result(Committed(index, term, 0))
             else:
                 self.pending.add_writes(index, term, [future], self._now_us() / 1_000_000)
 
     def claim(self, index: int, term: int) -> Future[Committed]:
-        """The future of a write that is taken over, before this call or after it; once for each."""
-        future = self._meet(index, term)
+        """The future of a write that is taken over, before this call or after it; once for each of those that share an entry."""
+        future = self._meet(index, term, claims=True)
         return failed(stopped_before(index)) if self._abandoned and not future.done() else future
 
-    def _meet(self, index: int, term: int) -> Future[Committed]:
+    def _meet(self, index: int, term: int, *, claims: bool) -> Future[Committed]:
         """The future on which the engine and the caller of a write agree, whoever comes first."""
-        own: Future[Committed] = promise()
-        future = self._left.setdefault((index, term), own)
-        if future is not own:
-            del self._left[index, term]
-        return future
+        with self._meeting:
+            if (waiting := self._left.get(others := (index, term, not claims))) is None:
+                future: Future[Committed] = promise()
+                self._left.setdefault((index, term, claims), []).append(future)
+                return future
+            return waiting.pop() if len(waiting) > 1 else self._left.pop(others)[0]
 
     def _check_backlog(self) -> None:
         """Raise UnavailableError while the machine's files lag too far behind: who writes waits, who applies never does."""
@@ -432,7 +435,9 @@ class PendingRequests:
             offer.future.set_exception(gone)
         self.pending.abandon(gone)
         self._abandoned = True
-        for (index, _), claimed in self._left.copy().items():
+        with self._meeting:
+            left = [(index, future) for (index, _, _), futures in self._left.items() for future in futures]
+        for index, claimed in left:
             if not claimed.done():
                 claimed.set_exception(stopped_before(index))
         for handover in self._handovers:

@@ -162,9 +162,9 @@ class PendingWrites:
         """Another one was sent; `about` is for `settle`."""
         try:
             self._writes[write] = about
-            write.add_done_callback(self._ended)
+            write.add_done_callback(self.discard)
         except BaseException:
-            self._ended(write)  # Ctrl-C: else it would stay for ever.
+            self.discard(write)  # Ctrl-C: else it would stay for ever.
             raise
 
     @property
@@ -177,5 +177,6 @@ class PendingWrites:
         writes = self._writes.copy()
         settle(writes if matters is None else [write for write, about in writes.items() if matters(about)], timeout_s)
 
-    def _ended(self, write: Future[Any]) -> None:
+    def discard(self, write: Future[Any]) -> None:
+        """Nobody need wait for it."""
         self._writes.pop(write, None)

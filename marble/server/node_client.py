@@ -231,7 +231,19 @@ class NodeClient(RemoteBackend):
         return written
 
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
-        return outcome(self.write(table, batch), timeout_s)
+        return self._attend(self.write(table, batch), timeout_s)
+
+    def delete_now(self, table: TableInfo, keys: pa.RecordBatch, timeout_s: float) -> int:
+        return self._attend(self.delete(table, keys), timeout_s)
+
+    def _attend(self, change: Future[int], timeout_s: float) -> int:
+        """Nothing comes after `change` while its caller waits. Threads that kept behind each other would stay on the long way."""
+        try:
+            self._pending.discard(change)
+            return outcome(change, timeout_s)
+        finally:
+            if not change.done():
+                self._pending.add(change)
 
     @in_time
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:

@@ -18,6 +18,7 @@ import pyarrow as pa
 from marble.client.client import RemoteBackend, known_to_leader
 from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
+from marble.database.window import outcome
 from marble.errors import ForbiddenError, MarbleError, NotLeaderError, UnauthenticatedError, UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
@@ -137,6 +138,16 @@ class ServerTables(LeaderTables):
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         return super().delete(table, keys) if self.changes_here(table) else self._anywhere.delete(table, keys)
+
+    def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
+        if self.changes_here(table):
+            return outcome(super().write(table, batch), timeout_s)
+        return self._anywhere.write_now(table, batch, timeout_s)
+
+    def delete_now(self, table: TableInfo, keys: pa.RecordBatch, timeout_s: float) -> int:
+        if self.changes_here(table):
+            return outcome(super().delete(table, keys), timeout_s)
+        return self._anywhere.delete_now(table, keys, timeout_s)
 
     def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
         here = self.changes_here((conditions[0] if conditions else changes[0]).table)

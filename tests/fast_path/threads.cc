@@ -16,6 +16,7 @@
 
 #include "../transport/stream/call_stream.hpp"
 #include "client_calls.hpp"
+#include "own_writers.hpp"
 #include "partition_writes.hpp"
 
 using namespace marble;
@@ -39,7 +40,7 @@ std::shared_ptr<RecordBatch> Row(int64_t key, int64_t count = 1) {
 // What the engine knows of the log.
 struct Engine {
   uint64_t last = 0, persisted = 0, commit = 0;
-  std::set<uint64_t> left;
+  std::multiset<uint64_t> left;
   std::vector<EntryRun> newest;
   std::vector<uint64_t> sequences = {0};  // of the writes, by index
 
@@ -77,7 +78,7 @@ void PlayHung(const std::shared_ptr<FrameAppender>& segment) {
   PeerStreams streams(1, 1, 1 << 20, {});
   Replicator replicator(9, 1, &streams, 0, segment, kNobody);
   const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
-  Check(table.Fits(*Row(0)), "another schema");  // As in `Play`.
+  Check(table.Fits(*Row(0)), "another schema");  // Its fingerprint is made now. Arrow guards that, unseen by the sanitizer.
   replicator.Lead(1, 0, 0, 3, 1 << 20);
   replicator.Accept(true, 1'000'000);
   std::thread syncer([&] { streams.syncs.Run(); });
@@ -137,22 +138,23 @@ void PlayRest(const std::shared_ptr<FrameAppender>& segment) {
   Check(all.persisted == all.last, "a write was left to nobody");
 }
 
-// Returns entries that were written.
-std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>& segment) {
+// Returns entries that were written. `line`: in which callers wait, who then share entries; null: each writes by himself.
+std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>& segment, const PlainTable& table, OwnWriters* line) {
+  const int count = line == nullptr ? kWriters : 4 * kWriters;
   std::atomic<int> news = 0;
   const Callbacks callbacks{&news, [](void* self) { ++*static_cast<std::atomic<int>*>(self); }, [](void*) { return false; },
                             [](void*, const char* what) { Check(false, what); }};
   Replicator replicator(group, 1, nullptr, 0, segment, callbacks);
-  const PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
-  // Its fingerprint is made when it is first compared. Arrow guards that, unseen by the sanitizer.
-  Check(table.schema->Equals(*Row(0)->schema(), true), "another schema");
-  std::atomic<int> writing = kWriters;
-  std::vector<std::vector<uint64_t>> committed(kWriters), open(kWriters);
+  std::atomic<int> writing = count;
+  std::vector<std::vector<uint64_t>> committed(count), open(count);
   std::vector<std::thread> writers;
-  for (int writer = 0; writer < kWriters; ++writer) {
+  for (int writer = 0; writer < count; ++writer) {
     writers.emplace_back([&, writer] {
       for (int i = 0; i < kWritesEach;) {
-        const LocalWrite write = GroupTurns::Write({{&replicator, {{&table, Row(i)}}, kIndexMax}}, 1 << 20)[0];
+        const OwnChanges changes{&replicator, {{&table, Row(writer % kWriters)}}, kIndexMax};
+        OwnWriters::Writer me;
+        const LocalWrite write = line == nullptr ? GroupTurns::Write({changes}, 1 << 20)[0] : line->Write(&me, changes, 1 << 20);
+        if (line != nullptr) line->Leave(&me);
         if (write.index == 0) {
           std::this_thread::yield();
           continue;
@@ -186,13 +188,20 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
     replicator.Sync();
     (void)replicator.TakeCounts();
   }
-  std::set<uint64_t> seen;
-  for (int writer = 0; writer < kWriters; ++writer) {
+  std::set<std::pair<uint64_t, int>> seen;  // with the key, where others may be in the same entry
+  std::set<uint64_t> entries;
+  std::multiset<uint64_t> left;
+  for (int writer = 0; writer < count; ++writer) {
     writers[writer].join();
-    for (const uint64_t index : committed[writer]) Check(index <= engine.commit && seen.insert(index).second, "committed twice, or not at all");
-    for (const uint64_t index : open[writer]) Check(engine.left.count(index) == 1, "nobody was told of a write");
+    for (const uint64_t index : committed[writer]) {
+      Check(index <= engine.commit && seen.emplace(index, line == nullptr ? 0 : writer % kWriters).second, "committed twice, or not at all");
+      entries.insert(index);
+    }
+    left.insert(open[writer].begin(), open[writer].end());
   }
-  Check(seen.size() > kWriters * kWritesEach / 2, "hardly any write was committed here");
+  Check(left == engine.left, "the engine was not told once of each write that was left to it");
+  Check(std::ssize(seen) > count * kWritesEach / 2, "hardly any write was committed here");
+  Check(line == nullptr || entries.size() < seen.size(), "no two shared an entry");
   return engine.newest;
 }
 
@@ -678,9 +687,12 @@ int main() {
   segment->set_end(end);
   // What Arrow makes when it is first used, and all threads share: the sanitizer does not see how Arrow guards that.
   ProposalData first;
-  Check(ProposalOf({.id = 1, .schema = Row(0)->schema(), .key = {0}}, 1 << 20, Row(0), &first), "no plain row");
-  std::thread other([&] { Play(5, segment); });
-  const std::vector<EntryRun> runs = Play(0, segment);
+  PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
+  Check(KeyCodec::Make(table.schema, &table.codec).ok() && ProposalOf(table, 1 << 20, Row(0), &first), "no plain row");
+  Check(AwaitedKeys().Admit(*table.codec, *Row(0), true), "no key");
+  OwnWriters line;
+  std::thread other([&] { Play(5, segment, table, &line); });
+  const std::vector<EntryRun> runs = Play(0, segment, table, nullptr);
   other.join();
   // Many at once: one writes for those who wait, and they hear of it after the sync.
   std::vector<std::thread> together;

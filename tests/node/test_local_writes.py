@@ -565,7 +565,7 @@ def test_a_write_waits_no_longer_than_its_time_for_an_engine_that_hangs(db: Data
     assert hangs.wait(WAIT_S)
     with pytest.raises(OutcomeUnknownError, match="not decided within"):
         table._writer.write(row(1, 2), 0.01)
-    [claimed] = requests._left.values()
+    [[claimed]] = requests._left.values()
     goes_on.set()
     assert claimed.result(WAIT_S).value == 1
     assert table.get(1) == {"id": 1, "v": 3}

@@ -2,7 +2,7 @@
 
 #include <iostream>
 
-#include "../../marble/transport/stream/callers.hpp"
+#include "../../marble/runtime/callers.hpp"
 
 int main() {
   using marble::Caller;

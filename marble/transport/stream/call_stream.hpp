@@ -30,7 +30,7 @@
 
 #include "arrow/api.h"
 #include "arrow/flight/client.h"
-#include "callers.hpp"
+#include "../../runtime/callers.hpp"
 #include "calls.hpp"
 #include "entry_batch.hpp"
 #include "flight_objects.hpp"

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "arrow/buffer.h"
-#include "callers.hpp"
+#include "../../runtime/callers.hpp"
 #include "calls.hpp"
 
 namespace marble {

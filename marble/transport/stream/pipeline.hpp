@@ -28,9 +28,8 @@
 #include "arrow/api.h"
 #include "arrow/flight/client.h"
 #include "arrow/ipc/api.h"
-#include "arrow/util/byte_size.h"
 #include "awaited_keys.hpp"
-#include "callers.hpp"
+#include "../../runtime/callers.hpp"
 #include "flight_objects.hpp"
 #include "joined_columns.hpp"
 #include "line_stream.hpp"
@@ -74,15 +73,6 @@ inline Failure Explain(const arrow::Status& status) {
   if (detail == nullptr) return {status.IsIOError() ? -1 : -2, status.message(), ""};
   return {static_cast<int>(detail->code()), status.message(), detail->extra_info()};
 }
-
-// What a write counts as: the bytes that it refers to, told exactly only where that matters.
-inline int64_t BytesOf(const arrow::RecordBatch& rows) {
-  const int64_t total = BytesOfBuffers(rows);
-  return total <= 64 * 1024 ? total : arrow::util::ReferencedBufferSize(rows).ValueOr(total);
-}
-
-// For a message of about `bytes`. Any caller may be the one who sends, and Arrow's usual allocator would keep up to 4 MiB for each thread that ever did.
-inline arrow::MemoryPool* PoolForMessage(int64_t bytes) { return bytes <= 512 << 10 ? arrow::system_memory_pool() : arrow::default_memory_pool(); }
 
 class Pipeline {
  public:

@@ -17,7 +17,7 @@
 #include <utility>
 #include <vector>
 
-#include "../../runtime/turn.hpp"
+#include "turn.hpp"
 
 namespace marble {
 

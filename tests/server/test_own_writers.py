@@ -1,0 +1,165 @@
+"""Many threads of a node's process that write, and wait: they share entries, and each hears what came of his own write."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from server.cluster import WAIT_S, Cluster, eventually
+
+import marble
+from marble.errors import OutcomeUnknownError, UsageError
+from marble.server.ordered_writes import OrderedWrites
+
+SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), ("v", pa.float64())])
+THREADS = 24
+NAMES = (f"own{number}" for number in itertools.count())
+
+
+def rows(keys: list[int | None], value: float) -> pa.RecordBatch:
+    return pa.record_batch([pa.array(keys, pa.int64()), pa.array([value] * len(keys), pa.float64())], schema=SCHEMA)
+
+
+def on_threads(work: Callable[[int], list[int]]) -> list[int]:
+    with ThreadPoolExecutor(THREADS) as threads:
+        return [index for each in threads.map(work, range(THREADS)) for index in each]
+
+
+def content(table: marble.Table) -> dict[int, float]:
+    found = table.scan().to_table()
+    return dict(zip(found["id"].to_pylist(), found["v"].to_pylist(), strict=True))
+
+
+@pytest.fixture(params=["open", "leader"])
+def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[marble.Database]:
+    if request.param == "open":
+        with marble.open(tmp_path) as found:
+            yield found
+    else:
+        cluster: Cluster = request.getfixturevalue("shared")
+        yield cluster.servers[cluster.leader()].database
+
+
+def test_whatever_they_do_at_once_each_finds_what_he_did(db: marble.Database) -> None:
+    one, two, former = (db.create_table(next(NAMES), SCHEMA, ["id"]) for _ in range(3))
+    db.table(former.name).alter(add={"note": pa.string()})
+    expected: dict[str, dict[int, float]] = {table.name: {} for table in (one, two, former)}
+
+    def work(thread: int) -> list[int]:
+        chance, indexes = random.Random(thread), []
+        for turn in range(40):
+            table = chance.choice([one, one, db.table(one.name) if turn % 20 == 0 else one, two, former])
+            keys = [10_000 * thread + key for key in chance.sample(range(10_000), chance.choice([1, 3] * 15 + [5000]))]
+            match chance.randrange(8):
+                case 0:
+                    with pytest.raises(UsageError, match="null"):
+                        table.write(rows([*keys, None], turn))
+                    continue
+                case 1:
+                    keys = [key for key in [*expected[table.name]] if key // 10_000 == thread][:2] or keys
+                    indexes.append(table.delete(keys))
+                    for key in keys:
+                        expected[table.name].pop(key, None)
+                case 2:
+                    with db.transaction() as t:
+                        t.write(one, rows(keys, turn))
+                        t.write(two, rows(keys, turn))
+                    for each in (one, two):
+                        expected[each.name].update(dict.fromkeys(keys, turn))
+                case _:
+                    indexes.append(table.write(rows(keys, turn)))
+                    expected[table.name].update(dict.fromkeys(keys, turn))
+            assert (table.get(keys[0]) or {}).get("v") == expected[table.name].get(keys[0])
+        assert indexes == sorted(set(indexes))
+        return indexes
+
+    on_threads(work)
+    assert {table.name: content(table) for table in (one, two, former)} == expected
+
+
+def test_writes_of_other_rows_share_an_entry_and_those_of_one_row_never(db: marble.Database) -> None:
+    table = db.create_table(next(NAMES), SCHEMA, ["id"])
+    eventually(lambda: len({*on_threads(lambda key: [table.write(rows([key], 0))])}) < THREADS, "a shared entry")
+    eventually(lambda: len({*on_threads(lambda key: [table.delete(key)])}) < THREADS, "one of deletes")
+    indexes = on_threads(lambda thread: [table.write(rows([thread + 1, 0], turn)) for turn in range(20)])
+    assert len({*indexes}) == len(indexes)
+
+
+@pytest.mark.parametrize(("number", "rows_max"), [(pa.float64(), 16), (pa.int64(), 1)], ids=["floats", "may_overflow"])
+def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
+    db: marble.Database, number: pa.DataType, rows_max: int
+) -> None:
+    table = db.create_table(next(NAMES), SCHEMA.set(1, pa.field("v", number)), ["id"], merge={"v": "sum"})
+    indexes = on_threads(lambda key: [table.write({"id": key, "v": 1}) for _ in range(40)])
+    assert content(table) == dict.fromkeys(range(THREADS), 40)
+    assert max(Counter(indexes).values()) <= rows_max
+
+
+def test_all_who_share_an_entry_hear_of_it_after_the_disk_has_hung(tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
+        table = db.create_table("t", SCHEMA, ["id"])
+        requests, batches = db._backend.replica, [rows([key], key) for key in range(THREADS)]
+        eventually(lambda: table._writer.write(batches[0], WAIT_S), "the short way")
+        claimed, claim = [], requests.claim
+        requests.claim = lambda index, term: claimed.append(index) or claim(index, term)
+        with db._backend.node._log.appender:
+            written = [threads.submit(table.write, batch) for batch in batches]
+            # One is at the disk.
+            eventually(lambda: len(claimed) >= THREADS - 1, "writers who ask the core")
+        assert len({each.result(WAIT_S) for each in written}) < THREADS
+        assert content(table) == {key: key for key in range(THREADS)}
+        assert not requests._left
+
+
+def test_nobody_waits_beyond_his_time_behind_one_who_hangs_at_the_disk(tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
+        table = db.create_table("t", SCHEMA, ["id"])
+        eventually(lambda: table._writer.write(rows([0], 0), WAIT_S), "the short way")
+        with db._backend.node._log.appender:
+            written = [threads.submit(table._writer.write, rows([key], key), 0.01) for key in range(THREADS)]
+            eventually(lambda: sum(each.done() for each in written) >= THREADS - 1, "writers who give up")
+            assert {type(each.exception()) for each in written if each.done()} == {OutcomeUnknownError}
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("change", ["write", "delete"])
+def test_one_who_waits_on_the_long_way_keeps_nobody_from_the_short_one(
+    shared: Cluster, monkeypatch: pytest.MonkeyPatch, role: str, change: str
+) -> None:
+    db = shared.servers[getattr(shared, role)()].database
+    table, other = (db.create_table(next(NAMES), SCHEMA, ["id"]) for _ in range(2))
+    eventually(lambda: other._writer.write(rows([1], 1), WAIT_S), "the short way")
+    table._writer, answer, sent = None, Future[int](), threading.Event()
+    monkeypatch.setattr(OrderedWrites, "write", lambda *_: sent.set() or answer)
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(getattr(table, change), rows([1], 1) if change == "write" else 1)
+        try:
+            assert sent.wait(WAIT_S)
+            eventually(lambda: other._writer.write(rows([1], 2), WAIT_S), "the short way meanwhile", 5)
+        finally:
+            answer.set_result(7)
+        assert waiting.result(WAIT_S) == 7
+
+
+@pytest.mark.parametrize("change", ["write", "delete"])
+def test_what_its_caller_has_given_up_on_is_not_overtaken(
+    shared: Cluster, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    table = shared.servers[shared.leader()].database.create_table(next(NAMES), SCHEMA, ["id"])
+    eventually(lambda: table._writer.write(rows([1], 1), WAIT_S), "the short way")
+    writer, table._writer, table._answer_s, answer = table._writer, None, 0.01, Future[int]()
+    monkeypatch.setattr(OrderedWrites, "write", lambda *_: answer)
+    try:
+        with pytest.raises(OutcomeUnknownError):
+            getattr(table, change)(rows([1], 2) if change == "write" else 1)
+        assert writer.write(rows([1], 3), WAIT_S) == 0
+    finally:
+        answer.set_result(7)
+    eventually(lambda: writer.write(rows([1], 3), WAIT_S), "the short way again")
