@@ -1,17 +1,20 @@
-"""Linearizable reads of a process that embeds one of the nodes, beside those of a client, in turns.
+"""Linearizable reads, or writes of a row, of a process that embeds one of the nodes, beside those of a client, in turns.
 
-``python bench/embedded_reads.py [--seconds 1] [--rounds 5] [--nodes 3]``
+``python bench/embedded_reads.py [--seconds 1] [--rounds 5] [--nodes 3] [--threads 1] [--writes]``
 
-The other nodes are processes of their own. The client is in this process, too, and reads while one of them leads.
+The other nodes are processes of their own. The client is in this process, too, and calls while one of them leads.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import statistics
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from partitions import SCHEMA, batch, nodes_of
@@ -26,13 +29,17 @@ ROWS = 10_000
 HERE = 3
 
 
-def rate(table: marble.Table, seconds: float) -> float:
-    """Look-ups a second, one after the other."""
-    calls, begun = 0, time.perf_counter()
-    while (took := time.perf_counter() - begun) < seconds:
-        assert table.get(calls % ROWS) is not None
-        calls += 1
-    return calls / took
+def rate(call: Callable[[int], object], seconds: float, threads: int) -> float:
+    """Calls a second, of so many threads that each make one after the other."""
+    calls, begun = itertools.count(), time.perf_counter()
+
+    def repeat(_: int) -> None:
+        while time.perf_counter() - begun < seconds:
+            assert call(next(calls) % ROWS)
+
+    with ThreadPoolExecutor(threads, "caller") as pool:
+        list(pool.map(repeat, range(threads)))
+    return next(calls) / (time.perf_counter() - begun)
 
 
 def lead(db: marble.Database, node: int) -> None:
@@ -40,8 +47,11 @@ def lead(db: marble.Database, node: int) -> None:
     db._backend.order("transfer_leadership", b'{"to": %d}' % node)
 
 
-def measure(seconds: float, rounds: int, nodes: int = 3) -> dict[str, list[float]]:
-    """The rates of each round, by who reads."""
+def measure(
+    seconds: float, rounds: int, nodes: int = 3, threads: int = 1, writes: bool = False
+) -> dict[str, list[float]]:
+    """The rates of each round, by who calls."""
+    singles = [batch(key, 1) for key in range(ROWS)] if writes else []
     rates: dict[str, list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="marble-embedded-") as name:
 
@@ -62,9 +72,10 @@ def measure(seconds: float, rounds: int, nodes: int = 3) -> dict[str, list[float
                 for who, leader, table in (("client", 1, afar), ("follower", 1, here), ("leader", HERE, here)):
                     lead(db, leader)
                     here.get(0)  # This node has heard of the new leader then.
-                    rate(table, seconds / 4)  # Streams are opened.
+                    call = (lambda key, table=table: table.write(singles[key])) if writes else table.get
+                    rate(call, seconds / 4, threads)  # Streams are opened.
                     assert (server.get_role() is Role.LEADER) == (leader == HERE), f"node {leader} does not lead"
-                    rates[who].append(rate(table, seconds))
+                    rates[who].append(rate(call, seconds, threads))
     return rates
 
 
@@ -73,9 +84,11 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--threads", type=int, default=1)
+    parser.add_argument("--writes", action="store_true", help="in place of look-ups")
     options = parser.parse_args()
-    rates = measure(options.seconds, options.rounds, options.nodes)
-    print("who       look-ups a second  beside the client")
+    rates = measure(options.seconds, options.rounds, options.nodes, options.threads, options.writes)
+    print("who          calls a second  beside the client")
     for who, found in rates.items():
         ratios = [own / client for own, client in zip(found, rates["client"], strict=True)]
         spread = f"{statistics.median(ratios):.2f} [{min(ratios):.2f} to {max(ratios):.2f}]"

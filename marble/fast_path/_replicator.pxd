@@ -160,12 +160,21 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
 
 
 cdef extern from "own_writers.hpp" namespace "marble" nogil:
-    cdef cppclass COwnWriter "marble::OwnWriters::Writer":
+    cdef cppclass COwnWriter "marble::OwnWriters::Place":
         pass
 
     cdef cppclass COwnWriters "marble::OwnWriters":
         CLocalWrite Write(COwnWriter* me, COwnChanges changes, int64_t entry_bytes_max)
         void Leave(COwnWriter* me)
+
+
+cdef extern from "own_readers.hpp" namespace "marble" nogil:
+    cdef cppclass COwnReader "marble::OwnReaders::Place":
+        pass
+
+    cdef cppclass COwnReaders "marble::OwnReaders":
+        uint64_t Confirm(COwnReader* me, CReplicator* group, uint32_t patience_ms)
+        void Leave(COwnReader* me)
 
 
 cdef class PeerStreams:
@@ -176,6 +185,7 @@ cdef class PeerStreams:
 cdef class Replicator:
     cdef unique_ptr[CReplicator] core
     cdef COwnWriters writers
+    cdef COwnReaders readers
     cdef readonly object owner
     cdef FrameAppender segment
     cdef PeerStreams streams

@@ -59,11 +59,20 @@ def split_packets(message):
 def confirm(replicators, double patience_s):
     cdef vector[CReplicator*] groups
     cdef vector[uint64_t] indexes
+    cdef COwnReaders* readers
+    cdef COwnReader me
+    cdef uint32_t patience_ms = <uint32_t>(1000 * patience_s)
     kept = tuple(replicators)
     for replicator in kept:
         groups.push_back((<Replicator?>replicator).core.get())
-    with nogil:
-        indexes = Confirm(groups, <uint32_t>(1000 * patience_s))
+    if groups.size() == 1:
+        readers = &(<Replicator>kept[0]).readers
+        with nogil:
+            indexes.push_back(readers.Confirm(&me, groups[0], patience_ms))
+        readers.Leave(&me)
+    else:
+        with nogil:
+            indexes = Confirm(groups, patience_ms)
     return indexes
 
 

@@ -16,6 +16,7 @@
 
 #include "../transport/stream/call_stream.hpp"
 #include "client_calls.hpp"
+#include "own_readers.hpp"
 #include "own_writers.hpp"
 #include "partition_writes.hpp"
 
@@ -152,7 +153,7 @@ std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>&
     writers.emplace_back([&, writer] {
       for (int i = 0; i < kWritesEach;) {
         const OwnChanges changes{&replicator, {{&table, Row(writer % kWriters)}}, kIndexMax};
-        OwnWriters::Writer me;
+        OwnWriters::Place me;
         const LocalWrite write = line == nullptr ? GroupTurns::Write({changes}, 1 << 20)[0] : line->Write(&me, changes, 1 << 20);
         if (line != nullptr) line->Leave(&me);
         if (write.index == 0) {
@@ -549,6 +550,17 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
       GroupTurns::Write(std::move(changes), 1 << 20);
     }
   });
+  OwnReaders line;
+  std::vector<std::jthread> reading;
+  for (int reader = 0; reader < 2 * kWriters; ++reader) {
+    reading.emplace_back([&] {
+      for (int i = 0; i < kWritesEach; ++i) {
+        OwnReaders::Place me;
+        Check(line.Confirm(&me, server.groups[0].get(), 1000) != OwnRead::kOpen, "a read has no answer");
+        line.Leave(&me);
+      }
+    });
+  }
   std::thread following([&] {
     // A client of somebody else's may use a number again.
     const uint64_t since_and_table[] = {1, plain.id};

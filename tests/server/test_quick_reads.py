@@ -58,6 +58,32 @@ def test_each_node_has_all_that_a_client_was_told(
         assert all(reader.result(WAIT_S) for reader in readers)
 
 
+def test_threads_that_have_their_reads_confirmed_together_find_all_from_before_their_own(
+    shared: Cluster, table: str
+) -> None:
+    told, done, here = 0, threading.Event(), shared.servers[shared.follower()].database.table(table)
+
+    def read(_: int) -> int:
+        reads = 0
+        while not done.is_set():
+            key = told
+            assert here.get(key) is not None, key
+            reads += 1
+        return reads
+
+    with connect(shared) as db, ThreadPoolExecutor(16) as threads:
+        written = db.table(table)
+        written.write(rows(0, 1))
+        readers = threads.map(read, range(16))
+        try:
+            for key in range(1, 150):
+                written.write(rows(key, key + 1))
+                told = key
+        finally:
+            done.set()
+        assert all(readers)
+
+
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., Cluster], leads: bool) -> None:
     cluster = make_cluster()
@@ -66,7 +92,8 @@ def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., 
     eventually(node.confirm_quickly, "a quick read")
     for other in [*cluster.servers.keys() - {number}]:
         cluster.stop_node(other)
-    assert not node.confirm_quickly()
+    with ThreadPoolExecutor(16) as threads:
+        assert not any(threads.map(lambda _: node.confirm_quickly(), range(16)))
     with pytest.raises(UnavailableError):
         table.get(1)
 
@@ -121,6 +148,15 @@ def test_reads_leave_partitions_asleep(make_cluster: Callable[..., Cluster]) -> 
 
         # A follower's first read has no stream to ask on yet.
         eventually(read_in_their_sleep, "reads that wake nobody")
+
+
+def test_those_of_threads_that_ask_together_are_counted_each(shared: Cluster, table: str) -> None:
+    node = node_of(shared, shared.leader())
+    eventually(node.confirm_quickly, "a quick read")
+    before = node.metrics.snapshot()["reads_confirmed"]
+    with ThreadPoolExecutor(16) as threads:
+        quick = sum(threads.map(lambda _: sum(node.confirm_quickly() for _ in range(50)), range(16)))
+    assert node.metrics.snapshot()["reads_confirmed"] - before >= quick > 0
 
 
 def test_look_ups_from_afar_are_counted(shared: Cluster, table: str) -> None:
