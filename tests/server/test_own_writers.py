@@ -92,6 +92,12 @@ def test_writes_of_other_rows_share_an_entry_and_those_of_one_row_never(db: marb
     assert len({*indexes}) == len(indexes)
 
 
+def test_a_slice_of_a_large_batch_counts_as_its_own_rows(db: marble.Database) -> None:
+    table, large = db.create_table(next(NAMES), SCHEMA, ["id"]), rows([*range(20_000)], 1)
+    eventually(lambda: len({*on_threads(lambda key: [table.write(large.slice(key, 1))])}) < THREADS, "a shared entry")
+    assert content(table) == dict.fromkeys(range(THREADS), 1)
+
+
 @pytest.mark.parametrize(("number", "rows_max"), [(pa.float64(), 16), (pa.int64(), 1)], ids=["floats", "may_overflow"])
 def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
     db: marble.Database, number: pa.DataType, rows_max: int
