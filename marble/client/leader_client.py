@@ -146,6 +146,7 @@ class LeaderClient:
         self._timeout_s = timeout_s
         self._closed = closed
         self._opening = threading.Lock()
+        """Held while a session is opened, so that all threads share that one."""
         self._session = _Session(0)
 
     @property

@@ -1,7 +1,7 @@
 """A client's reads that are small calls: rows by their keys, scans of few rows, and the definition of a table.
 
 Rule 1: what gets no answer here is asked for by a call of Flight, which any node answers, and which has the errors.
-Rule 2: few ask so at a time. Such a call costs a node a hundred small ones, and a thousand of them would keep it from electing a leader.
+Rule 2: few ask so at a time. Such a call costs a node far more than a small one, and a thousand of them can swamp it.
 Rule 3: a local read goes to the node that such a call would ask first.
 """
 
