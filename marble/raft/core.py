@@ -412,10 +412,16 @@ class Raft(RaftStatus):
         """Nothing is lent any more. Returns the number of the last write of a borrower that was not reported; 0: there is none."""
         return lending.take_back(self._state)
 
-    def wake(self) -> None:
-        """Count time again: the node of this group's leader may be gone. A leader stays awake until it has seen who still answers."""
+    def wake(self, silent_ticks: int = 0) -> None:
+        """Count time again: the node of this group's leader may be gone. A leader stays awake until it has seen who still answers.
+
+        A follower that has slept through `silent_ticks` of that node's silence counts them towards its election, but towards no lease.
+        """
         state = self._state
+        slept = state.quiesced and state.role is Role.FOLLOWER
         state.wake()
+        if slept:
+            state.election_elapsed = silent_ticks
         state.doubts_quorum = state.role is Role.LEADER
 
     def limit_catch_up(self, budget: Budget) -> None:

@@ -46,6 +46,9 @@ NO_LIFE: Final = 0
 ASKED_MAX: Final = 256
 """Who asks does so again: what is more than this is passed over."""
 
+ELECTED_AT_ONCE_MAX: Final = 100
+"""More groups that sleep under a silent node give it another election timeout: it may be busy, and their elections would not help."""
+
 EARLY_MAX: Final = 4096
 """So many requests for votes are kept for groups that may be about to begin here."""
 
@@ -268,7 +271,7 @@ class Groups:
             beats = self._beats.setdefault(leader, _PeerHeartbeats())
             beats.silent_ticks += 1
             if leader != self._node_id and beats.silent_ticks > self._election_ticks:
-                self._wake(leader)
+                self._wake(leader, beats.silent_ticks if len(self._asleep[leader]) <= ELECTED_AT_ONCE_MAX else 0)
         main = self._drivers.get(0)
         self._leaderless_ticks = self._leaderless_ticks + 1 if main is not None and main.raft.leader == NO_NODE else 0
         if self._leaderless_ticks == 2 * self._election_ticks:
@@ -351,10 +354,10 @@ class Groups:
             self._followers = sorted(peers - {self._node_id})
         return self._followers
 
-    def _wake(self, leader: int) -> None:
+    def _wake(self, leader: int, silent_ticks: int = 0) -> None:
         self._followers = None
         for group in sorted(self._asleep.pop(leader, ())):
-            self.use(group).raft.wake()
+            self.use(group).raft.wake(silent_ticks)
             self._awake.add(group)
 
     # -- what goes out -----------------------------------------------------------------------------------------------

@@ -129,6 +129,18 @@ def test_a_leader_that_falls_silent_wakes_those_who_follow_it() -> None:
         assert [ring[number].groups.use(group).raft.role for number in (2, 3)].count(Role.LEADER) == 1
 
 
+@pytest.mark.parametrize("few", [True, False])
+def test_a_few_that_sleep_replace_a_dead_leader_as_soon_as_if_they_were_awake(
+    monkeypatch: pytest.MonkeyPatch, few: bool
+) -> None:
+    monkeypatch.setattr("marble.replica.groups.ELECTED_AT_ONCE_MAX", len(GROUPS) if few else len(GROUPS) - 1)
+    ring = sleeping_ring(check_quorum=True)
+    ring.kill(1)
+    ring.tick(2 * ELECTION_TICKS - 2)
+    tried = {driver.group for number in (2, 3) for driver in ring[number].groups if driver.raft.leader != 1}
+    assert tried == ({*GROUPS} if few else set())
+
+
 def test_a_node_that_is_cut_off_gives_up_what_sleeps_under_its_lead() -> None:
     """Although to notice silence takes longer here than to fall asleep."""
     ring = sleeping_ring(check_quorum=True)
