@@ -330,7 +330,8 @@ class Table:
         -------
         int
             The index at which the last batch is committed, durable on a majority, and readable; 0 if `data` has no rows. Others may
-            have written rows of earlier batches before that, which ``unchanged_since`` does not see.
+            have written rows of earlier batches before that, which ``unchanged_since`` does not see. Small writes of other rows that
+            are under way meanwhile may get the same index.
 
         Raises
         ------

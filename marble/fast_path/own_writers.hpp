@@ -48,10 +48,11 @@ class OwnWriters : public WaitingLine<OwnWrite> {
   static constexpr int64_t kSmallBytesMax = 64 << 10;  // A larger write would hold the others up.
   static constexpr int64_t kSharedBytesMax = 1 << 20;
 
-  // Nobody has looked at these rows yet, and to measure a slice takes its offsets.
+  // Nobody has looked at these rows yet. To measure a slice takes its offsets, of which those in nested columns are not quickly checked.
   static int64_t BytesOfGiven(const std::shared_ptr<RecordBatch>& rows) {
     const int64_t most = BytesOfBuffers(*rows);
-    if (most <= kSmallBytesMax) return most;
+    const auto is_flat = [](const auto& column) { return column->child_data.empty() && column->dictionary == nullptr; };
+    if (most <= kSmallBytesMax || !std::ranges::all_of(rows->column_data(), is_flat)) return most;
     const auto mended = MendEmptyColumns(rows);
     return mended->Validate().ok() ? BytesOf(*mended) : most;
   }

@@ -1,7 +1,8 @@
 """Small writes of the process that a node runs in, on their way to its log.
 
-One that is waited for, a transaction of such, or the parts of one for several partitions, are appended on their caller's own thread, while
-the log is lent to `marble.fast_path`. Those that nobody waits for are gathered until the engine has time for them, and share an entry.
+One that is waited for, a transaction of such, or the parts of one for several partitions, are appended by their caller, or by another one
+who waits with him, while the log is lent to `marble.fast_path`. Those that nobody waits for are gathered until the engine has time for
+them. Either kind may share an entry with others of its kind.
 
 Rule 1: what a thread writes keeps its order. Whatever is offered to the engine comes after what was gathered before, and what is written
 here only while nothing waits for the engine.

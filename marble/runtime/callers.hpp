@@ -4,6 +4,7 @@
 // Invariant: a caller that has its answer is woken when all before it have left, or goes by itself when none of them has for a slice.
 #pragma once
 
+#include <pthread.h>
 #include <sched.h>
 #include <unistd.h>
 
@@ -133,9 +134,12 @@ class Caller {
       if (cpu == here || Clock::now() > until) return;
     }
   }
-  // That of the module which makes a caller. It outlives threads that the end of the program does not wait for.
+  // That of the module which makes a caller. It outlives threads that the end of the program does not wait for; a forked child has none of those in it.
   static Queue* Shared() {
-    static auto* const queue = new Queue;
+    static Queue* queue = [] {
+      pthread_atfork(nullptr, nullptr, [] { queue = new Queue; });
+      return new Queue;
+    }();
     return queue;
   }
 

@@ -137,6 +137,8 @@ class NodeClient(RemoteBackend):
         self._writes: dict[tuple[int, EntryKind], OrderedWrites] = {}
         self._forgets_at = 0
         self._pending = PendingWrites()
+        self._attended = PendingWrites()
+        """Those for which their callers wait. Only the end comes after them."""
         self._asked_afar, self._leader_tried = False, -TRY_LEADER_S
         super().__init__(endpoints, options, credentials, presence, clients)
 
@@ -239,6 +241,7 @@ class NodeClient(RemoteBackend):
     def _attend(self, change: Future[int], timeout_s: float) -> int:
         """Nothing comes after `change` while its caller waits. Threads that kept behind each other would stay on the long way."""
         try:
+            self._attended.add(change)
             self._pending.discard(change)
             return outcome(change, timeout_s)
         finally:
@@ -480,6 +483,12 @@ class NodeClient(RemoteBackend):
                     self._writes.pop((definition.id, kind), None)
 
     # -- its end -------------------------------------------------------------------------------------------------------
+
+    def _settle_all(self) -> None:
+        """As `settle`, with those that other threads wait for."""
+        with within(self._options.timeout_s):
+            self.settle()
+            self._attended.settle(left_s(self._options.timeout_s))
 
     def _stop_writes(self, timeout_s: float) -> None:
         """Take no more writes; those that are under way may take so long."""

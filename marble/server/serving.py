@@ -134,7 +134,7 @@ class WorkerTables(NodeClient):
             stack.callback(self._partitions.stop)
             stack.callback(self._stop_writes, END_S)
             with contextlib.suppress(UnavailableError):  # Whoever wrote hears of it.
-                self.settle()
+                self._settle_all()
 
 
 def serve(

@@ -1,4 +1,7 @@
-// How many of a thousand callers are awake: when they have their answers; when the first has waited long for Python's lock; and all in all.
+// How many of a thousand callers are awake: when they have their answers; when the first has waited long for Python's lock; in a child that is
+// forked then; and all in all.
+
+#include <sys/wait.h>
 
 #include <iostream>
 
@@ -15,6 +18,11 @@ int main() {
   callers.front()->woken_ -= Caller::kCrowded;
   callers.front()->Leave();
   std::cout << Caller::Shared()->awake << "\n";
+
+  int status = 0;
+  if (fork() == 0) _exit(static_cast<int>(Caller::Shared()->awake));
+  wait(&status);
+  std::cout << WEXITSTATUS(status) << "\n";
 
   int woken = 1;
   for (; woken < std::ssize(callers) && callers[woken]->turn_ != 0; ++woken) callers[woken]->Leave();

@@ -109,7 +109,7 @@ def test_a_crowd_is_not_woken_all_at_once(tmp_path: Path) -> None:
         machine_lacks("there is no g++")
     source, program = Path(__file__).with_name("crowd.cc"), tmp_path / "crowd"
     subprocess.run([compiler, "-std=c++20", "-fno-access-control", source, "-o", program], check=True)
-    assert subprocess.check_output([program], text=True).split() == ["3", "128", "1000"]
+    assert subprocess.check_output([program], text=True).split() == ["3", "128", "0", "1000"]
 
 
 def test_their_messages_take_no_pages_of_arrows_that_each_would_keep(shared: Cluster) -> None:

@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pytest
-from server.cluster import WAIT_S, Cluster, eventually
+from server.cluster import WAIT_S, Cluster, eventually, free_endpoints
 
 import marble
 from marble.errors import OutcomeUnknownError, UsageError
@@ -98,6 +99,21 @@ def test_a_slice_of_a_large_batch_counts_as_its_own_rows(db: marble.Database) ->
     assert content(table) == dict.fromkeys(range(THREADS), 1)
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_slice_with_offsets_that_lead_nowhere_is_refused(tmp_path: Path, depth: int) -> None:
+    count, offsets = 20_000, [np.arange(20_001, dtype="int32") for _ in range(depth + 1)]
+    column = pa.Array.from_buffers(pa.string(), count, [None, pa.py_buffer(offsets[0]), pa.py_buffer(b"x" * count)])
+    for each in offsets[1:]:
+        column = pa.Array.from_buffers(pa.list_(column.type), count, [None, pa.py_buffer(each)], children=[column])
+    large = pa.record_batch([pa.array(range(count)), column], schema=SCHEMA.set(1, pa.field("v", column.type)))
+    with marble.open(tmp_path) as db:
+        table = db.create_table("t", large.schema, ["id"])
+        eventually(lambda: table._writer.write(large.slice(0, 1), WAIT_S), "the short way")
+        offsets[depth - 1][100:102] = 2_000_000_000, 2_000_000_001
+        with pytest.raises(UsageError, match="not valid Arrow data"):
+            table.write(large.slice(100, 1))
+
+
 @pytest.mark.parametrize(("number", "rows_max"), [(pa.float64(), 16), (pa.int64(), 1)], ids=["floats", "may_overflow"])
 def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
     db: marble.Database, number: pa.DataType, rows_max: int
@@ -169,3 +185,20 @@ def test_what_its_caller_has_given_up_on_is_not_overtaken(
     finally:
         answer.set_result(7)
     eventually(lambda: writer.write(rows([1], 3), WAIT_S), "the short way again")
+
+
+def test_a_worker_that_closes_waits_for_the_write_of_another_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class EndsWhenSettled(Future[int]):
+        def exception(self, timeout: float | None = None) -> None:
+            self.set_result(7)
+
+    config = marble.RaftClusterConfig("closing", free_endpoints(1))
+    with ThreadPoolExecutor(1) as threads, marble.serve(config, tmp_path, timeout_s=10) as db:
+        table, backend = db.create_table("t", SCHEMA, ["id"]), db._backend
+        table._writer = None
+        monkeypatch.setattr(OrderedWrites, "write", lambda *_: EndsWhenSettled())
+        waiting = threads.submit(table.write, rows([1], 1))
+        eventually(lambda: not backend._attended.is_empty and backend.is_settled, "a caller who waits")
+    assert waiting.result(0) == 7
