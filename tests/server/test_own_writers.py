@@ -124,6 +124,30 @@ def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
     assert max(Counter(indexes).values()) <= rows_max
 
 
+def test_each_sum_counts_once_while_the_lead_comes_and_goes(make_cluster: Callable[..., Cluster]) -> None:
+    cluster, done = make_cluster(), threading.Event()
+    table = cluster.servers[1].database.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
+    indexes: list[list[int]] = [[] for _ in range(THREADS)]
+
+    def add(key: int) -> None:
+        while not done.is_set():
+            indexes[key].append(table.write({"id": key, "v": 1}))
+
+    with ThreadPoolExecutor(THREADS) as threads:
+        adding = threads.map(add, range(THREADS))
+        try:
+            for to in (1, 2, 1, 3, 1, 2):
+                if (leader := cluster.leader()) != to:
+                    cluster.servers[leader].backend.node.transfer_leadership(to).result(WAIT_S)
+                enough = min(map(len, indexes)) + 20
+                eventually(lambda enough=enough: min(map(len, indexes)) >= enough, "writes of each thread")
+        finally:
+            done.set()
+        list(adding)
+    assert content(table) == {key: len(own) for key, own in enumerate(indexes)}
+    assert all(own == sorted({*own}) for own in indexes)
+
+
 def test_all_who_share_an_entry_hear_of_it_after_the_disk_has_hung(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
         table = db.create_table("t", SCHEMA, ["id"])
