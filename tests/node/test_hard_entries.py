@@ -147,7 +147,10 @@ def test_a_wide_column_that_is_added_takes_no_memory_in_the_rows_that_are_there(
 def peak_mib(directory: Path, statements: str) -> int:
     """What Arrow takes at most for `statements` about `table`, which has wide rows, and was last written at `since`."""
     program = f"""if True:
-        import marble, numpy as np, pyarrow as pa
+        import functools, marble, numpy as np, pyarrow as pa
+        from marble.node import local
+        # So many nulls take seconds to make, and on a busy machine longer than calls wait.
+        local.NodeOptions = functools.partial(local.NodeOptions, propose_timeout_s=60, read_timeout_s=60)
         schema = pa.schema([("k", pa.int64()), ("v", pa.list_(pa.float32(), 1536))])
         for _ in range(2):  # The second start does it all again.
             with marble.open({str(directory)!r}) as db:

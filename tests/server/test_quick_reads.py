@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -25,18 +24,35 @@ def connect(cluster: Cluster) -> marble.Database:
     return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
 
 
+class Writer:
+    """Writes one key after the other; `told` is the last that was acknowledged."""
+
+    told, done = 0, False
+
+    def beside(self, table: marble.Table, start_readers: Callable[[], Iterable[int]]) -> Iterable[int]:
+        table.write(rows(0, 1))
+        readers = start_readers()
+        try:
+            for key in range(1, 200):
+                table.write(rows(key, key + 1))
+                self.told = key
+        finally:
+            self.done = True
+        return readers
+
+
 @pytest.mark.parametrize(("nodes", "learners", "sockets"), [(3, 0, "auto"), (5, 0, "auto"), (4, 1, "off")])
 def test_each_node_has_all_that_a_client_was_told(
     make_cluster: Callable[..., Cluster], nodes: int, learners: int, sockets: str
 ) -> None:
     """Such a write is answered before any node has applied it, and before followers know that it is committed."""
     cluster = make_cluster(nodes, transport=TransportConfig(sockets=sockets))
-    told, done = 0, threading.Event()
+    writer = Writer()
 
     def read(number: int) -> int:
         node, here, quick = node_of(cluster, number), cluster.servers[number].database.table("t"), 0
-        while not done.is_set() or not quick:
-            key = told
+        while not writer.done or not quick:
+            key = writer.told
             if node.confirm_quickly():
                 quick += 1
                 assert here.get(key, consistency="local") is not None, key
@@ -47,41 +63,24 @@ def test_each_node_has_all_that_a_client_was_told(
         if learners:
             demoted = cluster.follower()
             cluster.servers[cluster.leader()].add_node(demoted, cluster.config.endpoints[demoted], learner=True)
-        written.write(rows(0, 1))
-        readers = [threads.submit(read, number) for number in cluster.servers]
-        try:
-            for key in range(1, 200):
-                written.write(rows(key, key + 1))
-                told = key
-        finally:
-            done.set()
-        assert all(reader.result(WAIT_S) for reader in readers)
+        assert all(writer.beside(written, lambda: threads.map(read, cluster.servers)))
 
 
 def test_threads_that_have_their_reads_confirmed_together_find_all_from_before_their_own(
     shared: Cluster, table: str
 ) -> None:
-    told, done, here = 0, threading.Event(), shared.servers[shared.follower()].database.table(table)
+    writer, here = Writer(), shared.servers[shared.follower()].database.table(table)
 
     def read(_: int) -> int:
         reads = 0
-        while not done.is_set():
-            key = told
+        while not writer.done:
+            key = writer.told
             assert here.get(key) is not None, key
             reads += 1
         return reads
 
     with connect(shared) as db, ThreadPoolExecutor(16) as threads:
-        written = db.table(table)
-        written.write(rows(0, 1))
-        readers = threads.map(read, range(16))
-        try:
-            for key in range(1, 150):
-                written.write(rows(key, key + 1))
-                told = key
-        finally:
-            done.set()
-        assert all(readers)
+        assert all(writer.beside(db.table(table), lambda: threads.map(read, range(16))))
 
 
 @pytest.mark.parametrize("leads", [True, False])
