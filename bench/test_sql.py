@@ -38,3 +38,13 @@ def test_sql_look_up(benchmark: Any, stored: Stored) -> None:
 
 def test_in_turns(stored: Stored) -> None:
     assert len(list(measure(stored, 1))) == 2 + len(TOOLS) * (len(QUERIES) + 1) + 3
+
+
+@pytest.mark.parametrize("by", ["update", "scan and write"])
+def test_change_of_all_rows(benchmark: Any, stored: Stored, by: str) -> None:
+    """An update is judged row by row when it is applied; the floor is a write that asks nothing."""
+    benchmark.group = f"change of {stored.rows:,} rows"
+    if by == "update":
+        benchmark(stored.database.sql, "update orders set price = price")
+    else:
+        benchmark(lambda: stored.table.write(stored.table.scan().to_table()))

@@ -165,7 +165,7 @@ inline arrow::Status FindInLevel(const Level& level, const KeyColumn& keys, cons
       const size_t number = asked[first].number;
       while (end < asked.size() && asked[end].number == number) ++end;
       std::shared_ptr<const Block> block = table.Cached(number);
-      if (block == nullptr && table.HasParts(number) && (end - first) * kRowsOfKey <= table.parts()[number].rows &&
+      if (block == nullptr && !lookup->dated() && table.HasParts(number) && (end - first) * kRowsOfKey <= table.parts()[number].rows &&
           FileParts::Visit(table.parts()[number])) {
         for (size_t i = first; i < end; ++i) {
           ARROW_RETURN_NOT_OK(parts.Add(table, number, ViewOf(keys, asked[i].row), asked[i].row));

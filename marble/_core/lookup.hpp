@@ -48,11 +48,19 @@ class SourceNumbers {
 
 class Lookup {
  public:
-  explicit Lookup(size_t keys) : numbers_(keys) { plan_.rows.assign(keys, {kNone, 0}); }
+  // `dated`: it is to end in `TellIndexes`, for which blocks are read as a whole.
+  explicit Lookup(size_t keys, bool dated = false) : numbers_(keys), dated_(dated) { plan_.rows.assign(keys, {kNone, 0}); }
+
+  bool dated() const { return dated_; }
 
   // Says where the row of key `i` is; at most once for each key.
   void Put(size_t i, const Source* source, uint32_t row) {
     plan_.rows[i] = {numbers_.Of(source, &plan_.sources), row};
+  }
+
+  // Which entry wrote the row of each key; 0: it has none.
+  void TellIndexes(uint64_t* out) const {
+    for (const auto [source, row] : plan_.rows) *out++ = source == kNone ? 0 : plan_.sources[source]->IndexOf(row);
   }
 
   // `columns` by position in `schema`; those of the key are taken from `keys`, which has them in the order of `key`.
@@ -94,6 +102,7 @@ class Lookup {
   static constexpr uint32_t kNone = std::numeric_limits<uint32_t>::max();
   RowPlan plan_;
   SourceNumbers numbers_;
+  const bool dated_;
 };
 
 }  // namespace marble

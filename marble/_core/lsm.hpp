@@ -212,6 +212,21 @@ class LsmReader {
     });
   }
 
+  // Sets `out`, which has room for them, to the entries that wrote the rows of `keys`; 0 where there is none.
+  arrow::Status FindIndexes(const arrow::RecordBatch& keys, uint64_t* out) const noexcept {
+    return Guarded([&]() -> arrow::Status {
+      for (int64_t first = 0; first < keys.num_rows(); first += kGetKeys) {
+        std::shared_ptr<const KeyColumn> encoded;
+        ARROW_RETURN_NOT_OK(layout_->codec->Encode(*keys.Slice(first, kGetKeys), &encoded));
+        Lookup lookup(static_cast<size_t>(encoded->rows), /*dated=*/true);
+        Held held;
+        ARROW_RETURN_NOT_OK(Find(*encoded, {}, &lookup, &held));
+        lookup.TellIndexes(out + first);
+      }
+      return arrow::Status::OK();
+    });
+  }
+
   // What the memtables say of an encoded key; false if none of them knows it.
   bool FindInMemory(const std::string& key, PointHit* out) const noexcept {
     for (const auto& state : states_) {
@@ -324,17 +339,20 @@ class LsmReader {
 
   arrow::Status GetPart(const arrow::RecordBatch& keys, const KeyColumn& encoded, const std::vector<int>& columns,
                         std::shared_ptr<arrow::RecordBatch>* out, std::shared_ptr<arrow::Array>* found) const {
-    const auto count = static_cast<size_t>(encoded.rows);
-    Lookup lookup(count);
-    std::vector<uint32_t> open(count);
-    for (size_t i = 0; i < count; ++i) open[i] = static_cast<uint32_t>(i);
+    Lookup lookup(static_cast<size_t>(encoded.rows));
+    Held held;
+    ARROW_RETURN_NOT_OK(Find(encoded, columns, &lookup, &held));
+    return lookup.Gather(*layout_->get_schema, layout_->key, keys, columns, out, found);
+  }
+
+  arrow::Status Find(const KeyColumn& encoded, const std::vector<int>& columns, Lookup* lookup, Held* held) const {
+    std::vector<uint32_t> open(static_cast<size_t>(encoded.rows));
+    for (size_t i = 0; i < open.size(); ++i) open[i] = static_cast<uint32_t>(i);
     for (const auto& state : states_) {
       if (open.empty()) break;
-      if (!state->runs.empty()) FindInState(*state, encoded, &open, &lookup);
+      if (!state->runs.empty()) FindInState(*state, encoded, &open, lookup);
     }
-    Held held;
-    if (!open.empty() && !levels_->empty()) ARROW_RETURN_NOT_OK(FindInFiles(encoded, columns, &open, &lookup, &held));
-    return lookup.Gather(*layout_->get_schema, layout_->key, keys, columns, out, found);
+    return open.empty() || levels_->empty() ? arrow::Status::OK() : FindInFiles(encoded, columns, &open, lookup, held);
   }
 
   // Adds the bytes of each column of texts. An error as soon as no batch holds them: the rest need not be read.

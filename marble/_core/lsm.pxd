@@ -21,6 +21,7 @@ cdef extern from "lsm.hpp" namespace "marble" nogil:
         CStatus GetMany(
             const CRecordBatch& keys, const vector[int]& columns, shared_ptr[CRecordBatch]* out,
             shared_ptr[CArray]* found) noexcept
+        CStatus FindIndexes(const CRecordBatch& keys, uint64_t* out) noexcept
         CStatus WithWanted(vector[Bitmaps] wanted, shared_ptr[CLsmReader]* out) noexcept
         CStatus Scan(CScanOptions options, shared_ptr[CMergeCursor]* out) noexcept
         CStatus CountRows(CScanOptions options, uint64_t* out) noexcept

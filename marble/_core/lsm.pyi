@@ -67,6 +67,8 @@ class Reader:
     @staticmethod
     def get_each(asked: Sequence[tuple[Reader, pa.RecordBatch]]) -> list[tuple[pa.RecordBatch, pa.BooleanArray]]:
         """As `get_many` of each reader with its keys. Python's lock is given up once for all."""
+    def find_indexes(self, keys: pa.RecordBatch) -> pa.UInt64Array:
+        """Which entry of the log wrote the row of each key; 0 where there is none. Raises as `get_many`."""
     def get_many(
         self, keys: pa.RecordBatch, columns: Sequence[str] | None = None
     ) -> tuple[pa.RecordBatch, pa.BooleanArray]:

@@ -141,6 +141,17 @@ cdef class Reader:
         raise_read_status(status)
         return wrap_batch(rows), wrap_array(found)
 
+    def find_indexes(self, keys):
+        cdef shared_ptr[CRecordBatch] c_keys
+        cdef CStatus status
+        batch_of(keys, &c_keys)
+        indexes = pa.allocate_buffer(8 * c_keys.get().num_rows())
+        cdef uint64_t* out = <uint64_t*><size_t>indexes.address
+        with nogil:
+            status = self.reader.get().FindIndexes(c_keys.get()[0], out)
+        raise_read_status(status)
+        return pa.Array.from_buffers(pa.uint64(), c_keys.get().num_rows(), [None, indexes])
+
     @staticmethod
     def get_each(asked):
         cdef vector[shared_ptr[CLsmReader]] readers

@@ -497,6 +497,7 @@ inline arrow::Result<std::shared_ptr<const Block>> TableFile::Decode(size_t i, b
   }
   block->source.rows = entry.rows;
   block->source.keys = block->keys;
+  block->source.indexes = {block->indexes, block->indexes->raw_values()};
   for (const auto& column : columns) AddColumn(&block->source, column);
   block->rows = arrow::RecordBatch::Make(layout_->get_schema, entry.rows, std::move(columns));
   // Objects cost about as much for each column, however few rows there are.

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import check_free
@@ -133,9 +132,9 @@ def _check(number: int, condition: payload.Condition, tree: Tree, time_us: int, 
         why = f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
         raise failed(number, info, keys.slice(0, 1), view.get_many(keys.slice(0, 1)), why)
     if condition.kind is ConditionKind.UNCHANGED:
-        for at, index in enumerate(_indexes(tree, keys)):
-            if index > condition.since:
-                raise breach(at, written=index)
+        written_at = reader_of(view.snapshot).find_indexes(keys).to_numpy()
+        if len(later := (written_at > condition.since).nonzero()[0]):
+            raise breach(int(later[0]), written=int(written_at[later[0]]))
 
 
 def _misfit(kind: ConditionKind, found: Iterable[pa.RecordBatch], wanted: pa.RecordBatch) -> tuple[int, int] | None:
@@ -171,13 +170,3 @@ def _check_lease(number: int, condition: payload.Condition, leases: Leases, time
             raise failed(
                 number, LEASES, key, row, "it is over" if held is None else f"{held.owner or 'another'} has it"
             )
-
-
-def _indexes(tree: Tree, keys: pa.RecordBatch) -> list[int]:
-    """Which entry wrote each of the rows with these keys, which are there."""
-    reader = reader_of(tree.view(0, None).snapshot)
-    found = []
-    for key in KeyCodec(tree.info.key_schema).encode(keys).to_pylist():
-        _, indexes, _ = next(reader.scan_versions(1, key, key + b"\0"))
-        found.append(indexes[0].as_py())
-    return found

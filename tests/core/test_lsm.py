@@ -60,6 +60,16 @@ def test_any_tree_reads_as_the_dict_does(name: str, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("name", TABLES)
+def test_it_tells_which_entry_wrote_each_row(name: str, seed: int) -> None:
+    tree, (_, _, make_row) = grown(name, seed), TABLES[name]
+    rows = tree.chance.choices([*tree.rows.scan(), *(make_row(tree.chance) for _ in range(200))], k=5000)
+    asked = pa.RecordBatch.from_pylist(rows, tree.schema).select(tree.key)
+    versions = [tree.versions.get(key, (0, True)) for key in key_codec.encode(asked)]
+    assert tree.reader().find_indexes(asked).to_pylist() == [0 if gone else index for index, gone in versions]
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("name", TABLES)
 def test_versions_are_the_newest_of_each_key_tombstones_too(name: str, seed: int) -> None:
     """Flush and compaction lose no version that counts; a tombstone may go only where nothing is below it."""
     tree = grown(name, seed + 100)

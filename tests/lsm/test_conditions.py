@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from unittest import mock
 
 import pyarrow as pa
@@ -34,8 +35,8 @@ def write(*keys: int) -> Proposal:
     return Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))
 
 
-def unchanged(key: int, since: int) -> Proposal:
-    keys = payload.encode_rows(pa.record_batch([pa.array([key], pa.int64())], SCHEMA.names[:1]))
+def unchanged(key: int | list[int], since: int) -> Proposal:
+    keys = payload.encode_rows(pa.record_batch({"k": key if isinstance(key, list) else [key]}))
     condition = payload.Condition(ConditionKind.UNCHANGED, 1, keys, since=since)
     return Proposal(EntryKind.CONDITIONAL, 0, payload.encode_conditional([condition], []))
 
@@ -63,6 +64,17 @@ def test_a_snapshot_does_not_change_when_a_row_was_written(stored: bool, inline:
     written = {1: 6, 2: 3, 3: 4, 5: 5}
     expected = [None if since >= written[key] else "condition" for key in (1, 2, 3, 5) for since in range(1, 8)]
     assert answers[0] == expected
+
+
+def test_of_many_rows_in_files_and_in_memory_the_first_that_has_changed_is_named() -> None:
+    harness, keys = Harness(), list(range(20_000, 0, -1))
+    harness.machine.apply(entries(1, create(LATEST_LEVEL), write(*keys), write(9000)))
+    harness.snapshot()
+    harness.machine.apply(entries(4, write(7)))
+    first, second, third = harness.machine.apply(entries(5, *(unchanged(keys, since) for since in (2, 3, 4))))
+    assert re.search(r"9000.*it was written at index 3, after 2", str(first.error()))
+    assert "it was written at index 4, after 3" in str(second.error())
+    assert third.error_code is None
 
 
 def test_what_an_older_marble_wrote_is_unchanged_since_all_know_it() -> None:
