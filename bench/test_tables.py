@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -42,6 +43,15 @@ def test_write_by_form(benchmark: Any, count: int, form: str) -> None:
     with marble.open(":memory:") as db:
         table = db.create_table("t", SCHEMA, key=["id"])
         benchmark(table.write, data)
+
+
+@pytest.mark.parametrize("whole", [1000, 1_000_000])
+def test_write_of_a_slice_with_lists(benchmark: Any, whole: int) -> None:
+    """The floor is the batch that has no other rows."""
+    lists = pa.ListArray.from_arrays(pa.array(np.arange(whole + 1, dtype="int32")), rows(whole, 0)["b"])
+    part = pa.record_batch({"id": np.arange(whole), "b": lists}).slice(whole - 1000)
+    with marble.open(":memory:") as db:
+        benchmark(db.create_table("t", part.schema, key=["id"]).write, part)
 
 
 @pytest.mark.parametrize(("entries", "count"), SHAPES)

@@ -16,6 +16,9 @@
 
 namespace marble {
 
+constexpr int64_t kSharingBytesMax = 64 << 10;  // A larger write is worth an entry of its own.
+constexpr int64_t kSharedBytesMax = 1 << 20;    // of all writes in one entry
+
 // Those of one entry.
 class AwaitedKeys {
  public:

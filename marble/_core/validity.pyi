@@ -3,7 +3,9 @@
 import pyarrow as pa
 
 def mended(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """`batch` so that Arrow's own functions bear it: see ``empty_columns.hpp``. Mostly the same object."""
+    """`batch` so that Arrow's own functions bear it (``empty_columns.hpp``), and look at no rows but its own
+    (``narrowed_columns.hpp``). It need not be valid. Mostly the same object.
+    """
 
 def fault_of(batch: pa.RecordBatch, full: bool = True) -> str:
     """What is wrong with `batch`, in Arrow's words; empty if nothing is.

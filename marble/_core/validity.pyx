@@ -23,15 +23,19 @@ cdef extern from "empty_columns.hpp" namespace "marble":
     shared_ptr[CRecordBatch] MendEmptyColumns(shared_ptr[CRecordBatch] batch)
 
 
+cdef extern from "narrowed_columns.hpp" namespace "marble":
+    CResult[shared_ptr[CRecordBatch]] Narrowed "marble::Narrowing::Of"(shared_ptr[CRecordBatch] batch)
+
+
 import_pyarrow()
 
 
 def mended(batch):
-    """`batch` so that Arrow's own functions bear it: see ``empty_columns.hpp``."""
     cdef CResult[shared_ptr[CRecordBatch]] given = unwrap_batch(batch)
     raise_status(given.status())
-    cdef shared_ptr[CRecordBatch] made = MendEmptyColumns(given.ValueOrDie())
-    return batch if made == given.ValueOrDie() else wrap_batch(made)
+    cdef CResult[shared_ptr[CRecordBatch]] made = Narrowed(MendEmptyColumns(given.ValueOrDie()))
+    raise_status(made.status())
+    return batch if made.ValueOrDie() == given.ValueOrDie() else wrap_batch(made.ValueOrDie())
 
 
 def fault_of(batch, bint full=True):

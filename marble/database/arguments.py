@@ -13,6 +13,7 @@ import pyarrow.types as pt
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
+from marble._core.validity import mended
 from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of, without_uuid
@@ -36,10 +37,10 @@ _PLAIN: Final = frozenset({int, str, bytes})
 def sole_batch(data: object) -> pa.RecordBatch | None:
     """The one batch with rows that `data` has, if that is known without reading a stream."""
     if isinstance(data, pa.RecordBatch):
-        return data if data.num_rows else None
+        return mended(data) if data.num_rows else None
     is_polars = type(data).__module__ == "polars.dataframe.frame" and cast(Any, data).n_chunks() == 1
     batches = [each for each in to_batches(data) if each.num_rows] if is_polars or isinstance(data, pa.Table) else []
-    return batches[0] if len(batches) == 1 else None
+    return mended(batches[0]) if len(batches) == 1 else None
 
 
 def one_batch(data: object) -> pa.RecordBatch:

@@ -11,8 +11,8 @@ from typing import Final, Protocol, runtime_checkable
 import pyarrow as pa
 
 from marble._core.plain_table import bytes_of_buffers
-from marble._core.validity import mended
-from marble.database.values import ENTRY_BYTES_MAX, pieces
+from marble._core.validity import fault_of, mended
+from marble.database.values import ENTRY_BYTES_MAX, has_shared, pieces
 
 USUAL_BYTES_MAX: Final = 16 << 20
 """What nodes accept unless told otherwise."""
@@ -42,8 +42,11 @@ def piece_bytes_max(entry_bytes_max: int) -> int:
 
 
 def fits(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> bool:
-    """Whether an entry of `bytes_max` bytes holds `batch`, and `more` bytes beside it."""
-    if bytes_of_buffers(batch) + more <= bytes_max // 2 or mended(batch).nbytes + more <= bytes_max // 2:
+    """Whether an entry of `bytes_max` bytes holds `batch`, and `more` bytes beside it. What is not valid goes on, to be refused."""
+    room = bytes_max // 2 - more
+    if bytes_of_buffers(batch) <= room or bytes_of_buffers(batch := mended(batch)) <= room:
+        return True
+    if fault_of(batch, full=has_shared(batch.schema)):
         return True
     return bool(pa.ipc.get_record_batch_size(batch) + more + min(FRAME_BYTES, bytes_max // 8) <= bytes_max)
 

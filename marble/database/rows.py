@@ -88,9 +88,9 @@ def conform_keys(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
 
 def check_valid(batch: pa.RecordBatch, where: str, *, full: bool = True) -> pa.RecordBatch:
     """Return `batch` so that Arrow's functions may follow its offsets, or raise UsageError. `full`: as for `fault_of`."""
-    if fault := fault_of(batch, full):
+    if fault := fault_of(batch := mended(batch), full):
         raise UsageError(f"{where}: the batch is not valid Arrow data: {fault}")
-    return mended(batch)
+    return batch
 
 
 def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: str) -> pa.RecordBatch:

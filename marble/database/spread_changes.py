@@ -16,7 +16,6 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.plain import checked_table
-from marble._core.validity import mended
 from marble.database.backend import PartWriter
 from marble.database.outcomes import PartialOutcomes
 from marble.database.single_rows import Part, SingleRows
@@ -58,12 +57,12 @@ class SpreadChanges:
         self._writing: set[int] = set()
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        """As `marble.database.backend.TableWriter.write`, of a batch that an entry would hold."""
+        """As `marble.database.backend.TableWriter.write`, of a `mended` batch that an entry would hold."""
         if len(self._writing) >= WRITERS_MAX or not (self._may_go() and self._plain.takes(batch)):
             return 0
         try:
             self._writing.add(threading.get_ident())
-            parts = self._split(mended(batch))
+            parts = self._split(batch)
             return self._change(EntryKind.WRITE, parts, timeout_s) if all(map(self._has_begun, parts)) else 0
         finally:
             self._writing.discard(threading.get_ident())

@@ -502,12 +502,12 @@ class Table:
         info, plain = self.plain
         if isinstance(data, dict | list):
             data = rows_for(info, data, plain)
+        elif isinstance(data, pa.RecordBatch):
+            data = mended(data)
         writer = self._writer_of(data)
         if writer is not None and (future := writer.write_async(data, awaited)) is not None:
             return future
-        if self._divider is None and (right := plain.rows_of(data)) is not None:
-            rows = mended(right)
-        else:
+        if self._divider is not None or (rows := plain.rows_of(data)) is None:
             batch = one_batch(rows_for(info, as_of_now(data)))
             if not batch.num_rows:
                 return nothing_done()

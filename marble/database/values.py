@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from marble._core.plain_table import bytes_of_buffers
 from marble._core.validity import mended
 from marble.errors import UsageError
 from marble.model.alteration import is_wider
@@ -37,12 +38,14 @@ def pieces(
 
     Of values that rows share, as in dictionaries, nobody can say what a part takes: these are cut by rows alone.
     """
-    shared = any(map(_is_shared, schema.types))
+    shared = has_shared(schema)
 
     def cut(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         if shared:
             yield from (batch.slice(row, ENTRY_ROWS_MAX) for row in range(0, batch.num_rows, ENTRY_ROWS_MAX))
-        elif batch.num_rows > 1 and (batch.nbytes > bytes_max or batch.num_rows > ENTRY_ROWS_MAX):
+        elif batch.num_rows > ENTRY_ROWS_MAX or (
+            bytes_of_buffers(batch := mended(batch)) > bytes_max and len(batch) > 1
+        ):
             half = batch.num_rows // 2
             yield from cut(batch.slice(0, half))
             yield from cut(batch.slice(half))
@@ -52,9 +55,16 @@ def pieces(
     return pa.RecordBatchReader.from_batches(schema, (each for batch in batches for each in cut(mended(batch))))
 
 
+def has_shared(schema: pa.Schema) -> bool:
+    """Whether a slice of such rows keeps hold of values that are not in it, even when it is `mended`."""
+    return any(map(_is_shared, schema.types))
+
+
 def _is_shared(type_: pa.DataType) -> bool:
-    """Whether a slice of such a column keeps hold of values that are not in it."""
-    kinds = pt.is_dictionary, pt.is_string_view, pt.is_binary_view, pt.is_list_view, pt.is_large_list_view
+    if isinstance(type_, pa.BaseExtensionType):
+        return _is_shared(type_.storage_type)
+    views = pt.is_string_view, pt.is_binary_view, pt.is_list_view, pt.is_large_list_view
+    kinds = pt.is_dictionary, pt.is_union, pt.is_run_end_encoded, *views
     if any(kind(type_) for kind in kinds):
         return True
     return pt.is_nested(type_) and any(_is_shared(type_.field(place).type) for place in range(type_.num_fields))

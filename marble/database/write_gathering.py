@@ -196,7 +196,7 @@ class WriteGathering:
         """
         if os.getpid() != self._process:
             raise UsageError("this database was opened before a fork and is the parent's: open one in this process")
-        nbytes = size_of(batch, self._small_bytes_max)
+        nbytes = size_of(batch)
         deadline = until(self._timeout_s)
         answer = PartialOutcomes(self._name, first_group=self._first_group)
         write = _Write(
@@ -459,10 +459,9 @@ def _too_late() -> Future[int]:
     )
 
 
-def size_of(batch: pa.RecordBatch, small_bytes_max: int = SMALL_BYTES_MAX) -> int:
-    """Bytes of `batch`, and of small ones no less.
+def size_of(batch: pa.RecordBatch) -> int:
+    """Bytes of `batch`, which need not be valid, or a few more.
 
     `pyarrow.RecordBatch.nbytes` lets other threads run. If it did so with each write, hardly any would go out together.
     """
-    most = bytes_of_buffers(batch)
-    return most if most <= small_bytes_max else mended(batch).nbytes
+    return bytes_of_buffers(mended(batch))

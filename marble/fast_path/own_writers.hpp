@@ -30,8 +30,8 @@ class OwnWriters : public WaitingLine<OwnWrite> {
  public:
   // As `GroupTurns::Write`, of one entry. All calls have the same group and `entry_bytes_max`. `Leave` follows.
   LocalWrite Write(Place* me, OwnChanges changes, int64_t entry_bytes_max) {
-    for (const PlainChange& part : changes.parts) me->bytes += BytesOfGiven(part.rows);
-    if (me->bytes > kSmallBytesMax) return GroupTurns::Write({std::move(changes)}, entry_bytes_max)[0];
+    for (const PlainChange& part : changes.parts) me->bytes += BytesOfBuffers(*part.rows);
+    if (me->bytes > kSharingBytesMax) return GroupTurns::Write({std::move(changes)}, entry_bytes_max)[0];
     const auto came = std::chrono::steady_clock::now();
     Replicator* const group = changes.group;
     me->changes = std::move(changes);
@@ -45,18 +45,6 @@ class OwnWriters : public WaitingLine<OwnWrite> {
   }
 
  private:
-  static constexpr int64_t kSmallBytesMax = 64 << 10;  // A larger write would hold the others up.
-  static constexpr int64_t kSharedBytesMax = 1 << 20;
-
-  // Nobody has looked at these rows yet. To measure a slice takes its offsets, of which those in nested columns are not quickly checked.
-  static int64_t BytesOfGiven(const std::shared_ptr<RecordBatch>& rows) {
-    const int64_t most = BytesOfBuffers(*rows);
-    const auto is_flat = [](const auto& column) { return column->child_data.empty() && column->dictionary == nullptr; };
-    if (most <= kSmallBytesMax || !std::ranges::all_of(rows->column_data(), is_flat)) return most;
-    const auto mended = MendEmptyColumns(rows);
-    return mended->Validate().ok() ? BytesOf(*mended) : most;
-  }
-
   // Table by table, and the write of `me` last: when that is committed, all are.
   static void AppendAll(std::span<Place*> line, const Place* me, int64_t entry_bytes_max) {
     std::ranges::sort(line, {}, [me](const Place* each) { return std::tuple(TableOf(*each) == TableOf(*me), TableOf(*each), each == me); });

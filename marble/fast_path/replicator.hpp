@@ -568,7 +568,7 @@ class Replicator final : public GroupEnd {
       unwritten_ |= HasUnwritten();
       news = true;
     }
-    Forget(write, came);
+    Conclude(write, came);
     lock.unlock();
     if (news) News();
   }
@@ -576,10 +576,11 @@ class Replicator final : public GroupEnd {
   bool EndHere(LocalWrite* write, std::chrono::steady_clock::time_point came) {
     const std::lock_guard lock(mutex_);
     if (write->state == LocalWrite::State::kUnderWay) return false;
-    Forget(write, came);
+    Conclude(write, came);
     return true;
   }
-  void Forget(LocalWrite* write, std::chrono::steady_clock::time_point came) {
+  // Counts `write`, and lets go of it.
+  void Conclude(LocalWrite* write, std::chrono::steady_clock::time_point came) {
     if (write->answered()) answered_ = std::max<uint64_t>(answered_, write->index);
     if (write->state == LocalWrite::State::kCommitted) Count(came, 1, write->bytes);
     local_.erase(std::find(local_.begin(), local_.end(), write));

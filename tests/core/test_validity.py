@@ -1,13 +1,20 @@
-"""What `fault_of` says is what pyarrow says."""
+"""What `fault_of` says is what pyarrow says, and a `mended` batch has the same rows and no others."""
 
 from __future__ import annotations
+
+import os
+from random import Random
 
 import numpy as np
 import pyarrow as pa
 import pytest
+from nested_columns import some_column, some_field, values_of
 
-from marble._core.validity import fault_of
+from marble._core.plain_table import bytes_of_buffers
+from marble._core.validity import fault_of, mended
 from marble.errors import UsageError
+
+SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
 
 LONG = 40_000
 """Rows enough for the GIL to be given back."""
@@ -38,3 +45,55 @@ def test_a_sound_batch_has_none(rows: int) -> None:
 def test_what_is_no_batch_is_refused() -> None:
     with pytest.raises(UsageError, match=r"expected a pyarrow\.RecordBatch, got Table"):
         fault_of(pa.table({"a": [1]}))  # type: ignore[arg-type]
+
+
+def test_a_mended_slice_has_its_rows_and_no_others() -> None:
+    print(f"repeat with MARBLE_TEST_SEED={SEED}")
+    rng = Random(SEED)
+    for _ in range(200):
+        whole = some_column(rng, some_field(rng, "a", rng.choice([1, 2, 3])).type, 200, rng.choice([0, 0.3]))
+        rows = pa.record_batch({"a": whole}).slice(rng.choice([0, 8, rng.randrange(200)]), rng.choice([0, 1, 3, 50]))
+        own = mended(rows)
+        own.validate(full=True)
+        assert own.schema == rows.schema
+        assert values_of(own["a"]) == values_of(rows["a"])
+        # What Arrow writes of a slice is that slice alone; a buffer may keep its padding.
+        assert bytes_of_buffers(own) <= rows.serialize().size + 64 * len(whole.buffers())
+
+
+FLAT = {
+    "numbers": pa.array(np.arange(LONG), mask=np.arange(LONG) % 3 == 0),
+    "bits": pa.array(np.arange(LONG) % 3 == 0),
+    "texts": pa.array(map(str, range(LONG))),
+    "large_texts": pa.array(map(str, range(LONG)), pa.large_string()),
+    "decimals": pa.array(np.arange(LONG)).cast(pa.decimal128(20, 0)),
+    "codes": pa.array(["a", None, "b", "c"] * (LONG // 4)).dictionary_encode(),
+    "extension": pa.array([number.to_bytes(16) for number in range(LONG)], pa.uuid()),
+    "nulls": pa.nulls(LONG),
+}
+
+
+@pytest.mark.parametrize("name", FLAT)
+def test_a_flat_slice_is_as_small_as_its_rows_and_a_whole_batch_stays(name: str) -> None:
+    whole = pa.record_batch({"a": FLAT[name]})
+    assert mended(whole) is whole
+    for first in (0, 1001, LONG - 10):
+        own = mended(whole.slice(first, 10))
+        assert own.equals(whole.slice(first, 10))
+        assert bytes_of_buffers(own) < 200
+
+
+def test_mending_keeps_each_fault_of_the_rows_and_shows_those_that_measuring_would_follow() -> None:
+    offsets = [np.arange(1001, dtype="int32") for _ in range(3)]
+    column = pa.Array.from_buffers(pa.string(), 1000, [None, pa.py_buffer(offsets[0]), pa.py_buffer(b"x" * 1000)])
+    for each in offsets[1:]:
+        column = pa.Array.from_buffers(pa.list_(column.type), 1000, [None, pa.py_buffer(each)], children=[column])
+    whole = pa.record_batch({"a": column})
+    for each in offsets:
+        for wrong in (-(2**31), -1, 1001, 2**31 - 1):
+            each[500] = wrong
+            assert fault_of(mended(whole.slice(500, 5)), full=False)
+            assert fault_of(mended(whole.slice(495, 5)), full=False)
+            assert fault_of(mended(whole.slice(498, 5)))
+            assert not fault_of(mended(whole.slice(501, 5)))
+        each[500] = 500

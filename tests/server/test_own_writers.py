@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-import numpy as np
 import pyarrow as pa
 import pytest
 from server.cluster import WAIT_S, Cluster, eventually, free_endpoints
@@ -97,21 +96,6 @@ def test_a_slice_of_a_large_batch_counts_as_its_own_rows(db: marble.Database) ->
     table, large = db.create_table(next(NAMES), SCHEMA, ["id"]), rows([*range(20_000)], 1)
     eventually(lambda: len({*on_threads(lambda key: [table.write(large.slice(key, 1))])}) < THREADS, "a shared entry")
     assert content(table) == dict.fromkeys(range(THREADS), 1)
-
-
-@pytest.mark.parametrize("depth", [1, 2])
-def test_a_slice_with_offsets_that_lead_nowhere_is_refused(tmp_path: Path, depth: int) -> None:
-    count, offsets = 20_000, [np.arange(20_001, dtype="int32") for _ in range(depth + 1)]
-    column = pa.Array.from_buffers(pa.string(), count, [None, pa.py_buffer(offsets[0]), pa.py_buffer(b"x" * count)])
-    for each in offsets[1:]:
-        column = pa.Array.from_buffers(pa.list_(column.type), count, [None, pa.py_buffer(each)], children=[column])
-    large = pa.record_batch([pa.array(range(count)), column], schema=SCHEMA.set(1, pa.field("v", column.type)))
-    with marble.open(tmp_path) as db:
-        table = db.create_table("t", large.schema, ["id"])
-        eventually(lambda: table._writer.write(large.slice(0, 1), WAIT_S), "the short way")
-        offsets[depth - 1][100:102] = 2_000_000_000, 2_000_000_001
-        with pytest.raises(UsageError, match="not valid Arrow data"):
-            table.write(large.slice(100, 1))
 
 
 @pytest.mark.parametrize(("number", "rows_max"), [(pa.float64(), 16), (pa.int64(), 1)], ids=["floats", "may_overflow"])

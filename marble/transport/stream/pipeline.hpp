@@ -76,8 +76,6 @@ inline Failure Explain(const arrow::Status& status) {
 
 class Pipeline {
  public:
-  static constexpr int64_t kGatherWriteMax = 64 * 1024;    // larger writes are worth a message of their own
-  static constexpr int64_t kGatheredMax = 1024 * 1024;     // what is gathered into one message
   static constexpr size_t kGatherAfter = 3;                // who owes so many answers is sent no more small writes,
                                                            // and who owes any, only when as many writes have gathered as it owes
   static constexpr std::chrono::milliseconds kLinger{500};  // a thread without a stream waits for the next write
@@ -357,11 +355,11 @@ class Pipeline {
       // Each message costs three nodes the same, however much is in it.
       const auto gathered = static_cast<int64_t>(waiting_.size());
       const bool enough = gather_max_ == 0 || closing_ || gathered >= (sent_.empty() ? 0 : count_ - gathered) + *waking_;
-      return !again_.empty() || (!waiting_.empty() && (enough || waiting_.front().bytes > kGatherWriteMax));
+      return !again_.empty() || (!waiting_.empty() && (enough || waiting_.front().bytes > kSharingBytesMax));
     }
     if (reads) return false;
     if (!again_.empty()) return true;
-    return !waiting_.empty() && (gather_max_ == 0 || waiting_.front().bytes > kGatherWriteMax);
+    return !waiting_.empty() && (gather_max_ == 0 || waiting_.front().bytes > kSharingBytesMax);
   }
 
   void SendAll(std::unique_lock<std::mutex>* lock, bool reads) {
@@ -416,15 +414,15 @@ class Pipeline {
 
   // Takes the writes that may become one message.
   std::vector<Write> Gather() {
-    const int64_t limit = std::min(gather_max_, kGatheredMax);
+    const int64_t limit = std::min(gather_max_, kSharedBytesMax);
     std::vector<Write> taken;
     int64_t bytes = 0;
     do {
       bytes += waiting_.front().bytes;
       taken.push_back(std::move(waiting_.front()));
       waiting_.pop_front();
-    } while (!waiting_.empty() && bytes + waiting_.front().bytes <= limit && taken.front().bytes <= kGatherWriteMax &&
-             waiting_.front().bytes <= kGatherWriteMax);
+    } while (!waiting_.empty() && bytes + waiting_.front().bytes <= limit && taken.front().bytes <= kSharingBytesMax &&
+             waiting_.front().bytes <= kSharingBytesMax);
     return taken;
   }
 
@@ -470,7 +468,7 @@ class Pipeline {
   }
   // Many columns of few rows: each write alone may be an entry, all together perhaps not.
   bool FitsEntry(const arrow::RecordBatch& rows) const {
-    const int64_t limit = std::min(gather_max_, kGatheredMax);
+    const int64_t limit = std::min(gather_max_, kSharedBytesMax);
     int64_t size = BytesOfBuffers(rows) + OverheadMax(rows);
     return size <= limit || (arrow::ipc::GetRecordBatchSize(rows, &size).ok() && size <= limit);
   }
