@@ -8,15 +8,18 @@ type is left to Arrow.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import columns_in, conjuncts, key_bounds
 from marble._core.key_codec import prefix_end
+from marble._core.memtable import Memtable, Snapshot
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, encode_start, prefix_range
 from marble.model.constants import exactly
@@ -28,6 +31,9 @@ MayMatch = Callable[[pa.RecordBatch], pa.BooleanArray]
 CHOICES_MAX: Final = 1000
 """Values of ``in`` that are looked up one by one."""
 
+NAMED_KEYS_MAX: Final = 1 << 16
+"""Whole keys that are looked up, in place of a scan from the least to the greatest."""
+
 _Said = list[tuple[str, str, pa.Scalar | pa.Array]]
 
 _BYTES = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
@@ -35,11 +41,12 @@ _BYTES = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 
 @dataclass(frozen=True, slots=True)
 class _Comparison:
-    """``column op value``. Of ``in``, value is a pair: the least and the greatest."""
+    """``column op value``. Of ``in``, value is a pair: the least and the greatest of the ``choices``."""
 
     column: str
     op: str
     value: Any
+    choices: pa.Array | None = None
 
 
 class PushedDown(NamedTuple):
@@ -53,11 +60,14 @@ class PushedDown(NamedTuple):
         What to ask of blocks, None if nothing is to be gained by it.
     exact
         Whether all rows in ``keys`` pass: the filter says no more than that.
+    choices
+        For each column of the key the values that it can have, if that makes several keys and not too many: see `named_keys`.
     """
 
     keys: KeyRange
     may_match: MayMatch | None = None
     exact: bool = False
+    choices: Sequence[pa.Array] = ()
 
 
 def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A002
@@ -69,7 +79,29 @@ def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A0
     keys = _key_range(info, demands)
     # What the range of keys says already is not asked of blocks again.
     others = [demand for demand in demands if demand.column != info.key[0]]
-    return PushedDown(keys, None if not others else lambda zones: _may_match(zones, others))
+    may_match = None if not others else lambda zones: _may_match(zones, others)
+    return PushedDown(keys, may_match, choices=_choices(info, demands))
+
+
+def named_keys(info: TableInfo, choices: Sequence[pa.Array]) -> Snapshot:
+    """The keys that `PushedDown.choices` make, each once and in order."""
+    places = np.indices([*map(len, choices)]).reshape(len(choices), -1)
+    keys = Memtable(info.key_schema, info.key)
+    keys.upsert(pa.record_batch([*map(pc.take, choices, places)], schema=info.key_schema), 1)
+    return keys.snapshot()
+
+
+def _choices(info: TableInfo, demands: list[_Comparison]) -> list[pa.Array]:
+    demands = [each for each in demands if each.column in info.key]
+    listed = {each.column: each.choices for each in demands if each.choices is not None}
+    if not listed:
+        return []
+    for each in demands:
+        # A row that is looked up gets the key that was asked for, and 0.0 is equal to -0.0.
+        if each.op == "==" and not pa.types.is_floating(each.value.type):
+            listed[each.column] = pa.repeat(each.value, 1)
+    choices = [listed.get(column, ()) for column in info.key]
+    return choices if 1 < math.prod(map(len, choices)) <= NAMED_KEYS_MAX else []
 
 
 def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], set[str]]:  # noqa: A002
@@ -125,7 +157,7 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
         if exact is None:
             return None
         ends = pc.min_max(exact)
-        return _Comparison(column, op, (ends["min"], ends["max"]))
+        return _Comparison(column, op, (ends["min"], ends["max"]), exact)
     exact_value = exactly(value, type_)
     if exact_value is None or (op == "starts_with" and type_ not in _BYTES):
         return None
@@ -133,7 +165,7 @@ def _demand(schema: pa.Schema, column: str, op: str, value: pa.Scalar | pa.Array
 
 
 def _has_order(type_: pa.DataType) -> bool:
-    return bool(pa.types.is_integer(type_) or type_ in _BYTES)
+    return bool(pa.types.is_integer(type_) or pa.types.is_fixed_size_binary(type_) or type_ in _BYTES)
 
 
 def _key_range(info: TableInfo, demands: list[_Comparison]) -> KeyRange:

@@ -20,7 +20,7 @@ from marble._core.lsm import Reader
 from marble._core.memtable import Snapshot
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange
-from marble.lsm.pushdown import living_blocks, push_down
+from marble.lsm.pushdown import living_blocks, named_keys, push_down
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
 from marble.model.batches import Batches, first_rows
 from marble.model.decimals import unscaled
@@ -31,7 +31,7 @@ from marble.model.selection import filter_rows, take_rows
 from marble.model.whole_numbers import unfit, whole_max
 
 KEYS_AT_ONCE: Final = 4096
-"""Of those that an index has found."""
+"""Of those that an index has found, or a filter names."""
 
 ROWS_BYTES: Final = 16 * 1024 * 1024
 """Of their rows in one batch, if nobody says otherwise."""
@@ -254,6 +254,8 @@ class TableView:
         if filter is not None and keys_found is None:
             pushed = push_down(self.info, filter)
             bounds, may_match = bounds & pushed.keys, pushed.may_match
+            if pushed.choices:
+                keys_found = named_keys(self.info, pushed.choices)
             if pushed.exact:
                 filter = None  # noqa: A001
         if self.expired_until is not None:

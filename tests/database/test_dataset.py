@@ -111,6 +111,15 @@ def test_ranges_of_keys_are_read_alone(counted: Counted, ask: Query, where: str)
 
 
 @TOOLS
+@pytest.mark.parametrize("where", ["id in (31234, 3, -1, 31234)", "id = 3 or id = 31234"])
+def test_keys_that_are_named_are_looked_up(counted: Counted, ask: Query, where: str) -> None:
+    before = counted.blocks_read
+    found = ask(counted.table.dataset(), f"select * from orders where {where} order by id")
+    assert counted.blocks_read - before <= 2
+    assert found.to_pylist() == counted.rows.take([3, 31234]).to_pylist()
+
+
+@TOOLS
 def test_questions_of_all_kinds(counted: Counted, ask: Query) -> None:
     orders = counted.table.dataset()
     cities = ask(orders, "select city, sum(price) as total from orders where price > 10 group by city order by city")

@@ -18,7 +18,7 @@ from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, between_range, encode_start, prefix_range
 from marble.lsm.pushdown import push_down
 from marble.lsm.view import TableView
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, check_table
 
 SCHEMA = pa.schema(
     [
@@ -83,6 +83,15 @@ def make_filter(chance: random.Random, depth: int = 0) -> pc.Expression:
     return chance.choice(compare)()
 
 
+def naming_filter(chance: random.Random) -> pc.Expression:
+    """One that names whole keys, and may say more."""
+    rows = [make_row(chance) for _ in range(chance.choice([2, 40]))]
+    s, n = ([row[name] for row in rows] for name in INFO.key)
+    named = chance.choice([pc.field("s").isin(s), pc.field("s") == s[0]]) & pc.field("n").isin(n)
+    assert push_down(INFO, named).choices
+    return chance.choice([named, named & make_filter(chance, 2)])
+
+
 def plain(rows: list[dict[str, object]]) -> list[str]:
     return [repr(row) for row in rows]  # NaN equals itself here.
 
@@ -98,7 +107,7 @@ def test_any_filter_over_any_tree_gives_what_arrow_gives(seed: int) -> None:
     table = view.scan().read_all()
     assert plain(table.to_pylist()) == plain(tree.rows.scan())
     for _ in range(60):
-        filter_ = make_filter(chance)
+        filter_ = make_filter(chance) if chance.random() < 0.7 else naming_filter(chance)
         try:
             expected = table.filter(filter_).to_pylist()
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
@@ -109,6 +118,21 @@ def test_any_filter_over_any_tree_gives_what_arrow_gives(seed: int) -> None:
         columns = chance.sample(SCHEMA.names, 2)
         some = view.scan(columns, filter_).read_all().to_pylist()
         assert plain(some) == plain([{name: row[name] for name in columns} for row in expected])
+
+
+def test_keys_of_a_fixed_size_are_looked_up_and_a_zero_keeps_its_sign() -> None:
+    ids = pa.array([bytes([number]) * 16 for number in range(9)], pa.binary(16))
+    rows = pa.record_batch({"id": ids, "x": [-0.0] * 9})
+    for key in (["id"], ["id", "x"], ["x"]):
+        info = TableInfo(1, "t", *check_table("t", rows.schema, key))
+        tree = Tree(info.schema, key, random.Random(0), block_rows_max=2)
+        tree.write(rows.cast(info.schema), delete=False)
+        tree.freeze()
+        tree.flush()
+        filter_ = pc.field("id").isin(ids.take([8, 1])) & (pc.field("x") == 0.0)
+        assert bool(push_down(info, filter_).choices) == (key == ["id"])
+        found = TableView(tree.index, info, tree.reader()).scan(None, filter_).read_all()
+        assert plain(found.to_pylist()) == plain(rows.take([8] if key == ["x"] else [1, 8]).to_pylist())
 
 
 def test_the_values_of_isin_are_looked_at_together(monkeypatch: pytest.MonkeyPatch) -> None:
