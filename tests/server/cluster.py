@@ -90,6 +90,10 @@ class Writer:
         except BaseException as error:
             self._failure = error
 
+    @property
+    def is_writing(self) -> bool:
+        return self._thread.is_alive()
+
     def wait_for_more(self, count: int = 5) -> None:
         """Return when so many further writes have succeeded."""
         goal = self.written + count

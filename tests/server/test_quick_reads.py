@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import functools
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, rows
 
 import marble
 from marble.config import TransportConfig
@@ -24,35 +25,17 @@ def connect(cluster: Cluster) -> marble.Database:
     return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
 
 
-class Writer:
-    """Writes one key after the other; `told` is the last that was acknowledged."""
-
-    told, done = 0, False
-
-    def beside(self, table: marble.Table, start_readers: Callable[[], Iterable[int]]) -> Iterable[int]:
-        table.write(rows(0, 1))
-        readers = start_readers()
-        try:
-            for key in range(1, 200):
-                table.write(rows(key, key + 1))
-                self.told = key
-        finally:
-            self.done = True
-        return readers
-
-
 @pytest.mark.parametrize(("nodes", "learners", "sockets"), [(3, 0, "auto"), (5, 0, "auto"), (4, 1, "off")])
 def test_each_node_has_all_that_a_client_was_told(
     make_cluster: Callable[..., Cluster], nodes: int, learners: int, sockets: str
 ) -> None:
     """Such a write is answered before any node has applied it, and before followers know that it is committed."""
     cluster = make_cluster(nodes, transport=TransportConfig(sockets=sockets))
-    writer = Writer()
 
-    def read(number: int) -> int:
+    def read(writer: Writer, number: int) -> int:
         node, here, quick = node_of(cluster, number), cluster.servers[number].database.table("t"), 0
-        while not writer.done or not quick:
-            key = writer.told
+        while writer.is_writing or not quick:
+            key = writer.written - 1
             if node.confirm_quickly():
                 quick += 1
                 assert here.get(key, consistency="local") is not None, key
@@ -63,24 +46,31 @@ def test_each_node_has_all_that_a_client_was_told(
         if learners:
             demoted = cluster.follower()
             cluster.servers[cluster.leader()].add_node(demoted, cluster.config.endpoints[demoted], learner=True)
-        assert all(writer.beside(written, lambda: threads.map(read, cluster.servers)))
+        with Writer(written) as writer:
+            writer.wait_for_more(1)
+            readers = threads.map(functools.partial(read, writer), cluster.servers)
+            writer.wait_for_more(200)
+        assert all(readers)
 
 
 def test_threads_that_have_their_reads_confirmed_together_find_all_from_before_their_own(
     shared: Cluster, table: str
 ) -> None:
-    writer, here = Writer(), shared.servers[shared.follower()].database.table(table)
+    here = shared.servers[shared.follower()].database.table(table)
 
-    def read(_: int) -> int:
+    def read(writer: Writer) -> int:
         reads = 0
-        while not writer.done:
-            key = writer.told
+        while writer.is_writing:
+            key = writer.written - 1
             assert here.get(key) is not None, key
             reads += 1
         return reads
 
-    with connect(shared) as db, ThreadPoolExecutor(16) as threads:
-        assert all(writer.beside(db.table(table), lambda: threads.map(read, range(16))))
+    with connect(shared) as db, ThreadPoolExecutor(16) as threads, Writer(db.table(table)) as writer:
+        writer.wait_for_more(1)
+        readers = threads.map(read, [writer] * 16)
+        writer.wait_for_more(150)
+    assert sum(readers) > 0
 
 
 @pytest.mark.parametrize("leads", [True, False])

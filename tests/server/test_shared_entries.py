@@ -23,7 +23,11 @@ from marble.errors import ConditionError, NotLeaderError
 SCHEMA = pa.schema([("name", pa.string()), ("n", pa.int64()), ("v", pa.int64())])
 KEY = ["n", "name"]
 NAMES = (f"shared{number}" for number in itertools.count())
-DIVISIONS = {"plain": {}, "hash": {"partitions": 2, "partition_by": ["n"]}, "ranges": {"partition_by": marble.ranges}}
+DIVISIONS = {
+    "plain": {},
+    "hash": {"partitions": 2, "partition_by": ["n"]},
+    "ranges": {"partitions": 2, "partition_by": marble.ranges},
+}
 
 
 def row(key: int, value: int) -> dict[str, object]:
