@@ -32,11 +32,16 @@ inline bool NeedsMending(const std::shared_ptr<arrow::ArrayData>& column) {
   return column != nullptr && (HasStrayOffset(*column) || NeedsMending(column->dictionary) || std::ranges::any_of(column->child_data, NeedsMending));
 }
 
-inline std::shared_ptr<arrow::ArrayData> MendOffsets(const arrow::ArrayData& column) {
+// Of either width.
+inline std::shared_ptr<arrow::Buffer> ZeroOffset() {
   static constexpr int64_t kZero = 0;
+  return arrow::Buffer::Wrap(&kZero, 1);
+}
+
+inline std::shared_ptr<arrow::ArrayData> MendOffsets(const arrow::ArrayData& column) {
   auto mended = column.Copy();
   if (HasStrayOffset(column)) {
-    mended->buffers[1] = arrow::Buffer::Wrap(&kZero, 1);
+    mended->buffers[1] = ZeroOffset();
     mended->offset = 0;
   }
   for (auto& child : mended->child_data) child = MendOffsets(*child);

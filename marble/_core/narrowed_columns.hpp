@@ -11,7 +11,6 @@
 #pragma once
 
 #include <arrow/array/data.h>
-#include <arrow/array/util.h>
 #include <arrow/array/validate.h>
 #include <arrow/buffer.h>
 #include <arrow/extension_type.h>
@@ -22,12 +21,12 @@
 #include <arrow/util/bitmap_ops.h>
 #include <arrow/util/ubsan.h>
 
-#include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <type_traits>
 #include <utility>
 
+#include "empty_columns.hpp"
 #include "plain_table.hpp"
 
 namespace marble {
@@ -37,7 +36,7 @@ class Narrowing {
   using Column = std::shared_ptr<arrow::ArrayData>;
 
   static arrow::Result<std::shared_ptr<arrow::RecordBatch>> Of(std::shared_ptr<arrow::RecordBatch> batch) {
-    if (batch->device_type() != arrow::DeviceAllocationType::kCPU || std::ranges::all_of(batch->column_data(), IsSlight)) return batch;
+    if (batch->device_type() != arrow::DeviceAllocationType::kCPU || IsSlight(*batch)) return batch;
     auto columns = batch->column_data();
     for (Column& column : columns) {
       if (!arrow::internal::ValidateArray(*column).ok()) continue;
@@ -49,24 +48,24 @@ class Narrowing {
  private:
   using Bytes = std::shared_ptr<arrow::Buffer>;
   static constexpr int64_t kPaddingMax = 64;
-  static constexpr int64_t kSlightBytesMax = 1024;
+  static constexpr int64_t kSlightBytesMax = 2048;
 
   // The bytes of texts, or the rows of children, that a column has.
   struct Items {
     int64_t first, count;
   };
 
-  static bool IsSlight(const Column& column) {
-    return column->child_data.empty() && std::ranges::all_of(column->buffers, [](const Bytes& each) { return !each || each->size() <= kSlightBytesMax; });
+  static bool IsSlight(const arrow::RecordBatch& batch) {
+    return CountColumns(batch.column_data()) == batch.num_columns() && BytesOfBuffers(batch) <= kSlightBytesMax;
   }
 
   // Views, unions and runs stay as they are, and so do the values of a dictionary.
   static arrow::Result<Column> Of(const Column& column) {
     const auto id = column->type->storage_id();
     const auto& type = id == column->type->id() ? *column->type : *static_cast<const arrow::ExtensionType&>(*column->type).storage_type();
-    if (column->length == 0) return Emptied(column);
     arrow::ArrayData made = *column;
-    Items items{column->offset, column->length};
+    const Items rows{column->length == 0 ? 0 : column->offset, column->length};
+    Items items = rows;
     if (id == arrow::Type::BOOL) {
       ARROW_ASSIGN_OR_RAISE(made.buffers[1], BitsOf(made.buffers[1], items));
     } else if (arrow::is_fixed_width(id)) {
@@ -84,22 +83,20 @@ class Narrowing {
     for (Column& child : made.child_data) {
       ARROW_ASSIGN_OR_RAISE(child, Of(items.count == child->length ? child : child->Slice(items.first, items.count)));
     }
-    ARROW_ASSIGN_OR_RAISE(made.buffers[0], BitsOf(made.buffers[0], {column->offset, column->length}));
+    ARROW_ASSIGN_OR_RAISE(made.buffers[0], BitsOf(made.buffers[0], rows));
     made.offset = 0;
     const bool same = column->offset == 0 && made.buffers == column->buffers && made.child_data == column->child_data;
     return same ? column : std::make_shared<arrow::ArrayData>(std::move(made));
-  }
-
-  static arrow::Result<Column> Emptied(const Column& column) {
-    if (BytesOfBuffers({column}) <= kPaddingMax) return column;
-    ARROW_ASSIGN_OR_RAISE(const auto empty, arrow::MakeArrayOfNull(column->type, 0));
-    return empty->data();
   }
 
   // Lets the offsets of `column` begin with 0, and returns what they led to; a count below 0: nowhere.
   template <typename Offset>
   static arrow::Result<Items> MoveOffsets(arrow::ArrayData* column) {
     using Unsigned = std::make_unsigned_t<Offset>;
+    if (column->length == 0) {
+      column->buffers[1] = ZeroOffset();
+      return Items{0, 0};
+    }
     const Bytes given = BytesOf(column->buffers[1], {column->offset, column->length + 1}, sizeof(Offset));
     const auto at = [bytes = given->data()](int64_t row) { return arrow::util::SafeLoadAs<Offset>(bytes + row * sizeof(Offset)); };
     const int64_t first = at(0), end = at(column->length);

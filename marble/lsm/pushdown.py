@@ -34,6 +34,12 @@ CHOICES_MAX: Final = 1000
 NAMED_KEYS_MAX: Final = 1 << 16
 """Whole keys that are looked up, in place of a scan from the least to the greatest."""
 
+NAMED_BYTES_MAX: Final = 16 << 20
+"""Of those keys."""
+
+ROWS_PER_LOOK_UP: Final = 8
+"""So many are scanned in the time of one."""
+
 _Said = list[tuple[str, str, pa.Scalar | pa.Array]]
 
 _BYTES = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
@@ -100,8 +106,20 @@ def _choices(info: TableInfo, demands: list[_Comparison]) -> list[pa.Array]:
         # A row that is looked up gets the key that was asked for, and 0.0 is equal to -0.0.
         if each.op == "==" and not pa.types.is_floating(each.value.type):
             listed[each.column] = pa.repeat(each.value, 1)
-    choices = [listed.get(column, ()) for column in info.key]
-    return choices if 1 < math.prod(map(len, choices)) <= NAMED_KEYS_MAX else []
+    choices = [listed[column] for column in info.key if column in listed]
+    return choices if len(choices) == len(info.key) and _are_worth_look_ups(choices) else []
+
+
+def _are_worth_look_ups(choices: list[pa.Array]) -> bool:
+    """Whether the keys that these make take about as much as the filter does, and are not as good as a range."""
+    count, last = math.prod(map(len, choices)), choices[-1]
+    if not 1 < count <= min(NAMED_KEYS_MAX, max(CHOICES_MAX, *map(len, choices))):
+        return False
+    if count == len(last) and pa.types.is_integer(last.type):
+        ends = pc.min_max(last).as_py()
+        if ends["max"] - ends["min"] < ROWS_PER_LOOK_UP * count:
+            return False
+    return bool(count * sum(each.nbytes / len(each) for each in choices) <= NAMED_BYTES_MAX)
 
 
 def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], set[str]]:  # noqa: A002

@@ -272,7 +272,8 @@ class TableView:
         bounded = read, bounds.lower, bounds.upper
         batches: Iterator[pa.RecordBatch]
         if keys_found is not None:
-            keys_in_order = keys_found.scan(KEYS_AT_ONCE, None, bounds.lower, bounds.upper, reverse=reverse)
+            at_once = min(KEYS_AT_ONCE, batch_rows_max)
+            keys_in_order = keys_found.scan(at_once, None, bounds.lower, bounds.upper, reverse=reverse)
             batches = self._rows_of(keys_in_order, read, batch_bytes_max or ROWS_BYTES)
         elif isinstance(self.snapshot, Reader):
             if self.snapshot.files and limit is None and batch_bytes_max is None and not reverse:

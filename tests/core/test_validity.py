@@ -7,6 +7,7 @@ from random import Random
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from nested_columns import some_column, some_field, values_of
 
@@ -81,6 +82,20 @@ def test_a_flat_slice_is_as_small_as_its_rows_and_a_whole_batch_stays(name: str)
         own = mended(whole.slice(first, 10))
         assert own.equals(whole.slice(first, 10))
         assert bytes_of_buffers(own) < 200
+
+
+def test_a_slice_of_many_short_columns_is_narrowed_too() -> None:
+    whole = pa.record_batch({str(number): np.arange(100) for number in range(300)})
+    assert bytes_of_buffers(mended(whole.slice(10, 1))) == 300 * 8
+
+
+def test_items_of_any_type_may_be_none() -> None:
+    union = pa.UnionArray.from_sparse(pa.array([0] * 100, pa.int8()), [pa.array(range(100))])
+    runs = pa.ListArray.from_arrays([*range(101)], pc.run_end_encode(pa.array(range(100))))
+    for items in (pa.ExtensionArray.from_storage(pa.opaque(union.type, "a", "b"), union), runs):
+        rows = pa.record_batch({"a": pa.ListArray.from_arrays([0, 0, 100], items)}).slice(0, 1)
+        assert fault_of(mended(rows)) == ""
+        assert mended(rows).equals(rows)
 
 
 def test_mending_keeps_each_fault_of_the_rows_and_shows_those_that_measuring_would_follow() -> None:

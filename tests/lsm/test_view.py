@@ -85,9 +85,9 @@ def make_filter(chance: random.Random, depth: int = 0) -> pc.Expression:
 
 def naming_filter(chance: random.Random) -> pc.Expression:
     """One that names whole keys, and may say more."""
-    rows = [make_row(chance) for _ in range(chance.choice([2, 40]))]
+    rows = [make_row(chance) for _ in range(chance.choice([2, 30]))]
     s, n = ([row[name] for row in rows] for name in INFO.key)
-    named = chance.choice([pc.field("s").isin(s), pc.field("s") == s[0]]) & pc.field("n").isin(n)
+    named = chance.choice([pc.field("s").isin(s), pc.field("s") == s[0]]) & pc.field("n").isin([*n, 1000])
     assert push_down(INFO, named).choices
     return chance.choice([named, named & make_filter(chance, 2)])
 
@@ -118,6 +118,16 @@ def test_any_filter_over_any_tree_gives_what_arrow_gives(seed: int) -> None:
         columns = chance.sample(SCHEMA.names, 2)
         some = view.scan(columns, filter_).read_all().to_pylist()
         assert plain(some) == plain([{name: row[name] for name in columns} for row in expected])
+
+
+def test_keys_are_not_looked_up_where_that_would_take_more_than_a_scan() -> None:
+    s, n, apart = pc.field("s"), pc.field("n"), range(0, 600_000, 10)
+    assert push_down(INFO, (s == "a") & n.isin(apart)).choices
+    assert push_down(INFO, s.isin(["a", "b"]) & n.isin([1, 2])).choices
+    assert not push_down(INFO, (s == "a") & n.isin(range(1000))).choices
+    assert not push_down(INFO, (s == "a" * 4000) & n.isin(apart)).choices
+    assert not push_down(INFO, s.isin([*map(str, range(250))]) & n.isin(apart[:250])).choices
+    assert not push_down(INFO, n.isin(apart)).choices
 
 
 def test_keys_of_a_fixed_size_are_looked_up_and_a_zero_keeps_its_sign() -> None:
