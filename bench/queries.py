@@ -34,6 +34,7 @@ LOOK_UPS: Final = 20
 
 QUERIES: Final = {
     "look-up": "select price from orders where id = {middle}",
+    "three keys": "select price from orders where id in (0, {middle}, {last})",
     "filter": "select count(*) as n from orders where price > 0.9",
     "groups": "select city, sum(price) as total from orders group by city",
 }
@@ -49,7 +50,7 @@ class Stored:
     rows: int
 
     def query(self, name: str) -> str:
-        return QUERIES[name].format(middle=self.rows // 2)
+        return QUERIES[name].format(middle=self.rows // 2, last=self.rows - 1)
 
 
 @contextmanager

@@ -26,7 +26,7 @@ def test_query(benchmark: Any, stored: Stored, tool: str, query: str, over: str)
     benchmark.group = f"{tool}, {query}, {stored.rows:,} rows"
     ask = TOOLS[tool](stored.table.dataset() if over == "marble" else stored.file)
     found = benchmark(lambda: ask(stored.query(query)))
-    assert found.num_rows == {"look-up": 1, "filter": 1, "groups": min(100, stored.rows)}[query]
+    assert found.num_rows == {"look-up": 1, "three keys": 3, "filter": 1, "groups": min(100, stored.rows)}[query]
 
 
 def test_sql_look_up(benchmark: Any, stored: Stored) -> None:

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
@@ -50,7 +51,7 @@ from marble.client.leader_client import (
     unanswered,
 )
 from marble.client.moving_scan import MovingScan
-from marble.client.small_reads import PLACES_MAX, SmallReads
+from marble.client.small_reads import KEYS_MAX, PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
 from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
@@ -74,7 +75,7 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.lsm.indexes import IndexShape, entries_for, shapes_of
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.pushdown import push_down
+from marble.lsm.pushdown import named_keys, push_down
 from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, BrokenScanError, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
@@ -908,6 +909,8 @@ class RemoteBackend:
 
     def _filtered(self, table: TableInfo, request: ScanRequest, asked: ScanRequest, few: Batches | None) -> Batches:
         """What `request` wants of the rows that a node gives for `asked`, which are `few` if a small call has brought them."""
+        if few is None and request.filter is not None and request.at_index is None and request.moment is None:
+            few = self._named_rows(table, request.filter, asked)
         source, cancel = self._streamed(table, asked) if few is None else (few, few.close)
         if request.filter is None:
             return source
@@ -926,6 +929,14 @@ class RemoteBackend:
         kept = filter_batches(Batches(source.schema, aligned), request.columns, request.filter)
         rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
         return Batches(kept.schema, rows, source.index, source.definition)
+
+    def _named_rows(self, table: TableInfo, filter: pc.Expression, asked: ScanRequest) -> Batches | None:  # noqa: A002
+        """Those that are `asked` for and whose keys `filter` names, if it does and a small call brings them."""
+        choices = push_down(table, filter).choices
+        if not 1 < math.prod(map(len, choices)) <= KEYS_MAX:
+            return None
+        keys = [*named_keys(table, choices).scan(KEYS_MAX, None, asked.lower, asked.upper, reverse=asked.reverse)]
+        return self._small_reads.scan_keys(table, asked, pa.concat_batches(keys)) if keys else None
 
     def _shapes_of(self, table: TableInfo) -> Sequence[IndexShape]:
         if not table.indexes:

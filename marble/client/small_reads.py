@@ -11,7 +11,7 @@ import functools
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
@@ -25,6 +25,7 @@ from marble.model.alteration import names_agree
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.settling import is_telling
 from marble.runtime.uninterrupted import Semaphore, acquired
@@ -76,6 +77,13 @@ class _Place:
         self.elsewhere_until = 0.0
         """0: nothing was refused since its definition was known to be the present one."""
         self.large_until = 0.0
+
+    def chosen(self, names: Sequence[str] | None) -> tuple[pa.Schema, list[int]] | None:
+        """These columns, or all, and their places; None: it lacks one."""
+        if names is None:
+            return self.schema, [*range(len(self.schema))]
+        columns = [self.schema.get_field_index(name) for name in names]
+        return None if min(columns, default=-1) < 0 else (pa.schema(map(self.schema.field, columns)), columns)
 
 
 class ScanCall(NamedTuple):
@@ -172,6 +180,22 @@ class SmallReads:
 
     def get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> tuple[pa.RecordBatch, int] | None:
         """A row for each key, and the index of their state."""
+        found = self._look_up(table, keys, consistency)
+        return None if found is None else found[1:]
+
+    def scan_keys(self, table: TableInfo, request: ScanRequest, keys: pa.RecordBatch) -> Batches | None:
+        """As `scan`, of the rows with these `keys` alone, in their order."""
+        found = self._look_up(table, keys, request.consistency)
+        if found is None or (chosen := found[0].chosen(request.columns)) is None:
+            return None
+        (place, rows, index), (schema, columns) = found, chosen
+        rows = filter_rows(rows.select(columns), rows.column(place.info.key[0]).is_valid())
+        batches = [pa.record_batch(rows.columns, schema=schema)] if rows.num_rows else []
+        return Batches(schema, batches, index, place.info.id)
+
+    def _look_up(
+        self, table: TableInfo, keys: pa.RecordBatch, consistency: str
+    ) -> tuple[_Place, pa.RecordBatch, int] | None:
         if keys.num_rows > KEYS_MAX:
             return None
         place, calls = self._way(table, consistency, self._brief_s)
@@ -182,7 +206,7 @@ class SmallReads:
             self._refused(place)
             return None
         rows, index = found
-        return None if rows is None else (rows, index)
+        return None if rows is None else (place, rows, index)
 
     def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`."""
@@ -223,12 +247,9 @@ class SmallReads:
             return None
         if entries is not None and place.info.id != table.id and not names_agree(table, place.info):
             return None  # The index is of a column that has another name now.
-        schema, columns = place.schema, [*range(len(place.schema))]
-        if request.columns is not None:
-            columns = [schema.get_field_index(name) for name in request.columns]
-            if min(columns, default=-1) < 0:
-                return None
-            schema = pa.schema([schema.field(column) for column in columns])
+        if (chosen := place.chosen(request.columns)) is None:
+            return None
+        schema, columns = chosen
         if entries is None:
             flags = request.reverse | (request.upper is not None) << 1
             head = _SCAN.pack(limit, flags, len(columns), len(lower), len(upper))

@@ -121,6 +121,24 @@ def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> N
     assert seen > 500
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_keys_that_a_filter_names_need_no_stream_of_all_between_them(shared: Cluster, kind: str) -> None:
+    users, numbers = ["u0", "u1", "u2", "u3", "none"], [7, 19_000, 20_001, 7]
+    named = pc.field("user").isin(users) & pc.field("number").isin(numbers)
+    keys = {"user": [user for user in users[:4] for _ in range(20_000)], "number": [*range(20_000)] * 4}
+    with connect(shared) as db:
+        table = db.create_table(f"named_{kind}", EVENTS, ["user", "number"], **KINDS[kind] | {"index": ()})
+        table.write(pa.table(keys | {"tags": pa.nulls(80_000), "at": pa.nulls(80_000)}))
+        whole = table.scan().to_table()
+        for scan, expected in (
+            (table.scan(filter=named), whole.filter(named)),
+            (table.scan(["tags", "number"], named, prefix="u1"), whole[20_000:40_000].filter(named)),
+            (table.scan(filter=named, reverse=True, limit=3), whole.filter(named).take([7, 6, 5])),
+        ):
+            assert by_call(scan.to_table).equals(expected.select(scan.schema.names))
+        db.drop_table(table.name)
+
+
 def test_a_small_scan_says_which_state_it_has_read(shared: Cluster, table: str) -> None:
     with connect(shared) as db:
         found = db.table(table)
