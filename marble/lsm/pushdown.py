@@ -91,9 +91,12 @@ def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A0
 
 def named_keys(info: TableInfo, choices: Sequence[pa.Array]) -> Snapshot:
     """The keys that `PushedDown.choices` make, each once and in order."""
-    places = np.indices([*map(len, choices)]).reshape(len(choices), -1)
+    numbers, columns = np.arange(math.prod(map(len, choices))), []
+    for values in choices:
+        numbers, places = np.divmod(numbers, len(values))
+        columns.append(values.take(places))
     keys = Memtable(info.key_schema, info.key)
-    keys.upsert(pa.record_batch([*map(pc.take, choices, places)], schema=info.key_schema), 1)
+    keys.upsert(pa.record_batch(columns, schema=info.key_schema), 1)
     return keys.snapshot()
 
 

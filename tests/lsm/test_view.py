@@ -16,7 +16,7 @@ from reference.lsm import Tree
 from marble._core.memtable import Memtable
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, between_range, encode_start, prefix_range
-from marble.lsm.pushdown import push_down
+from marble.lsm.pushdown import named_keys, push_down
 from marble.lsm.view import TableView
 from marble.model.schema import TableInfo, check_table
 
@@ -128,6 +128,14 @@ def test_keys_are_not_looked_up_where_that_would_take_more_than_a_scan() -> None
     assert not push_down(INFO, (s == "a" * 4000) & n.isin(apart)).choices
     assert not push_down(INFO, s.isin([*map(str, range(250))]) & n.isin(apart[:250])).choices
     assert not push_down(INFO, n.isin(apart)).choices
+
+
+def test_keys_of_any_number_of_columns_are_named() -> None:
+    names = [f"k{number}" for number in range(70)]
+    info = TableInfo(1, "t", *check_table("t", pa.schema((name, pa.int8()) for name in names), names))
+    choices = [pa.array(values, pa.int8()) for values in ([2, 1, 2], *[[0]] * 68, [9, 8])]
+    [keys] = named_keys(info, choices).scan()
+    assert [(key["k0"], key["k69"]) for key in keys.to_pylist()] == [(1, 8), (1, 9), (2, 8), (2, 9)]
 
 
 def test_keys_of_a_fixed_size_are_looked_up_and_a_zero_keeps_its_sign() -> None:
