@@ -8,6 +8,7 @@ the same however many streams there are.
 from __future__ import annotations
 
 from bisect import insort
+from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -20,6 +21,9 @@ from marble.model.selection import take_rows
 
 PIECE_BYTES: Final = 8 * 1024 * 1024
 """About so much is put in order at a time: the batches of hundreds of streams are more than a column of texts can hold."""
+
+FEW_ROWS: Final = 100_000
+"""More than a table gives in one batch, which a tool's threads take in any order anyway."""
 
 _WIDE_TYPES: Final = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
 """The keys of all that is held are joined to be sorted, and may be more than the 2 GiB of the narrow types."""
@@ -69,6 +73,33 @@ def merged(
         wanted = sum(batch.nbytes for _, batch in held)
         while going_on and wanted >= 0:
             wanted -= fetch(going_on.pop(nearest)[1])
+
+
+def merged_if_few(
+    streams: Sequence[Iterator[pa.RecordBatch]], schema: pa.Schema, key: Sequence[str], *, reverse: bool = False
+) -> Iterator[pa.RecordBatch]:
+    """As `merged`; but more than `FEW_ROWS` or `PIECE_BYTES` come as they are, a batch of each stream in turn."""
+    held: list[list[pa.RecordBatch]] = [[] for _ in streams]
+    batches, rows, nbytes = _in_turns(streams), 0, 0
+    for number, batch in batches:
+        held[number].append(batch)
+        rows, nbytes = rows + batch.num_rows, nbytes + batch.nbytes
+        if rows > FEW_ROWS or nbytes > PIECE_BYTES:
+            while held:
+                yield from held.pop()
+            yield from (batch for _, batch in batches)
+            return
+    yield from merged([*map(iter, held)], schema, key, reverse=reverse)
+
+
+def _in_turns(streams: Sequence[Iterator[pa.RecordBatch]]) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """With their numbers. So all nodes read at the same time, and no stream stands still for long."""
+    waiting = deque(enumerate(streams))
+    while waiting:
+        number, stream = waiting.popleft()
+        if (batch := next(stream, None)) is not None:
+            waiting.append((number, stream))
+            yield number, batch
 
 
 def _last_place(held: Held, stream: int) -> int:

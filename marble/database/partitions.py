@@ -52,7 +52,7 @@ from marble.database.indexes import GroupIndexes
 from marble.database.joint_alteration import alter_all
 from marble.database.joint_changes import GroupPart, change_all
 from marble.database.key_routing import FIRST, KeyRouting, divided, index_of, own_index
-from marble.database.merging import merged
+from marble.database.merging import merged, merged_if_few
 from marble.database.outcomes import PartialOutcomes, all_found
 from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
@@ -893,7 +893,8 @@ class Partitions:
         schema = sources[0].schema
         rows: Iterator[pa.RecordBatch]
         if request.ordered:
-            rows = merged([iter(source) for source in sources], schema, table.key, reverse=request.reverse)
+            merge = merged_if_few if request.ordered_if_few and request.limit is None else merged
+            rows = merge([iter(source) for source in sources], schema, table.key, reverse=request.reverse)
         else:
             rows = (batch for source in sources for batch in source)
         if request.limit is not None:

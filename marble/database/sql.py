@@ -31,6 +31,7 @@ from marble.model.schema import TableInfo, nearest
 from marble.sql.engine import Ask, Parameters, Session, query
 from marble.sql.naming import named_tables
 from marble.sql.parameters import exact, places_in_row
+from marble.sql.row_order import ignores_order
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
 ATTEMPTS: Final = 5
@@ -161,12 +162,14 @@ class _Reads:
         self._read: Callable[[TableInfo, ScanRequest], Batches] | None = None
         self.failure: MarbleError | None = None
         """The first error of a read: DuckDB raises its own."""
-        self._repeatable = False
+        self._repeatable = self._ordered_if_few = False
 
     @contextlib.contextmanager
-    def of(self, backend: Backend, tables: Sequence[TableInfo], *, once: bool, repeatable: bool) -> Iterator[None]:
+    def of(
+        self, backend: Backend, tables: Sequence[TableInfo], *, once: bool, repeatable: bool, ordered_if_few: bool
+    ) -> Iterator[None]:
         """One attempt at a query."""
-        self.failure, self._repeatable = None, repeatable
+        self.failure, self._repeatable, self._ordered_if_few = None, repeatable, ordered_if_few
         with contextlib.ExitStack() as held:
             self._read = backend.scan if once or not isinstance(backend, HoldingBackend) else backend.hold(tables, held)
             try:
@@ -177,7 +180,7 @@ class _Reads:
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if self._read is None:
             raise UsageError("the query whose tables these are is over")
-        request = replace(request, repeatable=self._repeatable)
+        request = replace(request, repeatable=self._repeatable, ordered_if_few=self._ordered_if_few)
         try:
             batches = scan_for_sql(self._read, self._tables[table.name], request)
         except MarbleError as error:
@@ -282,9 +285,10 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
     once = (
         named.tables is not None and not named.repeats and sum(named.tables[info.name.lower()] for info in meant) <= 1
     )
+    ordered_if_few = any(info.partitioning is not None for info in meant) and ignores_order(text)
     asker = _take(backend, known, meant, ask)
     for attempt in range(1, ATTEMPTS + 1):
-        with asker.reads.of(backend, meant, once=once, repeatable=attempt == 1):
+        with asker.reads.of(backend, meant, once=once, repeatable=attempt == 1, ordered_if_few=ordered_if_few):
             try:
                 found = asker.ask(text, parameters)
             except UsageError as error:

@@ -52,6 +52,8 @@ class ScanRequest:
         How present: see `marble.database.Consistency`.
     ordered
         Whether the rows must come in key order.
+    ordered_if_few
+        Many need not: their reader groups or sorts them. Few still give him the same floats and ties as in any table.
     moment
         The state when the log's time was so many microseconds since 1970, which is still to come. None: as soon as it can be.
     dictionaries
@@ -78,6 +80,7 @@ class ScanRequest:
     entries: EntryRanges | None = None
     holder: str | None = None
     repeatable: bool = field(default=False, compare=False)
+    ordered_if_few: bool = False
 
 
 # Nobody changes one of these or of the next. Frozen, they would take five times as long to make.
