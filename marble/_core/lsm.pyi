@@ -38,6 +38,13 @@ class Reader:
         UsageError
             A memtable of another table.
         """
+    def matching(
+        self,
+        may_match: Callable[[pa.RecordBatch], pa.BooleanArray],
+        lower: bytes | None = None,
+        upper: bytes | None = None,
+    ) -> Reader:
+        """Return one for many scans within these bounds, which go as if each was given `may_match`."""
     @property
     def memtables(self) -> tuple[Snapshot, ...]:
         """As given."""

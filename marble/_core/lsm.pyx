@@ -100,6 +100,11 @@ cdef class Reader:
         raise_status(self.reader.get().WithStates(move(states), &other.reader))
         return other
 
+    def matching(self, may_match, lower=None, upper=None):
+        cdef Reader other = Reader.__new__(Reader, self.memtables, self.files, maker=_MAKER)
+        self.look_at_zones(may_match, lower, upper, &other.reader)
+        return other
+
     @property
     def schema(self):
         return wrap_schema(self.reader.get().layout().get().schema)

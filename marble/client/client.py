@@ -25,7 +25,6 @@ from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.flight as fl
 
 from marble._core.entry_batch import decode_payload, encode_payload
@@ -123,13 +122,16 @@ from marble.transport.wire.tables import (
     encode_schema,
     options_to_json,
 )
-from marble.transport.wire.tickets import encode_ticket
+from marble.transport.wire.tickets import encode_ticket, has_room_for
 from marble.types import EntryKind
 
 T = TypeVar("T")
 
 OLD_TICKET: Final = "a ticket has", "a ticket for changes has an unknown key"
 """How an older marble begins to refuse who follows tables, or such with ranges of keys."""
+
+OLD_RANGES: Final = "a ticket has an unknown key 'ranges'"
+"""How it begins to refuse a scan of several ranges."""
 
 OLD_PATH: Final = "the descriptor must be"
 """How it begins to refuse a count of what one replica has."""
@@ -909,8 +911,11 @@ class RemoteBackend:
 
     def _filtered(self, table: TableInfo, request: ScanRequest, asked: ScanRequest, few: Batches | None) -> Batches:
         """What `request` wants of the rows that a node gives for `asked`, which are `few` if a small call has brought them."""
-        if few is None and request.filter is not None and request.at_index is None and request.moment is None:
-            few = self._named_rows(table, request.filter, asked)
+        if few is None and request.filter is not None:
+            pushed = push_down(table, request.filter)
+            if (few := self._named_rows(table, pushed.choices, asked)) is None:
+                ranges = tuple((each.lower, each.upper) for each in pushed.ranges())
+                asked = dataclasses.replace(asked, ranges=ranges) if has_room_for(ranges) else asked
         source, cancel = self._streamed(table, asked) if few is None else (few, few.close)
         if request.filter is None:
             return source
@@ -930,10 +935,9 @@ class RemoteBackend:
         rows = kept if request.limit is None else first_rows(kept, request.limit, cancel)
         return Batches(kept.schema, rows, source.index, source.definition)
 
-    def _named_rows(self, table: TableInfo, filter: pc.Expression, asked: ScanRequest) -> Batches | None:  # noqa: A002
-        """Those that are `asked` for and whose keys `filter` names, if it does and a small call brings them."""
-        choices = push_down(table, filter).choices
-        if not 1 < math.prod(map(len, choices)) <= KEYS_MAX:
+    def _named_rows(self, table: TableInfo, choices: Sequence[pa.Array], asked: ScanRequest) -> Batches | None:
+        """Those that are `asked` for and whose keys a filter names, if it does and a small call brings them."""
+        if asked.at_index is not None or asked.moment is not None or not 1 < math.prod(map(len, choices)) <= KEYS_MAX:
             return None
         keys = [*named_keys(table, choices).scan(KEYS_MAX, None, asked.lower, asked.upper, reverse=asked.reverse)]
         return self._small_reads.scan_keys(table, asked, pa.concat_batches(keys)) if keys else None
@@ -950,10 +954,15 @@ class RemoteBackend:
 
     def _streamed(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
         """The rows as a node gives them by Flight, and what ends them early."""
-        scan, batches = self._begin_scan(table, request)
+        try:
+            scan, batches = self._begin_scan(table, request)
+        except UsageError as error:
+            if not (request.ranges and str(error).startswith(OLD_RANGES)):
+                raise
+            return self._streamed(table, dataclasses.replace(request, ranges=()))
         said = scan.schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
-        if definition not in (None, table.id) and (request.lower or request.upper or request.entries):
+        if definition not in (None, table.id) and (request.lower or request.upper or request.ranges or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
             present = self._find(table.name, "linearizable")
             if present is None or not (present.is_same_table(table) or _is_alike(present, table)):

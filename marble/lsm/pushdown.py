@@ -8,8 +8,9 @@ type is left to Arrow.
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.expression import columns_in, conjuncts, key_bounds
-from marble._core.key_codec import prefix_end
+from marble._core.key_codec import KeyCodec, prefix_end
 from marble._core.memtable import Memtable, Snapshot
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, encode_start, prefix_range
@@ -29,7 +30,7 @@ MayMatch = Callable[[pa.RecordBatch], pa.BooleanArray]
 """From the zone maps of a file (`marble._core.sstable.SSTable.zone_maps`) to which of its blocks can hold a row."""
 
 CHOICES_MAX: Final = 1000
-"""Values of ``in`` that are looked up one by one."""
+"""Values of ``in`` that get a range each."""
 
 NAMED_KEYS_MAX: Final = 1 << 16
 """Whole keys that are looked up, in place of a scan from the least to the greatest."""
@@ -68,12 +69,15 @@ class PushedDown(NamedTuple):
         Whether all rows in ``keys`` pass: the filter says no more than that.
     choices
         For each column of the key the values that it can have, if that makes several keys and not too many: see `named_keys`.
+    ranges
+        Gives parts of ``keys``, apart and in order, outside of which no row passes; or none, if it knows no better than ``keys``.
     """
 
     keys: KeyRange
     may_match: MayMatch | None = None
     exact: bool = False
     choices: Sequence[pa.Array] = ()
+    ranges: Callable[[], Sequence[KeyRange]] = tuple
 
 
 def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A002
@@ -81,12 +85,12 @@ def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A0
     bounds = key_bounds(filter, info.key_schema)
     if bounds is not None:
         return PushedDown(KeyRange(*bounds), exact=True)
-    _, demands = _said(info, filter)
+    said, demands = _said(info, filter)
     keys = _key_range(info, demands)
     # What the range of keys says already is not asked of blocks again.
     others = [demand for demand in demands if demand.column != info.key[0]]
     may_match = None if not others else lambda zones: _may_match(zones, others)
-    return PushedDown(keys, may_match, choices=_choices(info, demands))
+    return PushedDown(keys, may_match, False, _choices(info, demands), lambda: _ranges(info, said, demands))
 
 
 def named_keys(info: TableInfo, choices: Sequence[pa.Array]) -> Snapshot:
@@ -126,19 +130,57 @@ def _are_worth_look_ups(choices: list[pa.Array]) -> bool:
 
 
 def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], set[str]]:  # noqa: A002
-    """Where rows that pass `filter` can be, in ranges that may overlap; and which columns have a value in all such rows."""
+    """Where rows that pass `filter` can be, in ranges that lie apart, in order; and which columns have a value in all such rows."""
     bounds = key_bounds(filter, info.key_schema)
     if bounds is not None:
         return [KeyRange(*bounds)], columns_in(filter) or set()
     said, demands = _said(info, filter)
-    first = info.schema.field(info.key[0])
-    ranges = [_key_range(info, demands)]
-    for column, op, values in said:
-        if column == first.name and op == "in" and len(values) <= CHOICES_MAX:
-            exact = exactly(values, first.type)
-            if exact is not None:
-                ranges = [_key_range(info, [*demands, _Comparison(column, "==", value)]) for value in exact]
-    return ranges or [NOTHING], {demand.column for demand in demands}
+    return _ranges(info, said, demands) or [_key_range(info, demands)], {demand.column for demand in demands}
+
+
+def _ranges(info: TableInfo, said: _Said, demands: list[_Comparison]) -> list[KeyRange]:
+    """One for each value that ``in`` leaves to the first column of the key that has several. Empty: `_key_range` is as good."""
+    equal = {each.column: each.value for each in demands if each.op == "=="}
+    start = [equal[name] for name in itertools.takewhile(equal.__contains__, info.key)]
+    if len(start) == len(info.key):
+        return []
+    field = info.key_schema.field(len(start))
+    listed = (
+        exactly(values, field.type)
+        for column, op, values in said
+        if (column, op) == (field.name, "in") and len(values) <= CHOICES_MAX
+    )
+    values = min((each for each in listed if each is not None), key=len, default=None)
+    if values is None:
+        return []
+    if not len(values):
+        return [NOTHING]
+    columns = [*(pa.repeat(value, len(values)) for value in start), values]
+    try:
+        starts = KeyCodec(info.key_schema).encode_prefix(pa.record_batch(columns, names=info.key[: len(columns)]))
+    except UsageError:  # A NaN.
+        return []
+    # Behind each value the same bytes follow.
+    others = [each for each in demands if each.column != field.name]
+    first = _key_range(info, [*others, _Comparison(field.name, "==", values[0])])
+    if first.is_empty:
+        return [NOTHING]
+    lower = first.lower.removeprefix(starts[0])
+    upper = first.upper[len(starts[0]) :] if first.upper and first.upper.startswith(starts[0]) else None
+    keys = _key_range(info, demands)
+    ranges = (
+        keys & KeyRange(each + lower, prefix_end(each) if upper is None else each + upper) for each in sorted({*starts})
+    )
+    return _joined(each for each in ranges if not each.is_empty) or [NOTHING]
+
+
+def _joined(ranges: Iterable[KeyRange]) -> list[KeyRange]:
+    """Those that follow on one another as one."""
+    joined: list[KeyRange] = []
+    for each in ranges:
+        follows = joined and joined[-1].upper == each.lower
+        joined.append(KeyRange(joined.pop().lower, each.upper) if follows else each)
+    return joined
 
 
 def _said(info: TableInfo, filter: pc.Expression) -> tuple[_Said, list[_Comparison]]:  # noqa: A002

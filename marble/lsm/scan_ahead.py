@@ -66,7 +66,7 @@ def read_parts(
 
     def read(scan: Scan) -> tuple[list[pa.RecordBatch], Rows | Exception]:
         found, rest = _read_some(finish(scan))
-        return _joined(found, batch_rows_max), rest
+        return joined_batches(found, batch_rows_max), rest
 
     first = parts.take(FIRST_ROWS, REST_ROWS)
     if first is None or not parts.more:
@@ -159,14 +159,14 @@ def passing(
 
     def rest(nbytes: int) -> Iterator[pa.RecordBatch]:
         ahead_max = ahead_within(STRETCH_BYTES + nbytes)
-        work = lambda taken: _joined(map(filter.apply, taken), batch_rows_max)  # noqa: E731
+        work = lambda taken: joined_batches(map(filter.apply, taken), batch_rows_max)  # noqa: E731
         for joined in read_ahead(take, work, ahead_max=ahead_max):
             yield from joined
 
     return (rows for rows in alone_first(batches, filter.apply, rest) if rows.num_rows)
 
 
-def _joined(batches: Iterable[pa.RecordBatch], rows_max: int) -> list[pa.RecordBatch]:
+def joined_batches(batches: Iterable[pa.RecordBatch], rows_max: int) -> list[pa.RecordBatch]:
     """Small batches as one: each costs its reader as much as some thousand rows."""
     joined: list[list[pa.RecordBatch]] = []
     rows = rows_max

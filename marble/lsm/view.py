@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, Literal
 
 import pyarrow as pa
@@ -21,8 +22,9 @@ from marble._core.memtable import Snapshot
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange
 from marble.lsm.pushdown import living_blocks, named_keys, push_down
-from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX, passing, read_parts
-from marble.model.batches import Batches, first_rows
+from marble.lsm.range_scans import RangeScans, are_scattered
+from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
+from marble.model.batches import Batches
 from marble.model.decimals import unscaled
 from marble.model.key_ranges import RESTORING, KeySpan, moved
 from marble.model.requests import EntryRanges
@@ -32,6 +34,9 @@ from marble.model.whole_numbers import unfit, whole_max
 
 KEYS_AT_ONCE: Final = 4096
 """Of those that an index has found, or a filter names."""
+
+ROWS_PER_RANGE: Final = 2048
+"""To begin a scan takes as long as to read and filter about so many."""
 
 ROWS_BYTES: Final = 16 * 1024 * 1024
 """Of their rows in one batch, if nobody says otherwise."""
@@ -208,6 +213,7 @@ class TableView:
         batch_bytes_max: int | None = None,
         dictionaries: Sequence[str] = (),
         entries: EntryRanges | None = None,
+        ranges: Sequence[KeyRange] = (),
     ) -> Batches:
         """Read rows in key order, in bounded memory.
 
@@ -232,6 +238,8 @@ class TableView:
             Columns that may come as dictionaries; see `marble.model.requests.ScanRequest`.
         entries
             May leave out rows that have no entry there; see the same.
+        ranges
+            Apart and in order. If there are any, gives only rows whose keys lie in one of them, too.
 
         Raises
         ------
@@ -248,14 +256,16 @@ class TableView:
         if self.info.span is not None:
             bounds = here(self.info.name, self.info.span, bounds)
         may_match = keys_found = None
-        asked = filter is not None or entries is not None
+        asked = not ranges and (filter is not None or entries is not None)
         if asked and self.keys_for is not None and not (bounds.lower and bounds.upper):
             keys_found = self.keys_for(self.info, filter, entries, limit)
         if filter is not None and keys_found is None:
             pushed = push_down(self.info, filter)
             bounds, may_match = bounds & pushed.keys, pushed.may_match
-            if pushed.choices:
+            if pushed.choices and not ranges:
                 keys_found = named_keys(self.info, pushed.choices)
+            elif not ranges and self._is_worth(found := pushed.ranges()):
+                ranges = found
             if pushed.exact:
                 filter = None  # noqa: A001
         if self.expired_until is not None:
@@ -263,40 +273,29 @@ class TableView:
             filter = living if filter is None else filter & living  # noqa: A001
             if isinstance(self.snapshot, Reader) and self._has_expired(self.snapshot):
                 may_match = living_blocks(self.info, self.expired_until, may_match)
+        ranges = [each for each in map(bounds.__and__, ranges) if not each.is_empty] if ranges else [bounds]
         read = wanted if filter is None else columns_read(schema, wanted, filter)
         given = schema.remove_metadata() if read == schema.names else pa.schema([schema.field(name) for name in read])
-        numbered = [] if keys_found is not None else self._numbered(dictionaries, read, filter)
+        numbered = [] if keys_found is not None or are_scattered(ranges) else self._numbered(dictionaries, read, filter)
         given = with_dictionaries(given, numbered)
         passes = None if filter is None else RowFilter(filter, given, wanted)
         result = given if passes is None else pa.schema([given.field(name) for name in wanted])
-        bounded = read, bounds.lower, bounds.upper
-        batches: Iterator[pa.RecordBatch]
-        if keys_found is not None:
-            at_once = min(KEYS_AT_ONCE, batch_rows_max)
-            keys_in_order = keys_found.scan(at_once, None, bounds.lower, bounds.upper, reverse=reverse)
-            batches = self._rows_of(keys_in_order, read, batch_bytes_max or ROWS_BYTES)
-        elif isinstance(self.snapshot, Reader):
-            if self.snapshot.files and limit is None and batch_bytes_max is None and not reverse:
-                parts = self.snapshot.scan_parts(batch_rows_max, *bounded, may_match=may_match, dictionaries=numbered)
-                return Batches(result, read_parts(parts, lambda scan: self._typed(scan, given), passes, batch_rows_max))
-            batches = self.snapshot.scan(
-                batch_rows_max,
-                *bounded,
-                reverse=reverse,
-                # What a filter leaves is counted behind it.
-                limit=limit if passes is None else None,
-                may_match=may_match,
-                batch_bytes_max=batch_bytes_max,
-                dictionaries=numbered,
-            )
-        else:
-            most = limit if passes is None else None
-            batches = self.snapshot.scan(batch_rows_max, *bounded, reverse=reverse, limit=most)
-        rows = self._typed(batches, given)
-        if passes is not None:
-            rows = passing(rows, passes, batch_rows_max)
-            rows = rows if limit is None else first_rows(rows, limit)
-        return Batches(result, rows)
+        typed = partial(self._typed, schema=given)
+        scans = RangeScans(
+            self.snapshot, read, numbered, may_match, typed, passes, reverse, limit, batch_rows_max, batch_bytes_max
+        )
+        if keys_found is None:
+            return Batches(result, scans.rows_in(ranges))
+        in_order = keys_found.scan(min(KEYS_AT_ONCE, batch_rows_max), None, bounds.lower, bounds.upper, reverse=reverse)
+        return Batches(result, scans.rows_among(self._rows_of(in_order, read, batch_bytes_max or ROWS_BYTES)))
+
+    def _is_worth(self, ranges: Sequence[KeyRange]) -> bool:
+        """Whether a scan of each of these is likely to be quicker than one of all."""
+        if len(ranges) < 2:
+            return True
+        reader = reader_of(self.snapshot)
+        in_files = sum(file.info.rows for level in reader.files for file in level)
+        return in_files + sum(each.entry_count for each in reader.memtables) >= ROWS_PER_RANGE * len(ranges)
 
     def _rows_of(
         self, found: Iterable[pa.RecordBatch], columns: Sequence[str], bytes_max: int

@@ -60,6 +60,8 @@ class ScanRequest:
         Columns of texts that may come as ``dictionary<int32, T>``, each or not, as is quicker. No message says so: other nodes send texts.
     entries
         Only rows that have an entry there are wanted; others may come too, as where there is no such index any more.
+    ranges
+        If there are any, only rows whose keys lie in one of them, as between `lower` and `upper`. They lie apart, and in order.
     holder
         Endpoint of a node that holds the state of `at_index`, and so is asked first.
     repeatable
@@ -80,6 +82,7 @@ class ScanRequest:
     entries: EntryRanges | None = None
     holder: str | None = None
     repeatable: bool = field(default=False, compare=False)
+    ranges: tuple[tuple[bytes, bytes | None], ...] = ()
     ordered_if_few: bool = False
 
 

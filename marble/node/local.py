@@ -103,6 +103,7 @@ def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None
         batch_bytes_max=batch_bytes_max,
         dictionaries=request.dictionaries,
         entries=request.entries,
+        ranges=[KeyRange(*each) for each in request.ranges],
     )
     batches.index, batches.definition = view.index, view.info.id
     return batches

@@ -124,6 +124,12 @@ def test_ticket_comes_back(
     assert told(ticket) == told(tickets.Ticket("t", request))
 
 
+@given(st.lists(st.binary(), max_size=9).map(sorted))
+def test_ranges_come_back(ends: list[bytes]) -> None:
+    ranges = tuple(zip(ends[::2], [*ends[1::2], None], strict=False))
+    assert tickets.decode_ticket(tickets.encode_ticket("t", ScanRequest(ranges=ranges))).request.ranges == ranges
+
+
 def test_a_limit_stays_behind_with_its_filter() -> None:
     request = ScanRequest(filter=pc.field("a") > 1, limit=3)
     assert tickets.decode_ticket(tickets.encode_ticket("t", request)).request.limit is None
@@ -160,6 +166,13 @@ def test_ticket_may_be_a_bare_name() -> None:
         (b'{"table":"t","lower":1}', "lower of a ticket must be base64"),
         (b'{"table":"t","upper":"?"}', "upper of a ticket must be base64"),
         (b'{"table":"t","upper":"' + b"AAAA" * 90_000 + b'"}', "at most 262,144 bytes"),
+        (b'{"table":"t","ranges":[]}', "1 to 256 pairs of keys"),
+        (b'{"table":"t","ranges":[["AA=="]]}', "1 to 256 pairs of keys"),
+        (b'{"table":"t","ranges":[["AA==",1]]}', "a range must be base64"),
+        (b'{"table":"t","ranges":[["AQ==","AA=="]]}', "ascending order"),
+        (b'{"table":"t","ranges":[["AA==","Ag=="],["AQ==",null]]}', "ascending order"),
+        (b'{"table":"t","ranges":[["AA==",null],["AQ==",null]]}', "ascending order"),
+        (b'{"table":"t","ranges":[' + b'["",""],' * 256 + b'["",""]]}', "1 to 256 pairs of keys"),
         (b'{"table":"t","reverse":1}', "true or false"),
         (b'{"table":"t","limit":-1}', "whole number from 0"),
         (b'{"table":"t","limit":true}', "whole number from 0"),

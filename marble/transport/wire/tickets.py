@@ -4,11 +4,12 @@ A ticket is the bare name of a table, for all of it, or JSON with these keys, of
 
     {"table": name, "columns": [name, ...], "consistency": "linearizable" or "local",
      "lower": base64, "upper": base64, "reverse": true or false, "limit": n, "at_index": i, "moment": t,
-     "entries": {"index": id, "ranges": [[base64, base64 or null], ...]}}
+     "ranges": [[base64, base64 or null], ...], "entries": {"index": id, "ranges": the same}}
 
 ``lower`` and ``upper`` bound the keys, ``lower <= key < upper``, as `marble._core.key_codec.KeyCodec` encodes them; null, like
-no key at all, is no bound, no limit, the present state. ``moment`` is a time of the log that is still to come. With ``entries`` rows may be
-left out that have no entry there in an index (`marble.lsm.indexes`).
+no key at all, is no bound, no limit, the present state. ``ranges`` are more such pairs, in one of which a key must lie.
+``moment`` is a time of the log that is still to come. With ``entries`` rows may be left out that have no entry there in an index
+(`marble.lsm.indexes`).
 
 Rule 1: as in `marble.transport.wire.tables`: bounded before it is parsed, every field checked, unknown keys refused.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import itertools
 from dataclasses import dataclass
 from typing import Final
 
@@ -37,6 +39,11 @@ from marble.transport.wire.tables import TICKET_BYTES_MAX
 
 BOUND_BYTES_MAX: Final = 256 * 1024
 """Of one end of a range of keys."""
+
+RANGES_MAX: Final = 256
+"""Of keys in one ticket. To begin the scans of so many takes a node about as long as the call."""
+
+Ranges = tuple[tuple[bytes, bytes | None], ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -66,7 +73,9 @@ def encode_ticket(table: str, request: ScanRequest | None = None) -> bytes:
         "limit": None if request.filter is not None else request.limit,
         "at_index": request.at_index,
         "moment": request.moment,
-        "entries": None if request.entries is None else _encode_entries(request.entries),
+        "ranges": _encode_ranges(request.ranges) or None,
+        "entries": request.entries
+        and {"index": request.entries.index, "ranges": _encode_ranges(request.entries.ranges)},
     }
     return encode_json({key: value for key, value in asked.items() if value is not None and value is not False})
 
@@ -82,7 +91,18 @@ def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
     data = bytes(data) if len(data) <= TICKET_BYTES_MAX else data
     if isinstance(data, bytes) and not data.lstrip().startswith(b"{"):
         return Ticket(check_table_name(data.decode("utf-8", "backslashreplace")), ScanRequest())
-    optional = ("columns", "consistency", "lower", "upper", "reverse", "limit", "at_index", "moment", "entries")
+    optional = (
+        "columns",
+        "consistency",
+        "lower",
+        "upper",
+        "reverse",
+        "limit",
+        "at_index",
+        "moment",
+        "ranges",
+        "entries",
+    )
     value = decode_object(data, "a ticket", TICKET_BYTES_MAX, ("table",), optional)
     columns, limit, at_index = value.get("columns"), value.get("limit"), value.get("at_index")
     moment, reverse = value.get("moment"), value.get("reverse") or False
@@ -100,24 +120,44 @@ def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
             consistency=check_consistency(value.get("consistency", "linearizable")),
             moment=None if moment is None else check_whole(moment, "moment of a ticket"),
             entries=None if value.get("entries") is None else _decode_entries(value["entries"]),
+            ranges=() if value.get("ranges") is None else _decode_key_ranges(value["ranges"]),
         ),
     )
 
 
-def _encode_entries(entries: EntryRanges) -> dict[str, object]:
-    ranges = [[_encode_bound(lower), _encode_bound(upper)] for lower, upper in entries.ranges]
-    return {"index": entries.index, "ranges": ranges}
+def has_room_for(ranges: Ranges) -> bool:
+    """Whether a ticket holds these ranges of keys."""
+    return (
+        len(ranges) <= RANGES_MAX and sum(len(lower) + len(upper or b"") for lower, upper in ranges) <= BOUND_BYTES_MAX
+    )
+
+
+def _encode_ranges(ranges: Ranges) -> list[list[str | None]]:
+    return [[_encode_bound(lower), _encode_bound(upper)] for lower, upper in ranges]
+
+
+def _decode_ranges(value: object, wrong: str) -> Ranges:
+    if not isinstance(value, list) or not all(isinstance(each, list) and len(each) == 2 for each in value):
+        raise UsageError(wrong)
+    return tuple((_decode_bound(low, "a range") or b"", _decode_bound(high, "a range")) for low, high in value)
+
+
+def _decode_key_ranges(value: object) -> Ranges:
+    wrong = f"ranges of a ticket must be 1 to {RANGES_MAX} pairs of keys, in ascending order"
+    ranges = _decode_ranges(value, wrong)
+    ends = [end for pair in ranges for end in pair]
+    rising = all(low is not None and (high is None or low <= high) for low, high in itertools.pairwise(ends))
+    if not 1 <= len(ranges) <= RANGES_MAX or not rising:
+        raise UsageError(wrong)
+    return ranges
 
 
 def _decode_entries(value: object) -> EntryRanges:
     found = check_object(value, "entries of a ticket", ("index", "ranges"))
-    index, ranges = found["index"], found["ranges"]
-    pairs = isinstance(ranges, list) and all(isinstance(each, list) and len(each) == 2 for each in ranges)
-    if not isinstance(index, str) or not pairs:
-        raise UsageError("entries of a ticket have the id of an index, and ranges")
-    return EntryRanges(
-        index, tuple((_decode_bound(low, "a range") or b"", _decode_bound(high, "a range")) for low, high in ranges)
-    )
+    wrong = "entries of a ticket have the id of an index, and ranges"
+    if not isinstance(found["index"], str):
+        raise UsageError(wrong)
+    return EntryRanges(found["index"], _decode_ranges(found["ranges"], wrong))
 
 
 def _encode_bound(bound: bytes | None) -> str | None:

@@ -1,0 +1,118 @@
+"""The rows in ranges of a table's keys that pass a filter: one range, a few large ones, or many short ones.
+
+Rule 1: errors come behind the rows before them.
+
+Thread safety: one thread reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import pyarrow as pa
+
+from marble._core.expression import RowFilter
+from marble._core.lsm import Reader
+from marble._core.memtable import Snapshot
+from marble._core.plain_table import bytes_of_buffers
+from marble.errors import MarbleError
+from marble.lsm.keyrange import KeyRange
+from marble.lsm.pushdown import MayMatch
+from marble.lsm.scan_ahead import STRETCH_BYTES, Rows, joined_batches, passing, read_parts
+from marble.model.batches import first_rows
+
+RANGES_FEW: Final = 8
+"""So many are each read as if alone, with threads and dictionaries."""
+
+
+def are_scattered(ranges: Sequence[KeyRange]) -> bool:
+    """Whether these are so many that their rows are joined before they are filtered, and come without dictionaries."""
+    return len(ranges) > RANGES_FEW
+
+
+@dataclass(slots=True)
+class RangeScans:
+    """How one scan reads `source`: see `marble.lsm.view.TableView.scan`, and `read_parts` for ``typed`` and ``passes``."""
+
+    source: Snapshot | Reader
+    columns: Sequence[str]
+    dictionaries: Sequence[str]
+    may_match: MayMatch | None
+    typed: Callable[[Rows], Rows]
+    passes: RowFilter | None
+    reverse: bool
+    limit: int | None
+    batch_rows_max: int
+    batch_bytes_max: int | None
+
+    def rows_in(self, ranges: Sequence[KeyRange]) -> Rows:
+        """Those of `ranges`, which lie apart and in order."""
+        if len(ranges) == 1:
+            return self._limited(self._alone(ranges[0]), is_counted=self.passes is None)
+        in_order = ranges[::-1] if self.reverse else ranges
+        if not are_scattered(ranges):
+            return self._limited(_in_turn(map(self._alone, in_order)))
+        scans = self
+        if self.may_match is not None and isinstance(self.source, Reader):
+            matching = self.source.matching(self.may_match, ranges[0].lower, ranges[-1].upper)
+            scans = replace(self, source=matching, may_match=None)
+        bytes_max = self.batch_bytes_max or STRETCH_BYTES
+        return self.rows_among(read_each(map(scans._stored, in_order), self.batch_rows_max, bytes_max))
+
+    def rows_among(self, found: Rows) -> Rows:
+        """Those that are wanted of what was `found` in another way."""
+        return self._limited(self._passing(found))
+
+    def _alone(self, keys: KeyRange) -> Rows:
+        source, is_whole = self.source, self.limit is None and self.batch_bytes_max is None and not self.reverse
+        if not (is_whole and isinstance(source, Reader) and source.files):
+            return self._passing(self._stored(keys))
+        asked = self.batch_rows_max, self.columns, keys.lower, keys.upper
+        parts = source.scan_parts(*asked, may_match=self.may_match, dictionaries=self.dictionaries)
+        return read_parts(parts, self.typed, self.passes, self.batch_rows_max)
+
+    def _stored(self, keys: KeyRange) -> Rows:
+        asked = self.batch_rows_max, self.columns, keys.lower, keys.upper
+        limit = self.limit if self.passes is None else None  # What a filter leaves is counted behind it.
+        if not isinstance(self.source, Reader):
+            return self.source.scan(*asked, reverse=self.reverse, limit=limit)
+        return self.source.scan(
+            *asked,
+            reverse=self.reverse,
+            limit=limit,
+            may_match=self.may_match,
+            batch_bytes_max=self.batch_bytes_max,
+            dictionaries=self.dictionaries,
+        )
+
+    def _passing(self, batches: Rows) -> Rows:
+        rows = self.typed(batches)
+        return rows if self.passes is None else passing(rows, self.passes, self.batch_rows_max)
+
+    def _limited(self, rows: Rows, is_counted: bool = False) -> Rows:
+        return rows if self.limit is None or is_counted else first_rows(rows, self.limit)
+
+
+def read_each(scans: Iterable[Rows], batch_rows_max: int, batch_bytes_max: int) -> Rows:
+    """The rows of many `scans`, which may be short. Ever more batches are joined, so that who wants few rows has few read."""
+    found: list[pa.RecordBatch] = []
+    count, left = 1, batch_bytes_max
+    try:
+        for batch in _in_turn(scans):
+            if (nbytes := bytes_of_buffers(batch)) > left or len(found) == count:
+                yield from joined_batches(found, batch_rows_max)
+                found, count, left = [], 2 * len(found) or 1, batch_bytes_max
+            found.append(batch)
+            left -= nbytes
+    except MarbleError:
+        yield from joined_batches(found, batch_rows_max)
+        raise
+    yield from joined_batches(found, batch_rows_max)
+
+
+def _in_turn(scans: Iterable[Rows]) -> Rows:
+    """Unlike a chain it can be closed, and the threads of a scan end with that."""
+    for scan in scans:
+        yield from scan

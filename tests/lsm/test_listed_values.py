@@ -1,0 +1,124 @@
+"""A list of values for a column of the key is read as a range of keys for each: all rows that pass, and few others."""
+
+from __future__ import annotations
+
+import datetime
+import itertools
+import os
+import random
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+from reference.key_filters import KEY, VALUES, A, B, C, all_keys, any_filter
+from reference.lsm import Tree
+
+from marble._core.key_codec import KeyCodec
+from marble.lsm import range_scans
+from marble.lsm import view as views
+from marble.lsm.keyrange import KeyRange
+from marble.lsm.pushdown import CHOICES_MAX, push_down
+from marble.lsm.range_scans import read_each
+from marble.lsm.view import TableView
+from marble.model.schema import TableInfo, check_table
+
+SEED = int(os.environ.get("MARBLE_TEST_SEED", "1"))
+
+
+def view_of(rows: pa.Table, chance: random.Random) -> TableView:
+    """With rows in files and in memory."""
+    info = TableInfo(1, "t", *check_table("t", rows.schema, KEY))
+    tree = Tree(info.schema, list(KEY), chance, block_rows_max=chance.choice([2, 30]))
+    for part in range(3):
+        tree.write(rows.take([*range(part, len(rows), 3)]).cast(info.schema).to_batches()[0], delete=False)
+        if part < 2:
+            tree.freeze()
+            tree.flush()
+    return TableView(tree.index, info, tree.reader())
+
+
+def in_ranges(view: TableView, filter_: pc.Expression) -> pa.Table:
+    """All rows that are read for it."""
+    pushed = push_down(view.info, filter_)
+    return view.scan(keys=pushed.keys, ranges=pushed.ranges()).read_all()
+
+
+@pytest.mark.parametrize("first", VALUES, ids=str)
+def test_any_filter_with_a_list_gives_what_arrow_gives(first: pa.DataType, monkeypatch: pytest.MonkeyPatch) -> None:
+    chance = random.Random(f"{SEED} {first}")
+    keys = all_keys(chance, first)
+    view = view_of(keys.append_column("x", pa.array(range(len(keys)))), chance)
+    whole, codec = view.scan().read_all(), KeyCodec(view.info.key_schema)
+    ends = codec.encode(whole.select(KEY).combine_chunks().to_batches()[0]).to_pylist()
+    monkeypatch.setattr(views, "ROWS_PER_RANGE", 0)
+    for _ in range(60):
+        monkeypatch.setattr(range_scans, "RANGES_FEW", chance.choice([1, 8]))
+        *start, listed = [*keys.schema][: chance.choice([1, 1, 2, 3])]
+        filter_ = pc.field(listed.name).isin(pa.array(chance.choices(VALUES[listed.type], k=3), listed.type))
+        for field in start:
+            filter_ &= pc.field(field.name) == pa.scalar(chance.choice(VALUES[field.type]), field.type)
+        filter_ &= chance.choice([any_filter(chance, keys.schema), pc.field("x") > chance.randrange(-9, len(keys))])
+        low, high = chance.choice([(0, len(ends)), sorted(chance.sample(range(len(ends)), 2))])
+        expected = whole[low:high].filter(filter_)["x"].to_pylist()
+        reverse, limit = chance.random() < 0.3, chance.choice([None, None, 0, 3])
+        within = KeyRange(ends[low], ends[high] if high < len(ends) else None)
+        found = view.scan(["x"], filter_, chance.choice([2, 999]), keys=within, reverse=reverse, limit=limit)
+        assert found.read_all()["x"].to_pylist() == (expected[::-1] if reverse else expected)[:limit], filter_
+        assert in_ranges(view, filter_).filter(filter_).equals(whole.filter(filter_)), filter_
+
+
+DAYS = [datetime.date(2027, 1, day) for day in range(1, 11)]
+
+
+@pytest.fixture(scope="module")
+def thousand() -> TableView:
+    keys = itertools.product(range(10), DAYS, range(10))
+    return view_of(pa.Table.from_pylist([dict(zip(KEY, key, strict=True)) for key in keys]), random.Random(SEED))
+
+
+@pytest.mark.parametrize(
+    ("filter_", "rows", "ranges"),
+    [
+        (A.isin([8, 1, 8]), 200, 2),
+        (A.isin([1, 2, 3, 8]), 400, 2),
+        (A.isin([1, 5, 8]) & (A > 1), 200, 2),
+        (A.isin([1, 8]) & (DAYS[7] < B), 40, 2),
+        (A.isin([1, 8]) & (DAYS[7] == B) & (C < 3), 6, 2),
+        ((A == 4) & B.isin(DAYS[::3]), 40, 4),
+        (A.isin([1, 8]) & (DAYS[7] < B) & (DAYS[2] > B), 0, 1),
+        (A.isin(range(0, 2 * CHOICES_MAX + 1, 2)), 1000, 0),
+    ],
+    ids=lambda each: None if isinstance(each, int) else "filter",
+)
+def test_no_rows_between_the_values_are_read(thousand: TableView, filter_: Any, rows: int, ranges: int) -> None:
+    assert (len(in_ranges(thousand, filter_)), len(push_down(thousand.info, filter_).ranges())) == (rows, ranges)
+
+
+@pytest.mark.parametrize(("rows_per_range", "read"), [(500, 200), (501, 800)])
+def test_a_small_table_is_scanned_in_one_piece(
+    thousand: TableView, monkeypatch: pytest.MonkeyPatch, rows_per_range: int, read: int
+) -> None:
+    monkeypatch.setattr(views, "ROWS_PER_RANGE", rows_per_range)
+    monkeypatch.setattr(range_scans, "passing", lambda rows, *_: rows)
+    assert len(thousand.scan(None, A.isin([1, 8]), reverse=True).read_all()) == read
+
+
+def test_a_limit_counts_over_all_ranges(thousand: TableView) -> None:
+    ranges = push_down(thousand.info, A.isin([1, 8])).ranges()
+    assert thousand.scan(["a"], ranges=ranges, limit=101).read_all()["a"].to_pylist() == [1] * 100 + [8]
+
+
+def test_short_scans_are_joined_within_bounds_and_not_long_before_they_are_wanted() -> None:
+    def scans() -> Any:
+        for number in range(1000):
+            begun.append(number)
+            yield iter([pa.record_batch({"x": [number] * 4})])
+
+    begun: list[int] = []
+    next(read_each(scans(), 1000, 1 << 20))
+    assert len(begun) == 2
+    for rows_max, bytes_max in ((40, 1 << 20), (1000, 8 * 40)):
+        batches = [*read_each(scans(), rows_max, bytes_max)]
+        assert pa.concat_batches(batches)["x"].to_pylist() == sorted([*range(1000)] * 4)
+        assert max(map(len, batches)) == 40
