@@ -20,6 +20,10 @@ IGNORING = [
     "select n from t group by n having max(id) > 5 order by n",
     "select count(*) from t join t as u using (id), t as v where v.id = 3",
     "select id, n from t order by n desc, id limit 7",
+    "select distinct n > 9 from t",
+    "with sums as (select n, sum(id) as total from t group by n) select max(total) from sums",
+    "select sum(id) from (from t order by id limit 5) join (values (1), (2)) as v(n) using (n)",
+    "select id from t where id > (select max(id) - 3 from t) union all select 1 order by id",
 ]
 HEEDING = [
     "select id from t",
@@ -39,6 +43,16 @@ HEEDING = [
     "select sum(id) from t tablesample reservoir(5 rows) repeatable (1)",
     "select json_group_array(id), count(*) from t",
     "select count(*) from t union all select id from t",
+    "select id - (select min(id) from t) from t",
+    "select id from (from t order by n, id)",
+    "select array(select id from t), count(*) from t",
+    "select distinct id from t limit 3",
+    "select id from t group by id having id = (select id from t offset 2999)",
+    "select sum(id) from (from t limit 1 percent)",
+    "select sum(id) from ((from t limit 2) union all (from t))",
+    "select count(*) from t asof join t as u on t.id >= u.id",
+    "select count(*) from (pivot t on n in (1, 2) using first(id) group by x)",
+    "with recursive r as (select min(id) as id from t union select id + 1 from r where id < 3) select sum(id) from r",
 ]
 
 
