@@ -74,7 +74,7 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.lsm.indexes import IndexShape, entries_for, shapes_of
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.pushdown import named_keys, push_down
+from marble.lsm.pushdown import Listed, named_keys, push_down
 from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, BrokenScanError, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
@@ -122,7 +122,7 @@ from marble.transport.wire.tables import (
     encode_schema,
     options_to_json,
 )
-from marble.transport.wire.tickets import encode_ticket, has_room_for
+from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
 from marble.types import EntryKind
 
 T = TypeVar("T")
@@ -914,8 +914,7 @@ class RemoteBackend:
         if few is None and request.filter is not None:
             pushed = push_down(table, request.filter)
             if (few := self._named_rows(table, pushed.choices, asked)) is None:
-                ranges = tuple((each.lower, each.upper) for each in pushed.ranges())
-                asked = dataclasses.replace(asked, ranges=ranges) if has_room_for(ranges) else asked
+                asked = _with_ranges(asked, pushed.listed)
         source, cancel = self._streamed(table, asked) if few is None else (few, few.close)
         if request.filter is None:
             return source
@@ -1369,6 +1368,15 @@ def _is_alike(one: TableInfo, other: TableInfo) -> bool:
 
 def _too_new(what: str) -> UsageError:
     return UsageError(f"a node runs an older marble (see `marble status`), which does not know {what}: {ADVICE}")
+
+
+def _with_ranges(asked: ScanRequest, listed: Listed | None) -> ScanRequest:
+    """`asked`, with the ranges of `listed` if a ticket holds them."""
+    if listed is None or len(listed.values) > RANGES_MAX or asked.entries is not None:
+        return asked
+    ranges = tuple((each.lower, each.upper) for each in listed.ranges())
+    nbytes = sum(len(lower) + len(upper or b"") for lower, upper in ranges)
+    return dataclasses.replace(asked, ranges=ranges) if nbytes <= BOUND_BYTES_MAX else asked
 
 
 def _is_unknown_action(error: UsageError) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -56,6 +56,40 @@ class _Comparison:
     choices: pa.Array | None = None
 
 
+class Listed(NamedTuple):
+    """The ``values`` that ``in`` leaves to a column of the key, where those before it are equal to ``start``."""
+
+    info: TableInfo
+    start: list[pa.Scalar]
+    values: pa.Array
+    demands: list[_Comparison]
+
+    def ranges(self) -> list[KeyRange]:
+        """Where the rows with these values are, apart and in order; empty if that cannot be told."""
+        if not len(self.values):
+            return [NOTHING]
+        info, name = self.info, self.info.key[len(self.start)]
+        columns = [*(pa.repeat(value, len(self.values)) for value in self.start), self.values]
+        try:
+            starts = KeyCodec(info.key_schema).encode_prefix(pa.record_batch(columns, names=info.key[: len(columns)]))
+        except UsageError:  # A NaN.
+            return []
+        # With `a in (1, 8) and b >= 5` the range of 1 begins at the bytes of (1, 5), and that of 8 has the same behind its own.
+        others = [each for each in self.demands if each.column != name]
+        first = _key_range(info, [*others, _Comparison(name, "==", self.values[0])])
+        if first.is_empty:
+            return [NOTHING]
+        lower = first.lower.removeprefix(starts[0])
+        upper = first.upper[len(starts[0]) :] if first.upper and first.upper.startswith(starts[0]) else None
+        keys, found = _key_range(info, self.demands), list[KeyRange]()
+        for start in sorted({*starts}):
+            each = keys & KeyRange(start + lower, prefix_end(start) if upper is None else start + upper)
+            if not each.is_empty:
+                follows = found and found[-1].upper == each.lower
+                found.append(KeyRange(found.pop().lower, each.upper) if follows else each)
+        return found or [NOTHING]
+
+
 class PushedDown(NamedTuple):
     """Where rows that pass a filter can be.
 
@@ -69,15 +103,15 @@ class PushedDown(NamedTuple):
         Whether all rows in ``keys`` pass: the filter says no more than that.
     choices
         For each column of the key the values that it can have, if that makes several keys and not too many: see `named_keys`.
-    ranges
-        Gives parts of ``keys``, apart and in order, outside of which no row passes; or none, if it knows no better than ``keys``.
+    listed
+        What may tell parts of ``keys`` outside of which no row passes.
     """
 
     keys: KeyRange
     may_match: MayMatch | None = None
     exact: bool = False
     choices: Sequence[pa.Array] = ()
-    ranges: Callable[[], Sequence[KeyRange]] = tuple
+    listed: Listed | None = None
 
 
 def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A002
@@ -90,7 +124,10 @@ def push_down(info: TableInfo, filter: pc.Expression) -> PushedDown:  # noqa: A0
     # What the range of keys says already is not asked of blocks again.
     others = [demand for demand in demands if demand.column != info.key[0]]
     may_match = None if not others else lambda zones: _may_match(zones, others)
-    return PushedDown(keys, may_match, False, _choices(info, demands), lambda: _ranges(info, said, demands))
+    listed = _listed(info, said, demands)
+    if listed is not None and not _is_worth_ranges(listed, keys):
+        listed = None
+    return PushedDown(keys, may_match, choices=_choices(info, demands), listed=listed)
 
 
 def named_keys(info: TableInfo, choices: Sequence[pa.Array]) -> Snapshot:
@@ -122,11 +159,23 @@ def _are_worth_look_ups(choices: list[pa.Array]) -> bool:
     count, last = math.prod(map(len, choices)), choices[-1]
     if not 1 < count <= min(NAMED_KEYS_MAX, max(CHOICES_MAX, *map(len, choices))):
         return False
-    if count == len(last) and pa.types.is_integer(last.type):
-        ends = pc.min_max(last).as_py()
-        if ends["max"] - ends["min"] < ROWS_PER_LOOK_UP * count:
-            return False
+    if count == len(last) and _are_close(last):
+        return False
     return bool(count * sum(each.nbytes / len(each) for each in choices) <= NAMED_BYTES_MAX)
+
+
+def _is_worth_ranges(listed: Listed, keys: KeyRange) -> bool:
+    """The same of ranges, each of which repeats how all `keys` begin."""
+    are_keys = len(listed.start) + 1 == len(listed.info.key)
+    return not (are_keys and _are_close(listed.values)) and len(listed.values) * len(keys.lower) <= NAMED_BYTES_MAX
+
+
+def _are_close(values: pa.Array) -> bool:
+    """Whether these are integers with few others between them."""
+    if not len(values) or not pa.types.is_integer(values.type):
+        return False
+    ends = pc.min_max(values).as_py()
+    return bool(ends["max"] - ends["min"] < ROWS_PER_LOOK_UP * len(values))
 
 
 def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], set[str]]:  # noqa: A002
@@ -135,52 +184,24 @@ def ranges_of(info: TableInfo, filter: pc.Expression) -> tuple[list[KeyRange], s
     if bounds is not None:
         return [KeyRange(*bounds)], columns_in(filter) or set()
     said, demands = _said(info, filter)
-    return _ranges(info, said, demands) or [_key_range(info, demands)], {demand.column for demand in demands}
+    listed = _listed(info, said, demands)
+    ranges = [] if listed is None or listed.start else listed.ranges()
+    return ranges or [_key_range(info, demands)], {demand.column for demand in demands}
 
 
-def _ranges(info: TableInfo, said: _Said, demands: list[_Comparison]) -> list[KeyRange]:
-    """One for each value that ``in`` leaves to the first column of the key that has several. Empty: `_key_range` is as good."""
+def _listed(info: TableInfo, said: _Said, demands: list[_Comparison]) -> Listed | None:
     equal = {each.column: each.value for each in demands if each.op == "=="}
     start = [equal[name] for name in itertools.takewhile(equal.__contains__, info.key)]
     if len(start) == len(info.key):
-        return []
+        return None
     field = info.key_schema.field(len(start))
-    listed = (
+    lists = (
         exactly(values, field.type)
         for column, op, values in said
         if (column, op) == (field.name, "in") and len(values) <= CHOICES_MAX
     )
-    values = min((each for each in listed if each is not None), key=len, default=None)
-    if values is None:
-        return []
-    if not len(values):
-        return [NOTHING]
-    columns = [*(pa.repeat(value, len(values)) for value in start), values]
-    try:
-        starts = KeyCodec(info.key_schema).encode_prefix(pa.record_batch(columns, names=info.key[: len(columns)]))
-    except UsageError:  # A NaN.
-        return []
-    # Behind each value the same bytes follow.
-    others = [each for each in demands if each.column != field.name]
-    first = _key_range(info, [*others, _Comparison(field.name, "==", values[0])])
-    if first.is_empty:
-        return [NOTHING]
-    lower = first.lower.removeprefix(starts[0])
-    upper = first.upper[len(starts[0]) :] if first.upper and first.upper.startswith(starts[0]) else None
-    keys = _key_range(info, demands)
-    ranges = (
-        keys & KeyRange(each + lower, prefix_end(each) if upper is None else each + upper) for each in sorted({*starts})
-    )
-    return _joined(each for each in ranges if not each.is_empty) or [NOTHING]
-
-
-def _joined(ranges: Iterable[KeyRange]) -> list[KeyRange]:
-    """Those that follow on one another as one."""
-    joined: list[KeyRange] = []
-    for each in ranges:
-        follows = joined and joined[-1].upper == each.lower
-        joined.append(KeyRange(joined.pop().lower, each.upper) if follows else each)
-    return joined
+    values = min((each for each in lists if each is not None), key=len, default=None)
+    return None if values is None else Listed(info, start, values, demands)
 
 
 def _said(info: TableInfo, filter: pc.Expression) -> tuple[_Said, list[_Comparison]]:  # noqa: A002

@@ -17,14 +17,39 @@ from marble._core.expression import RowFilter
 from marble._core.lsm import Reader
 from marble._core.memtable import Snapshot
 from marble._core.plain_table import bytes_of_buffers
-from marble.errors import MarbleError
+from marble.errors import CorruptionError, MarbleError
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.pushdown import MayMatch
+from marble.lsm.pushdown import Listed, MayMatch
 from marble.lsm.scan_ahead import STRETCH_BYTES, Rows, joined_batches, passing, read_parts
 from marble.model.batches import first_rows
 
 RANGES_FEW: Final = 8
 """So many are each read as if alone, with threads and dictionaries."""
+
+ROWS_PER_RANGE: Final = 2048
+"""To begin a scan takes as long as to read and filter about so many."""
+
+SPARED: Final = 4
+"""Scattered ranges are to have no more than one in so many of the rows: these have neither threads nor dictionaries."""
+
+
+def quicker_ranges(reader: Reader, listed: Listed, bounds: KeyRange) -> list[KeyRange]:
+    """Those of `listed`; none if one scan of `bounds` may be as quick."""
+    if len(listed.values) <= RANGES_FEW:
+        return listed.ranges()
+    files = (file.info for level in reader.files for file in level)
+    least = sum(file.rows for file in files if file.first_key in bounds and file.last_key in bounds)
+    if least < ROWS_PER_RANGE * len(listed.values):
+        return []
+    ranges = listed.ranges()
+    if not are_scattered(ranges):
+        return ranges
+    some = ranges[:: len(ranges) // 3 + 1]
+    try:
+        rows = sum(reader.count_rows(each.lower, each.upper) for each in some) * len(ranges) // len(some)
+    except CorruptionError:
+        return ranges  # Their scan reports it.
+    return ranges if rows * SPARED <= least else []
 
 
 def are_scattered(ranges: Sequence[KeyRange]) -> bool:

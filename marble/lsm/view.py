@@ -22,7 +22,7 @@ from marble._core.memtable import Snapshot
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange
 from marble.lsm.pushdown import living_blocks, named_keys, push_down
-from marble.lsm.range_scans import RangeScans, are_scattered
+from marble.lsm.range_scans import RangeScans, are_scattered, quicker_ranges
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
 from marble.model.batches import Batches
 from marble.model.decimals import unscaled
@@ -34,9 +34,6 @@ from marble.model.whole_numbers import unfit, whole_max
 
 KEYS_AT_ONCE: Final = 4096
 """Of those that an index has found, or a filter names."""
-
-ROWS_PER_RANGE: Final = 2048
-"""To begin a scan takes as long as to read and filter about so many."""
 
 ROWS_BYTES: Final = 16 * 1024 * 1024
 """Of their rows in one batch, if nobody says otherwise."""
@@ -239,7 +236,7 @@ class TableView:
         entries
             May leave out rows that have no entry there; see the same.
         ranges
-            Apart and in order. If there are any, gives only rows whose keys lie in one of them, too.
+            Apart and in order, for a scan without `filter` and `entries`. If there are any, gives only rows whose keys lie in one of them.
 
         Raises
         ------
@@ -256,16 +253,16 @@ class TableView:
         if self.info.span is not None:
             bounds = here(self.info.name, self.info.span, bounds)
         may_match = keys_found = None
-        asked = not ranges and (filter is not None or entries is not None)
+        asked = filter is not None or entries is not None
         if asked and self.keys_for is not None and not (bounds.lower and bounds.upper):
             keys_found = self.keys_for(self.info, filter, entries, limit)
         if filter is not None and keys_found is None:
             pushed = push_down(self.info, filter)
             bounds, may_match = bounds & pushed.keys, pushed.may_match
-            if pushed.choices and not ranges:
+            if pushed.choices:
                 keys_found = named_keys(self.info, pushed.choices)
-            elif not ranges and self._is_worth(found := pushed.ranges()):
-                ranges = found
+            elif pushed.listed is not None:
+                ranges = quicker_ranges(reader_of(self.snapshot), pushed.listed, bounds)
             if pushed.exact:
                 filter = None  # noqa: A001
         if self.expired_until is not None:
@@ -288,14 +285,6 @@ class TableView:
             return Batches(result, scans.rows_in(ranges))
         in_order = keys_found.scan(min(KEYS_AT_ONCE, batch_rows_max), None, bounds.lower, bounds.upper, reverse=reverse)
         return Batches(result, scans.rows_among(self._rows_of(in_order, read, batch_bytes_max or ROWS_BYTES)))
-
-    def _is_worth(self, ranges: Sequence[KeyRange]) -> bool:
-        """Whether a scan of each of these is likely to be quicker than one of all."""
-        if len(ranges) < 2:
-            return True
-        reader = reader_of(self.snapshot)
-        in_files = sum(file.info.rows for level in reader.files for file in level)
-        return in_files + sum(each.entry_count for each in reader.memtables) >= ROWS_PER_RANGE * len(ranges)
 
     def _rows_of(
         self, found: Iterable[pa.RecordBatch], columns: Sequence[str], bytes_max: int

@@ -52,20 +52,20 @@ class ScanRequest:
         How present: see `marble.database.Consistency`.
     ordered
         Whether the rows must come in key order.
-    ordered_if_few
-        Many need not: their reader groups or sorts them. Few still give him the same floats and ties as in any table.
     moment
         The state when the log's time was so many microseconds since 1970, which is still to come. None: as soon as it can be.
     dictionaries
         Columns of texts that may come as ``dictionary<int32, T>``, each or not, as is quicker. No message says so: other nodes send texts.
     entries
         Only rows that have an entry there are wanted; others may come too, as where there is no such index any more.
-    ranges
-        If there are any, only rows whose keys lie in one of them, as between `lower` and `upper`. They lie apart, and in order.
     holder
         Endpoint of a node that holds the state of `at_index`, and so is asked first.
     repeatable
         Who reads can begin anew, and would rather than wait for a node that has fallen silent.
+    ranges
+        If there are any, only rows whose keys lie in one of them. Apart and in order; not with `filter` or `entries`.
+    ordered_if_few
+        Many rows need no order: their reader groups or sorts them. Few still give the same floats and ties as in any table.
     """
 
     columns: tuple[str, ...] | None = None

@@ -16,9 +16,8 @@ from reference.lsm import Tree
 
 from marble._core.key_codec import KeyCodec
 from marble.lsm import range_scans
-from marble.lsm import view as views
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.pushdown import CHOICES_MAX, push_down
+from marble.lsm.pushdown import CHOICES_MAX, push_down, ranges_of
 from marble.lsm.range_scans import read_each
 from marble.lsm.view import TableView
 from marble.model.schema import TableInfo, check_table
@@ -40,8 +39,12 @@ def view_of(rows: pa.Table, chance: random.Random) -> TableView:
 
 def in_ranges(view: TableView, filter_: pc.Expression) -> pa.Table:
     """All rows that are read for it."""
-    pushed = push_down(view.info, filter_)
-    return view.scan(keys=pushed.keys, ranges=pushed.ranges()).read_all()
+    return view.scan(keys=push_down(view.info, filter_).keys, ranges=ranges_for(view, filter_)).read_all()
+
+
+def ranges_for(view: TableView, filter_: pc.Expression) -> list[KeyRange]:
+    listed = push_down(view.info, filter_).listed
+    return [] if listed is None else listed.ranges()
 
 
 @pytest.mark.parametrize("first", VALUES, ids=str)
@@ -51,7 +54,8 @@ def test_any_filter_with_a_list_gives_what_arrow_gives(first: pa.DataType, monke
     view = view_of(keys.append_column("x", pa.array(range(len(keys)))), chance)
     whole, codec = view.scan().read_all(), KeyCodec(view.info.key_schema)
     ends = codec.encode(whole.select(KEY).combine_chunks().to_batches()[0]).to_pylist()
-    monkeypatch.setattr(views, "ROWS_PER_RANGE", 0)
+    monkeypatch.setattr(range_scans, "ROWS_PER_RANGE", 0)
+    monkeypatch.setattr(range_scans, "SPARED", 0)
     for _ in range(60):
         monkeypatch.setattr(range_scans, "RANGES_FEW", chance.choice([1, 8]))
         *start, listed = [*keys.schema][: chance.choice([1, 1, 2, 3])]
@@ -92,20 +96,35 @@ def thousand() -> TableView:
     ids=lambda each: None if isinstance(each, int) else "filter",
 )
 def test_no_rows_between_the_values_are_read(thousand: TableView, filter_: Any, rows: int, ranges: int) -> None:
-    assert (len(in_ranges(thousand, filter_)), len(push_down(thousand.info, filter_).ranges())) == (rows, ranges)
+    assert (len(in_ranges(thousand, filter_)), len(ranges_for(thousand, filter_))) == (rows, ranges)
 
 
-@pytest.mark.parametrize(("rows_per_range", "read"), [(500, 200), (501, 800)])
-def test_a_small_table_is_scanned_in_one_piece(
-    thousand: TableView, monkeypatch: pytest.MonkeyPatch, rows_per_range: int, read: int
+@pytest.mark.parametrize(
+    ("values", "rows_per_range", "read"),
+    [([1, 8], 10**6, 200), ([0, 5, 9], 200, 300), ([0, 5, 9], 230, 1000), ([0, 2, 4, 9], 0, 1000), ([1, 3, 5], 1, 500)],
+    ids=["few", "scattered", "small table", "much of it", "small part of the files"],
+)
+def test_many_ranges_are_read_only_where_one_scan_would_take_longer(
+    thousand: TableView, monkeypatch: pytest.MonkeyPatch, values: list[int], rows_per_range: int, read: int
 ) -> None:
-    monkeypatch.setattr(views, "ROWS_PER_RANGE", rows_per_range)
+    monkeypatch.setattr(range_scans, "RANGES_FEW", 2)
+    monkeypatch.setattr(range_scans, "SPARED", 2)
+    monkeypatch.setattr(range_scans, "ROWS_PER_RANGE", rows_per_range)
     monkeypatch.setattr(range_scans, "passing", lambda rows, *_: rows)
-    assert len(thousand.scan(None, A.isin([1, 8]), reverse=True).read_all()) == read
+    assert len(thousand.scan(None, A.isin(values), reverse=True).read_all()) == read
+
+
+def test_no_ranges_are_made_of_keys_that_lie_close_or_begin_with_much() -> None:
+    schema = pa.schema({"a": pa.string(), "b": pa.int64()})
+    info, apart = TableInfo(1, "t", *check_table("t", schema, ["a", "b"])), B.isin(range(0, 10_000, 10))
+    assert push_down(info, (A == "x") & apart).listed
+    assert not push_down(info, (A == "x") & B.isin(range(0, 2000, 2))).listed
+    assert not push_down(info, (A == "x" * 20_000) & apart).listed
+    assert len(ranges_of(info, (A == "x") & apart)[0]) == 1  # Those of an index go into a ticket.
 
 
 def test_a_limit_counts_over_all_ranges(thousand: TableView) -> None:
-    ranges = push_down(thousand.info, A.isin([1, 8])).ranges()
+    ranges = ranges_for(thousand, A.isin([1, 8]))
     assert thousand.scan(["a"], ranges=ranges, limit=101).read_all()["a"].to_pylist() == [1] * 100 + [8]
 
 

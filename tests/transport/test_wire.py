@@ -166,6 +166,7 @@ def test_ticket_may_be_a_bare_name() -> None:
         (b'{"table":"t","lower":1}', "lower of a ticket must be base64"),
         (b'{"table":"t","upper":"?"}', "upper of a ticket must be base64"),
         (b'{"table":"t","upper":"' + b"AAAA" * 90_000 + b'"}', "at most 262,144 bytes"),
+        (b'{"table":"t","ranges":[],"entries":{}}', "not both"),
         (b'{"table":"t","ranges":[]}', "1 to 256 pairs of keys"),
         (b'{"table":"t","ranges":[["AA=="]]}', "1 to 256 pairs of keys"),
         (b'{"table":"t","ranges":[["AA==",1]]}', "a range must be base64"),

@@ -41,7 +41,7 @@ BOUND_BYTES_MAX: Final = 256 * 1024
 """Of one end of a range of keys."""
 
 RANGES_MAX: Final = 256
-"""Of keys in one ticket. To begin the scans of so many takes a node about as long as the call."""
+"""Of keys in one ticket. To begin the scans of so many takes a node some milliseconds."""
 
 Ranges = tuple[tuple[bytes, bytes | None], ...]
 
@@ -106,6 +106,8 @@ def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
     value = decode_object(data, "a ticket", TICKET_BYTES_MAX, ("table",), optional)
     columns, limit, at_index = value.get("columns"), value.get("limit"), value.get("at_index")
     moment, reverse = value.get("moment"), value.get("reverse") or False
+    if value.get("ranges") is not None and value.get("entries") is not None:
+        raise UsageError("a ticket has ranges or entries, not both")
     if not isinstance(reverse, bool):
         raise UsageError("reverse of a ticket must be true or false")
     return Ticket(
@@ -122,13 +124,6 @@ def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
             entries=None if value.get("entries") is None else _decode_entries(value["entries"]),
             ranges=() if value.get("ranges") is None else _decode_key_ranges(value["ranges"]),
         ),
-    )
-
-
-def has_room_for(ranges: Ranges) -> bool:
-    """Whether a ticket holds these ranges of keys."""
-    return (
-        len(ranges) <= RANGES_MAX and sum(len(lower) + len(upper or b"") for lower, upper in ranges) <= BOUND_BYTES_MAX
     )
 
 
