@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble._core.plain_table import bytes_of_buffers
-from marble._core.validity import mended
+from marble._core.validity import fault_of, mended
 from marble.errors import UsageError
 from marble.model.alteration import is_wider
 from marble.model.decimals import check_rescaling
@@ -43,9 +43,7 @@ def pieces(
     def cut(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         if shared:
             yield from (batch.slice(row, ENTRY_ROWS_MAX) for row in range(0, batch.num_rows, ENTRY_ROWS_MAX))
-        elif batch.num_rows > ENTRY_ROWS_MAX or (
-            bytes_of_buffers(batch := mended(batch)) > bytes_max and len(batch) > 1
-        ):
+        elif len(batch) > ENTRY_ROWS_MAX or (_is_larger(batch := mended(batch), bytes_max) and len(batch) > 1):
             half = batch.num_rows // 2
             yield from cut(batch.slice(0, half))
             yield from cut(batch.slice(half))
@@ -53,6 +51,11 @@ def pieces(
             yield batch
 
     return pa.RecordBatchReader.from_batches(schema, (each for batch in batches for each in cut(mended(batch))))
+
+
+def _is_larger(batch: pa.RecordBatch, bytes_max: int) -> bool:
+    """`batch` is `mended`, which leaves other rows in small buffers. Offsets are followed only when they are checked."""
+    return bytes_of_buffers(batch) > bytes_max and bool(fault_of(batch, full=False) or batch.nbytes > bytes_max)
 
 
 def has_shared(schema: pa.Schema) -> bool:

@@ -141,6 +141,7 @@ class TestWriteStream:
         backend.entry_bytes_max = 4000
         outcome = self.run(table, people(*((i, "x" * 100, 0.0) for i in range(60))))
         self.await_calls(backend, 8)
+        assert [len(batch) for batch, _ in backend.flying] == [7, 8] * 4
         first = backend.flying[0][0].num_rows
         backend.complete(1)
         backend.complete(UnavailableError("later"))
