@@ -119,7 +119,7 @@ def own_memory_bytes() -> int:
     try:
         with open("/proc/self/statm", "rb") as file:
             _, resident, shared, *_ = map(int, file.read().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
 

@@ -6,7 +6,6 @@ import _thread
 import dis
 import gc
 import signal
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +17,7 @@ _SIGNAL = signal.SIGUSR1
 _OURS = str(Path(marble.__file__).parent)
 _VISITS = 2
 """So many times a place counts as another one within one call: a wait is interrupted before and after its answer."""
-_UNGUARDED = dis.opmap["JUMP_BACKWARD"] if sys.version_info >= (3, 12) else None
+_UNGUARDED = dis.opmap["JUMP_BACKWARD"]
 """Where some loops go round, Python 3.13.0 forgets the `with` around them, whatever its lock is."""
 
 

@@ -5,12 +5,15 @@ Not in CI, where ``.ci/tools`` installs all of it: there a test that is left out
 
 from __future__ import annotations
 
+import ctypes
 import os
 from ctypes.util import find_library
 from importlib.util import find_spec
 from typing import NoReturn
 
 import pytest
+
+_PIDFD_OPEN = 434
 
 
 def machine_lacks(reason: object) -> NoReturn:
@@ -20,6 +23,14 @@ def machine_lacks(reason: object) -> NoReturn:
             f"this machine: {reason}. In CI nothing is left out: .ci/tools installs what tests need", pytrace=False
         )
     pytest.skip(f"this machine: {reason}")
+
+
+def pidfd_open(pid: int) -> int:
+    """As ``os.pidfd_open``, which conda's Pythons lack."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return descriptor
 
 
 def need_ucx() -> None:

@@ -1,6 +1,6 @@
 # One node in a container. From a clone: docker build -t marble -f docs/deploy/Dockerfile .
 # It reads /etc/marble/node.toml and keeps its data in /data.
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install --yes --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
@@ -11,7 +11,7 @@ RUN python -m venv /opt/marble \
     && find /opt/marble -depth \( -name include -o -name tests -o -name __pycache__ \) -type d -exec rm -r {} + \
     && /opt/marble/bin/pip uninstall --yes pip
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/marble /opt/marble
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin marble \
     && install --directory --owner=marble --group=marble /data

@@ -7,14 +7,13 @@ found wherever pyarrow is installed.
 
 from __future__ import annotations
 
-import atexit
 import importlib.util
 from typing import Final
 
 import pyarrow as pa
 import pyarrow.flight
 
-ARROW_SO_VERSION: Final = "2600"
+ARROW_SO_VERSION: Final = "2700"
 """Arrow's libraries that marble is built with: major * 100 + minor. pyproject.toml asks for the same; CMakeLists.txt reads it here."""
 
 
@@ -25,7 +24,7 @@ def explain(so_version: str, installed: str) -> str | None:
     major, minor = divmod(int(ARROW_SO_VERSION), 100)
     return (
         f"this marble was built for pyarrow {major}.{minor}, but pyarrow {installed} is installed: "
-        f"run pip install 'pyarrow~={major}.{minor}.1', or install the release of marble for pyarrow {installed}"
+        f"run pip install 'pyarrow~={major}.{minor}.0', or install the release of marble for pyarrow {installed}"
     )
 
 
@@ -37,6 +36,3 @@ if importlib.util.find_spec("marble._core.entry_batch") is None:
         "marble's compiled modules are missing: Python found a source tree, not an installation. Run pip install . there, "
         "and start Python elsewhere or with -P"
     )
-
-# Whoever uses kernels has threads that use pyarrow.
-atexit.register(importlib.import_module("marble.runtime._daemons").keep)

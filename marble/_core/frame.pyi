@@ -1,10 +1,9 @@
 """Frames of the log. Layout, ownership, thread safety and invariants: head of ``frame.pyx``."""
 
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from typing import Final, final
 
 import pyarrow as pa
-from typing_extensions import Buffer
 
 ALIGNMENT: Final[int]
 """Frames are multiples of this many bytes."""

@@ -1,9 +1,9 @@
 """Users' messages, queued, packed and unpacked. Layout, ownership and invariants: head of ``packing.pyx``."""
 
+from collections.abc import Buffer
 from typing import Final, final
 
 import pyarrow as pa
-from typing_extensions import Buffer
 
 MESSAGE_SCHEMA: pa.Schema
 """Of a batch of messages: one column ``bytes`` of uint8, without nulls."""

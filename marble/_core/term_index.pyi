@@ -1,9 +1,7 @@
 """Terms and sizes of log entries. Layout, ownership and invariants: head of ``term_index.pyx``."""
 
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from typing import final
-
-from typing_extensions import Buffer
 
 @final
 class EntrySpan:

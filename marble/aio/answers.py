@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future
 from itertools import takewhile
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from marble.aio.order import WriteOrder
 from marble.aio.patience import Patience
@@ -25,8 +25,6 @@ from marble.aio.window import Window
 from marble.database.backend import AskedKeys
 from marble.database.window import undecided
 from marble.errors import UnavailableError, UsageError
-
-T = TypeVar("T")
 
 READ_PATIENCE_S: Final = 2.0
 """After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
@@ -49,7 +47,7 @@ GivenUp = Callable[[Future[Any]], object]
 _log = logging.getLogger("marble.client")
 
 
-class _Waiter(asyncio.Future[T]):
+class _Waiter[T](asyncio.Future[T]):
     """Says at once that its task is cancelled. The task itself hears it a turn of the loop later, when the next change may have begun."""
 
     __slots__ = ("given_up", "source")
@@ -131,7 +129,7 @@ class Answers:
         for window in (*self._windows.values(), self._of_partitions):
             window.end(closed())
 
-    async def wait(self, source: Future[T], room: Room | None = None, given_up: GivenUp | None = None) -> T:
+    async def wait[T](self, source: Future[T], room: Room | None = None, given_up: GivenUp | None = None) -> T:
         """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
         waiter = self.loop.create_future() if given_up is None else self._waiter(source, given_up)
         source.add_done_callback(functools.partial(self._put, waiter, room))
@@ -204,7 +202,7 @@ class Answers:
             self._reads.watch(waiter, min(READ_PATIENCE_S, self._patience.timeout_s / 2))
         asked.add_done_callback(functools.partial(self._put, waiter, None))
 
-    def _waiter(self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
+    def _waiter[T](self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
         waiter: _Waiter[T] = _Waiter(loop=self.loop)
         waiter.source, waiter.given_up = source, given_up
         return waiter

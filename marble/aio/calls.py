@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Future
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 
 from marble.aio.abandoned import Abandoned
 from marble.aio.answers import Answers, Room, closed
@@ -36,10 +36,6 @@ from marble.runtime.deadlines import within
 from marble.runtime.errands import Errands
 from marble.runtime.pool import Pool
 from marble.runtime.threads import ADVICE, LACKING, is_lacking
-
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
 ENDINGS_S: Final = 10.0
 """How long `close` gives back leases, all together. Those that are left end by themselves."""
@@ -117,11 +113,11 @@ class Calls:
 
     # -- blocking calls ----------------------------------------------------------------------------------------------
 
-    def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Have `function` called on a shared thread."""
         return self._submit(self._pool, function, *args, **kwargs)
 
-    def _submit(self, pool: Crews, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def _submit[**P, T](self, pool: Crews, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         self.check_open()
         submitting, submitted = threading.Lock(), False
 
@@ -140,31 +136,31 @@ class Calls:
             raise UnavailableError(_NO_THREAD) if is_lacking(error) else error from None
         return future
 
-    def queued(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Callable[[], T]:
+    def queued[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Callable[[], T]:
         """A task's call of `function`, which waits for its turn from now on: see `Patience`."""
         return functools.partial(
             self.patience.take_turn, time.monotonic(), functools.partial(function, *args, **kwargs)
         )
 
-    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` on a shared thread. Cancelled before its turn, it is not called; after that it goes on to its end."""
         return await self._result(self.submit(self.queued(function, *args, **kwargs)))
 
-    async def look_up(self, read: Callable[[], T], deadline: float) -> T:
+    async def look_up[T](self, read: Callable[[], T], deadline: float) -> T:
         """As `run`, of a look-up that ends at `deadline` (``time.monotonic()``), however long it has waited for a thread."""
         return await self._result(self.submit_look_up(read, deadline))
 
-    def submit_look_up(self, read: Callable[[], T], deadline: float) -> Future[T]:
+    def submit_look_up[T](self, read: Callable[[], T], deadline: float) -> Future[T]:
         return self._submit(self._looking, call_before, deadline, read)
 
-    async def _result(self, source: Future[T]) -> T:
+    async def _result[T](self, source: Future[T]) -> T:
         try:
             return await self.wait(source)
         except asyncio.CancelledError:
             source.cancel()
             raise
 
-    async def run_for_all(self, read: Callable[[], T]) -> T:
+    async def run_for_all[T](self, read: Callable[[], T]) -> T:
         """As `run`. Who comes before a call of `read` has begun shares its result, if he has about the same deadline."""
         self.check_open()
         place = read, time.monotonic() // self.patience.brief_s
@@ -174,16 +170,16 @@ class Calls:
                 source = self._not_begun[place] = self.submit(self._read_for_all, place, self.queued(read))
         return await self.wait(source)
 
-    def _read_for_all(self, place: object, read: Callable[[], T]) -> T:
+    def _read_for_all[T](self, place: object, read: Callable[[], T]) -> T:
         with self._lock:
             self._not_begun.pop(place, None)
         return read()
 
-    def submit_long(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit_long[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """As `submit`, for what may read for long."""
         return self._submit(self._long, function, *args, **kwargs)
 
-    async def run_long(
+    async def run_long[**P, T](
         self, stop: Callable[[], bool], function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """As `run`, for what may read for long, and is `queued` by its caller.
@@ -204,15 +200,15 @@ class Calls:
             self.check_open()
             raise
 
-    async def change(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def change[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """As `run`, for what changes something."""
         return await self._change(self.queued(function, *args, **kwargs))
 
-    async def _change(self, queued: Callable[[], T]) -> T:
+    async def _change[T](self, queued: Callable[[], T]) -> T:
         await self.settle()
         return await self._end_of(self.submit(queued))
 
-    async def _end_of(self, source: Future[T], room: Room | None = None) -> T:
+    async def _end_of[T](self, source: Future[T], room: Room | None = None) -> T:
         """As `wait`, for a change that a shared thread is to make. Cancelled before its turn, it is not made."""
         return await self.here.wait(source, room, self._call_off)
 
@@ -220,7 +216,7 @@ class Calls:
         if not source.cancel():
             self._abandoned.add(source)
 
-    async def outcome(self, sent: Future[T]) -> T:
+    async def outcome[T](self, sent: Future[T]) -> T:
         """As `wait`, for a change that was sent."""
         return await self.here.wait(sent, given_up=self._abandoned.add)
 
@@ -270,11 +266,11 @@ class Calls:
             with contextlib.suppress(Exception):  # Nobody asks any more.
                 await self.wait(source)
 
-    def errand_for_changes(self, step: Callable[[], T]) -> Future[T]:
+    def errand_for_changes[T](self, step: Callable[[], T]) -> Future[T]:
         """Have a shared thread take a `step` of changes that waits for no news. On any thread, also while the database is closed."""
         return self._changes_errands.submit(self._subject, 0, step)
 
-    def share(self, place: object, make: Callable[[], T]) -> T:
+    def share[T](self, place: object, make: Callable[[], T]) -> T:
         """What all have in common at `place`, which `make` makes for the first."""
         self.check_open()
         with self._lock:
@@ -294,7 +290,7 @@ class Calls:
             if self._shared.get(place) is shared:
                 del self._shared[place]
 
-    async def wait(self, source: Future[T]) -> T:
+    async def wait[T](self, source: Future[T]) -> T:
         """The result of `source`, which goes on if this is cancelled."""
         return await self.here.wait(source)
 
@@ -430,7 +426,9 @@ def subject_of(tables: Iterable[TableInfo]) -> Hashable:
     return frozenset(table.home for table in tables if table.partitioning is not None) or None
 
 
-def elsewhere(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def elsewhere[S, **P, T](
+    method: Callable[Concatenate[S, P], T],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """`method`, of a class of `marble.database`, for its namesake here: on a shared thread."""
 
     @functools.wraps(method)
@@ -442,7 +440,7 @@ def elsewhere(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[An
     return call
 
 
-def changed_elsewhere(
+def changed_elsewhere[S, **P, T](
     method: Callable[Concatenate[S, P], T],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """As `elsewhere`, of what changes something."""

@@ -13,7 +13,7 @@ import functools
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import pyarrow as pa
 
@@ -22,8 +22,6 @@ from marble.aio.forgotten import AsyncOnly
 from marble.database.followed_streams import NoNews
 from marble.errors import UsageError
 from marble.runtime.threads import Outcome, close_with
-
-T = TypeVar("T")
 
 
 class Source(Protocol):
@@ -129,7 +127,7 @@ class OwnStream:
             taken.set_exception(error)
 
 
-class _Following(AsyncOnly, Generic[T]):
+class _Following[T](AsyncOnly):
     """What following one table and several have in common. `begin` begins a stream of its own, unless it has a `source`."""
 
     def __init__(self, calls: Calls, begin: Callable[[], Any], since: int | None, source: Source | None = None) -> None:

@@ -6,9 +6,7 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 CREWS_MAX: Final = 8
 """So many subjects have threads of their own at a time. A further one joins those with the fewest calls."""
@@ -29,7 +27,7 @@ class Crews:
         self._plain = ThreadPoolExecutor(threads, name)
         self._crews = [_Crew(ThreadPoolExecutor(threads, name)) for _ in range(CREWS_MAX)]
 
-    def submit(self, subject: Hashable, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, subject: Hashable, call: Callable[[], T]) -> Future[T]:
         """As `ThreadPoolExecutor.submit`. Calls without a subject (None) share their threads with no others."""
         if subject is None:
             return self._plain.submit(call)

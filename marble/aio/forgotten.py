@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from marble.errors import UsageError
 
-T = TypeVar("T")
 
-
-def awaited(value: T) -> T:
+def awaited[T](value: T) -> T:
     """`value`, which a call is given. Raises UsageError if it is one of marble's own that nobody has awaited."""
     if isinstance(value, CoroutineType):
         value.close()

@@ -151,7 +151,7 @@ class _Attempt:
                         wait.check_time()
                     came = time.monotonic()
                 known.free = self._plain._held_until
-            except (UnavailableError, OutcomeUnknownError):
+            except UnavailableError, OutcomeUnknownError:
                 if wait.is_endless:
                     lines.dissolve(line)  # Else each would wait out the silence after the one before.
                 raise

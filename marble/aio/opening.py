@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from marble import database
 from marble.aio.calls import Calls
@@ -17,8 +17,6 @@ from marble.aio.forgotten import AsyncOnly
 from marble.node import connecting
 from marble.runtime.deadlines import wanted_until
 from marble.runtime.threads import set_aside
-
-P = ParamSpec("P")
 
 
 class Opening(AsyncOnly):
@@ -75,7 +73,7 @@ def _close(source: Future[database.Database]) -> None:
         set_aside("marble-close", source.result().close)  # This may be the loop's thread.
 
 
-def on_a_loop(make: Callable[P, database.Database]) -> Callable[P, Opening]:
+def on_a_loop[**P](make: Callable[P, database.Database]) -> Callable[P, Opening]:
     @functools.wraps(make)
     def begin(*args: P.args, **kwargs: P.kwargs) -> Opening:
         return Opening(functools.partial(make, *args, **kwargs))

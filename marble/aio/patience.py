@@ -10,13 +10,10 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from marble.database.window import answer_s
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import CalledOff, within
-
-T = TypeVar("T")
 
 
 class Patience:
@@ -41,7 +38,7 @@ class Patience:
         if isinstance(error, UnavailableError | OutcomeUnknownError) and not isinstance(error, CalledOff):
             self._unanswered_at = time.monotonic()
 
-    def observe(self, call: Callable[[], T]) -> T:
+    def observe[T](self, call: Callable[[], T]) -> T:
         """What `call` gives, and a `note` of how it has ended. Some tell that by a future."""
         try:
             found = call()
@@ -52,7 +49,7 @@ class Patience:
             self.note(found.exception())
         return found
 
-    def take_turn(self, came: float, call: Callable[[], T]) -> T:
+    def take_turn[T](self, came: float, call: Callable[[], T]) -> T:
         """What `call` gives, for a task that came then. Raises UnavailableError if its time is over."""
         # Who has hardly waited gets no deadline for the whole: rows that are coming may go on.
         if self._unanswered_at <= came or time.monotonic() < came + self.brief_s:
@@ -60,7 +57,7 @@ class Patience:
         return call_before(came + self.timeout_s, call)
 
 
-def call_before(deadline: float, call: Callable[[], T]) -> T:
+def call_before[T](deadline: float, call: Callable[[], T]) -> T:
     """What `call` gives, which is to end by then. Raises UnavailableError if it is too late to begin."""
     left_s = deadline - time.monotonic()
     if left_s <= 0:

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, cast, overload
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -38,8 +38,6 @@ from marble.types import EntryKind
 if TYPE_CHECKING:
     import pandas
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 AT_ONCE_KEYS_MAX: Final = 1000
 """So many are converted and sent on the loop's own thread: that takes less than a millisecond."""
@@ -138,7 +136,7 @@ class Table:
                 return index
         return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
 
-    async def _send_many(self, send: Callable[[Callable[[], object]], T]) -> T:
+    async def _send_many[T](self, send: Callable[[Callable[[], object]], T]) -> T:
         """Have `send` called with what it asks before each batch. Cancelled, it sends no more."""
         given_up = threading.Event()
 
@@ -336,7 +334,9 @@ class Scan(AsyncOnly):
         """How many rows it gives."""
         return await self._read(database.Scan.count_rows)
 
-    async def _read(self, use: Callable[Concatenate[database.Scan, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _read[**P, T](
+        self, use: Callable[Concatenate[database.Scan, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """`use` the scan. Cancelled, that ends with the next batch."""
         reading = _Reading(self._plain)
         return await self._calls.run_long(reading.stop, self._calls.queued(use, reading, *args, **kwargs))

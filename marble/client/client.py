@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -124,8 +124,6 @@ from marble.transport.wire.tables import (
 )
 from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
 from marble.types import EntryKind
-
-T = TypeVar("T")
 
 OLD_TICKET: Final = "a ticket has", "a ticket for changes has an unknown key"
 """How an older marble begins to refuse who follows tables, or such with ranges of keys."""
@@ -1249,7 +1247,9 @@ class RemoteBackend:
         """One action at one node; what Flight raises comes out as a MarbleError."""
         return act(self._client(endpoint), name, body, timeout_s, peer=endpoint)
 
-    def _call(self, attempt: Callable[[str, float], T], only: Sequence[str] | None = None, watched: bool = False) -> T:
+    def _call[T](
+        self, attempt: Callable[[str, float], T], only: Sequence[str] | None = None, watched: bool = False
+    ) -> T:
         """Run `attempt`, which may be repeated, at one node after the other until one answers or the time is up.
 
         It gets an endpoint (of `only`, if given) and how many seconds it may take. `watched`: it leaves a silent node by itself.

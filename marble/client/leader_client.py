@@ -13,7 +13,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import pyarrow.flight as fl
 
@@ -44,8 +44,6 @@ from marble.transport.wire.errors import (
     is_of_proxy,
 )
 from marble.transport.wire.json_values import check_number, decode_json
-
-T = TypeVar("T")
 
 _log = logging.getLogger("marble.client")
 
@@ -184,7 +182,7 @@ class LeaderClient:
 
         return self.send(name, send, timeout_s, len(body))
 
-    def send(
+    def send[T](
         self,
         name: str,
         send: Callable[[fl.FlightClient, Stamp, float], T],

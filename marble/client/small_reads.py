@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -32,8 +32,6 @@ from marble.runtime.uninterrupted import Semaphore, acquired
 from marble.transport.stream._calls import CallStream, CallTable
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
-
-T = TypeVar("T")
 
 KEYS_MAX: Final = 16_384
 """More are looked up in a stream of their own, where their rows need not be in one message."""
@@ -150,7 +148,7 @@ class SmallReads:
         """From when until when the leader was sought and not reached."""
         self._definitions = 0
 
-    def or_else(self, small: Callable[[], T | None], by_flight: Callable[[], T], local: bool = False) -> T:
+    def or_else[T](self, small: Callable[[], T | None], by_flight: Callable[[], T], local: bool = False) -> T:
         """What a `small` call gives, or else the same `by_flight`, which must not come here again.
 
         A `local` read needs no leader, and does not wait behind those that do.

@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -39,7 +39,6 @@ from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
 from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.errors import STREAM_ERRORS, is_refusal
 
-T = TypeVar("T")
 Leave = Callable[[], None] | None
 
 REFRESH_S: Final = 10.0
@@ -189,7 +188,7 @@ class StreamWatchdog:
             with self._lock:
                 del self._waits[reader]
 
-    def ask(self, endpoint: str, call: Callable[[float], T], share_s: float, watched: bool) -> T:
+    def ask[T](self, endpoint: str, call: Callable[[float], T], share_s: float, watched: bool) -> T:
         """What `call` gives within the seconds that it is told, unless the node does not say that it is there. It may be repeated.
 
         Only streams can be cancelled, and are `watched`. Other calls first get a short deadline, beside their `share_s`.

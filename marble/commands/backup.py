@@ -340,7 +340,7 @@ class RemoteShare(_Remote):
             self.applied = {int(group): int(index) for group, index in applied.items()}
             self.lacking = {int(group): str(why) for group, why in lacking.items()}
             self.snapshots_us = int(answer.get("snapshots_us", 0))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ProtocolError(f"{self.name} did not say which groups it gives") from None
         if not self.applied:
             raise UnavailableError(next(iter(self.lacking.values()), "it has none of them"))

@@ -53,7 +53,7 @@ def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch],
     check_output(path)
     begin = _FORMATS[path.suffix.lower()]
     if begin in (json_writer, _parquet_writer) and (names := _distinct(schema.names)) != schema.names:
-        schema = pa.schema(map(pa.Field.with_name, schema, names))
+        schema = pa.schema(map(pa.Field.with_name, schema, names, strict=True))
         batches = (batch.rename_columns(names) for batch in batches)
     rows = 0
     with tempfile.NamedTemporaryFile("wb", dir=path.parent, prefix=f".{path.name[:100]}-", delete=False) as file:

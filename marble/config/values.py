@@ -8,11 +8,9 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from marble.errors import UsageError
-
-T = TypeVar("T")
 
 
 def shown(value: object) -> str:
@@ -68,7 +66,7 @@ def check_keys(values: object, names: Sequence[str], required: Sequence[str], wh
             raise UsageError(f"[{where}] has no {key!r}: it must be given")
 
 
-def read_table(kind: type[T], values: object, where: str) -> T:
+def read_table[T](kind: type[T], values: object, where: str) -> T:
     """Make a `kind`, a dataclass, of the table ``[where]`` of a file: its fields are the keys.
 
     Raises

@@ -116,7 +116,7 @@ def without_uuids(table: TableInfo, key: tuple[object, ...]) -> tuple[object, ..
     """The values of `key` as its columns have them; `key` itself if that is so already."""
     if UUID not in map(type, key) or len(key) != len(table.key):
         return key
-    return tuple(map(without_uuid, key, table.key_schema.types))
+    return tuple(map(without_uuid, key, table.key_schema.types, strict=True))
 
 
 def row_batch(table: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:

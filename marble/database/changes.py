@@ -12,7 +12,7 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Protocol, Self, TypeVar, runtime_checkable
+from typing import Protocol, Self, runtime_checkable
 
 import pyarrow as pa
 
@@ -24,8 +24,6 @@ from marble.model.schema import TableInfo
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Outcome, set_aside
-
-T = TypeVar("T")
 
 
 @runtime_checkable
@@ -87,7 +85,7 @@ class Following:
         """The last entry of which all was given out: what to pass as ``since`` to go on from here. None while a snapshot comes."""
         return self._index
 
-    def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
+    def _next[T](self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         """What `shape` makes of the next step of which it makes something."""
         if self._broken:
             self._mend()

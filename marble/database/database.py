@@ -626,7 +626,7 @@ def _options(
     """What the caller of `create_table` wants, still to be checked."""
     try:
         operators = dict(merge or {})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         example = {schema.names[-1]: "sum"}
         raise UsageError(f"table {name!r}: merge has operators by column, such as {example}, not {merge!r}") from None
     for column in operators:
@@ -641,6 +641,6 @@ def _options(
         return TableOptions(compression, merge=ordered)
     try:
         lives = ttl if isinstance(ttl, timedelta) else timedelta(seconds=ttl)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise UsageError(f"table {name!r}: a ttl is a number of seconds or a timedelta, not {ttl!r}") from None
     return TableOptions(compression, ttl_column, lives // timedelta(microseconds=1), bool(ttl_stamped), ordered)

@@ -13,7 +13,7 @@ import functools
 import io
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -30,8 +30,6 @@ from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
 
-T = TypeVar("T")
-
 BATCH_ROWS_MAX: Final = 131_072
 """Rows of a batch unless a tool asks for fewer: pyarrow's own default."""
 
@@ -42,7 +40,7 @@ class Readable(Protocol):
     def __iter__(self) -> Iterator[pa.RecordBatch]: ...
 
 
-def _whole(scan: Readable, use: Callable[[Readable], T]) -> T:
+def _whole[T](scan: Readable, use: Callable[[Readable], T]) -> T:
     """What `use` makes of all rows. Those of a table begin anew if their node goes."""
     read: Callable[[Callable[[Readable], T]], T] | None = getattr(scan, "_read", None)
     return use(scan) if read is None else read(use)
@@ -247,7 +245,7 @@ class _Encoded:
         self._scan = scan
         self._columns = columns
 
-    def _read(self, use: Callable[[Readable], T]) -> T:
+    def _read[T](self, use: Callable[[Readable], T]) -> T:
         return _whole(self._scan, lambda rows: use(_Encoded(rows, self._columns)))
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:

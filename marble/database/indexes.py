@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Self, TypeGuard, TypeVar
+from typing import Self, TypeGuard
 
 from marble.errors import UsageError
-
-T = TypeVar("T")
 
 
 class GroupIndexes(int):
@@ -30,7 +28,7 @@ class GroupIndexes(int):
         return self.by_group.get(group, 0)
 
 
-def index_in(group: int, index: T, what: str) -> T | int:
+def index_in[T](group: int, index: T, what: str) -> T | int:
     """`index`, the argument `what`, as a place in the log of `group`. Raises UsageError if it is of a call that was not there."""
     if not isinstance(index, GroupIndexes):
         return index

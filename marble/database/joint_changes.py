@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from marble.database.backend import JointBackend
 from marble.database.indexes import GroupIndexes
@@ -20,8 +20,6 @@ AGAIN_S: Final = 0.01
 
 FRESH_S: Final = 0.25
 """A group that has decided so long ago is taken to be there."""
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -64,7 +62,7 @@ def change_all(
     """
     made: dict[int, int] = {}
 
-    def patiently(call: Callable[[], T]) -> T:
+    def patiently[T](call: Callable[[], T]) -> T:
         while True:
             try:
                 return call()
@@ -94,7 +92,7 @@ def change_all(
     def take_all(orders: Steps) -> Sequence[Answer]:
         try:
             return each(take, orders)
-        except (MarbleError, RuntimeError):
+        except MarbleError, RuntimeError:
             if orders[0][1].kind in (StepKind.HOLD, StepKind.DECIDE):
                 raise
             return []  # The database is closed, or lacks threads. The transaction is decided all the same, and all will hear of it.
@@ -122,6 +120,6 @@ def _renumbered(error: ConditionError, numbers: Sequence[int]) -> ConditionError
     try:
         told = json.loads(detail)
         told["condition"] = numbers[told["condition"]]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return error
     return ConditionError(f"{text}\n{json.dumps(told)}")

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 import pyarrow as pa
 
@@ -31,8 +31,6 @@ FIRST: Final = b"\0"
 
 INDEX_BITS: Final = 48
 """Each partition counts its entries by itself, so an index that a read gives says whose it is above these bits."""
-
-T = TypeVar("T")
 
 
 class KeyRouting:
@@ -88,7 +86,7 @@ class KeyRouting:
                 return present
             self.wait(moved(table.name), deadline, WAIT_MIN_S)
 
-    def retried(self, table: TableInfo, act: Callable[[], T]) -> T:
+    def retried[T](self, table: TableInfo, act: Callable[[], T]) -> T:
         """What `act` returns, which is called again while keys move. Raises UnavailableError if that takes too long."""
         deadline, wait_s = until(self._timeout_s), WAIT_MIN_S
         while True:
@@ -104,7 +102,7 @@ class KeyRouting:
         if time.monotonic() + wait_s > deadline or self._closed.wait(wait_s):
             raise UnavailableError(f"{refusal}: nothing was done; retry later") from None
 
-    def sent(
+    def sent[T](
         self,
         table: TableInfo,
         what: T,

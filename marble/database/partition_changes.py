@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -27,8 +27,6 @@ from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
 from marble.runtime.threads import close_with
-
-T = TypeVar("T")
 
 PARTITION: Final = "_marble_partition"
 """The column of a change that says in which partition it was made."""
@@ -155,7 +153,7 @@ class FollowedPartitions(Following):
         known: dict[int | str, int] = {number: index for number, index in self._given.items() if index is not None}
         return known | {TABLE: self._origin} if len(known) == len(self._given) else None
 
-    def _next(self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
+    def _next[T](self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
         if self._failure is not None:
             raise self._failure
         old = 0 if self._broken or self._is_asked else self._streams.ready

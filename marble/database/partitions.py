@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, Protocol, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -121,16 +121,11 @@ TABLES_FEW: Final = 16
 LIST_S: Final = 0.5
 """How long a call is held up by that question."""
 
-T = TypeVar("T")
-N = TypeVar("N")
-
 
 class _Answer(Protocol):
     @property
     def schema(self) -> pa.Schema: ...
 
-
-A = TypeVar("A", bound=_Answer)
 
 _Held = Callable[[Part, ScanRequest], Batches]
 """Scans a partition in the state that a query holds."""
@@ -317,7 +312,7 @@ class Partitions:
 
         return self.ask_all(table, ask, lambda _: None)
 
-    def ask_all(self, table: TableInfo, ask: Callable[[int, Part], T], silent: Callable[[int], T]) -> list[T]:
+    def ask_all[T](self, table: TableInfo, ask: Callable[[int, Part], T], silent: Callable[[int], T]) -> list[T]:
         """What `ask` gives for each partition of `table`, by number, several at a time; or `silent`, if nobody can be asked."""
 
         def find(number: int) -> T:
@@ -375,7 +370,7 @@ class Partitions:
         """See `marble.database.backend.DividingBackend`."""
         return [rows] if table.partitioning is None else list(self._split(table, rows).values())
 
-    def _each(self, act: Callable[[N], T], numbers: Sequence[N], at_once: bool = False) -> list[T]:
+    def _each[N, T](self, act: Callable[[N], T], numbers: Sequence[N], at_once: bool = False) -> list[T]:
         """What `act` gives for each partition, several at a time, or all of them. Raises the first error."""
         # When the program's main thread has ended, Python may begin no more threads; others may go on.
         # Nor can a callback wait for threads: it holds up their answers.
@@ -579,7 +574,7 @@ class Partitions:
             answer.wait_for(number, attempted(partial(send, parts[number], batch)))
         return answer
 
-    def _send_ranged(
+    def _send_ranged[T](
         self,
         table: TableInfo,
         what: T,
@@ -970,7 +965,7 @@ class Partitions:
         found.update(zip(left, self._each(begin, left, at_once), strict=True))
         return [found[number] for number in requests]
 
-    def _alike(self, table: TableInfo, ask: Callable[[], list[A]]) -> list[A]:
+    def _alike[A: _Answer](self, table: TableInfo, ask: Callable[[], list[A]]) -> list[A]:
         """What `ask` hears of several partitions, all in the same columns: soon after `table` was altered some have the former ones."""
         deadline = until(self._ready_s)
         while True:

@@ -16,7 +16,7 @@ def as_python(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """The values of `column`; times that Python's own types cannot hold, such as those of nanoseconds, as text."""
     try:
         return _with_texts(column, _is_finer).to_pylist()  # type: ignore[no-any-return]
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return _with_texts(column, pt.is_temporal).to_pylist()  # type: ignore[no-any-return]
 
 

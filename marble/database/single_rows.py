@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 
 import pyarrow as pa
 
@@ -44,10 +44,6 @@ from marble.runtime.lazy_future import ClientFuture
 
 PATIENCE_S: Final = 1.0
 """After so long a partition is asked in the other way, which finds out whether its node is there."""
-
-W = TypeVar("W")
-A = TypeVar("A")
-R = TypeVar("R")
 
 
 class Part(NamedTuple):
@@ -193,7 +189,7 @@ class SingleRows:
         found |= {number: scan.finish() for number, scan in afar.items() if _result_by(deadline, scan.answer)}
         return found, {number: scan.finish for number, scan in afar.items() if number not in found}
 
-    def _read_each(
+    def _read_each[W, A, R](
         self,
         wanted: Mapping[int, W],
         consistency: str,

@@ -85,7 +85,7 @@ def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_byt
     for piece in map(pa.table, pieces(rows.schema, rows.combine_chunks().to_batches(), TOGETHER_BYTES_MAX)):
         try:
             found.append(_run_change(backend, statement, unknown, ask, returned_bytes_max, piece.select(places)))
-        except (RepeatedKeyError, OtherTypeError):
+        except RepeatedKeyError, OtherTypeError:
             # Nothing was done. Alone, a row follows the one before, and DuckDB chooses the types of its values.
             found += one_by_one(piece)
     return found

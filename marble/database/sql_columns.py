@@ -107,7 +107,7 @@ def key_value(value: object, type_: pa.DataType) -> object:
         value = value.bytes
     try:
         kept = array_of([value], type_)[0].as_py()
-    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+    except pa.ArrowException, OverflowError, TypeError, ValueError:
         return None
     return value if isinstance(kept, type(value)) and kept == value else None
 

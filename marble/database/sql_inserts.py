@@ -200,7 +200,9 @@ class _Conflicting:
         """What is to be done with these rows."""
         reads = read_parts(self._backend, self._info, parts)
         known = [self._living(read.rows) for read in reads]
-        return [plan for plan in map(self._plan, reads, known, self._changed(reads, known)) if plan.changes]
+        return [
+            plan for plan in map(self._plan, reads, known, self._changed(reads, known), strict=True) if plan.changes
+        ]
 
     def _plan(self, read: Read, known: pa.BooleanArray, changed: pa.RecordBatch | None) -> Plan:
         """That of one partition."""
@@ -220,8 +222,8 @@ class _Conflicting:
         """What becomes of the `known` rows in each partition, for which others were given."""
         if self._conflict.rows is None:
             return [None] * len(reads)
-        there = [*map(filter_rows, (read.rows for read in reads), known)]
-        given = [*map(filter_rows, (read.asked for read in reads), known)]
+        there = [*map(filter_rows, (read.rows for read in reads), known, strict=True)]
+        given = [*map(filter_rows, (read.asked for read in reads), known, strict=True)]
         return [
             with_values(self._info, rows, self._columns, values) if rows.num_rows else None
             for rows, values in judged(self._info, self._conflict.rows, there, self._asking, given)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 from uuid import UUID
 
 import pyarrow as pa
@@ -84,7 +84,6 @@ if TYPE_CHECKING:
 in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default=None)
 """The database of the transaction whose block this is."""
 
-T = TypeVar("T")
 
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
@@ -984,7 +983,7 @@ class Scan:
     def _batches(self, request: ScanRequest) -> Batches:
         return self._backend.scan(self._table, request)
 
-    def _read(self, use: Callable[[Batches], T], request: ScanRequest | None = None) -> T:
+    def _read[T](self, use: Callable[[Batches], T], request: ScanRequest | None = None) -> T:
         """What `use` makes of all rows."""
         request = request or self._request
         if getattr(self._backend, "timeout_s", None) is None:  # No other node takes part, and a small scan is quick.

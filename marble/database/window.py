@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from marble.database.indexes import following
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
@@ -15,8 +15,6 @@ from marble.model.conditions import explained
 from marble.model.features import NOT_SAID
 from marble.model.requests import TableCondition
 from marble.runtime.settling import abandon
-
-T = TypeVar("T")
 
 WRITES_IN_FLIGHT_MAX: Final = 64
 """Batches of one stream that wait for their acknowledgement. More would not fill a sync any better."""
@@ -42,7 +40,7 @@ def undecided(timeout_s: float) -> OutcomeUnknownError:
     )
 
 
-def outcome(future: Future[T], timeout_s: float | None = None) -> T:
+def outcome[T](future: Future[T], timeout_s: float | None = None) -> T:
     """Wait for a write. Raises its error, or OutcomeUnknownError if there is none in time."""
     timeout_s = ANSWER_TIMEOUT_S if timeout_s is None else timeout_s
     try:
@@ -85,7 +83,7 @@ def failed(error: BaseException) -> Future[Any]:
     return future
 
 
-def attempted(send: Callable[[], T]) -> T | Future[int]:
+def attempted[T](send: Callable[[], T]) -> T | Future[int]:
     """What `send` gives for one partition; a future also if it was refused at once, since others may have taken theirs by then."""
     try:
         return send()

@@ -120,7 +120,7 @@ def _packed(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
     """One in place of many, unless a column could not hold that."""
     try:
         return [pa.concat_batches(batches)] if len(batches) > 1 else batches
-    except (pa.ArrowInvalid, pa.ArrowCapacityError):
+    except pa.ArrowInvalid, pa.ArrowCapacityError:
         return batches
 
 

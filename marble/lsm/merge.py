@@ -79,7 +79,7 @@ def merge(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> pa
     """
     try:
         return _merged(info, there, written)
-    except (pa.ArrowInvalid, pa.ArrowCapacityError):
+    except pa.ArrowInvalid, pa.ArrowCapacityError:
         # All else was checked: more than 2 GiB in a column, of which Arrow says so.
         raise UsageError(
             f"table {info.name!r}: too much for one column in the rows to merge: write fewer at a time"

@@ -26,7 +26,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
@@ -294,10 +294,7 @@ class Operation:
     others: tuple[pa.Buffer, ...] = ()
 
 
-P = TypeVar("P", Condition, Operation, Condition | Operation)
-
-
-def gathered(parts: Sequence[P]) -> Sequence[P]:
+def gathered[P: (Condition, Operation, Condition | Operation)](parts: Sequence[P]) -> Sequence[P]:
     """`parts` of a transaction, of which those are one that follow each other and ask the same of rows of one table.
 
     Whoever finds something wrong looks at the parts one by one, which tells what it is.
@@ -794,7 +791,7 @@ def decode_create_table(payload: pa.Buffer) -> tuple[str, pa.Schema, tuple[str, 
         given = _decode_schema(row["schema"], f"table {name!a}")
         keep_before = given.metadata == _KEEP_BEFORE
         schema, key = check_table(name, given, key)
-    except (pa.ArrowException, OSError, UnicodeDecodeError):
+    except pa.ArrowException, OSError, UnicodeDecodeError:
         raise UsageError(f"table {name!a}: its schema is not an Arrow IPC schema message") from None
     columns, operators = row["merge_columns"], row["merge_operators"]
     if len(columns) != len(operators) or len(columns) > len(schema):
@@ -910,7 +907,7 @@ def _decode_columns(serialized: bytes, where: str) -> pa.Schema:
     try:
         schema = _decode_schema(serialized, where)
         return check_columns(schema, where) if len(schema) else pa.schema([])
-    except (pa.ArrowException, OSError, UnicodeDecodeError):
+    except pa.ArrowException, OSError, UnicodeDecodeError:
         raise UsageError(f"{where}: columns that are no Arrow IPC schema message") from None
 
 

@@ -70,7 +70,7 @@ def _sum(value: Any, addend: Any, field: pa.Field, where: str) -> pa.Array:
         return pa.array([math.nan if math.isnan(total) else total], pa.float64()).cast(type_, safe=False)
     try:
         return pa.array([_EXACT.add(value, addend) if pt.is_decimal(type_) else value + addend], type_)
-    except (pa.ArrowInvalid, OverflowError):
+    except pa.ArrowInvalid, OverflowError:
         raise UsageError(
             f"{where}: column {field.name!r} is {value}, and {type_} does not hold what comes of adding {addend}"
         ) from None

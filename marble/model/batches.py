@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import Final
 
 import pyarrow as pa
 
 from marble.errors import UnavailableError, UsageError
-
-T = TypeVar("T")
 
 READS_MAX: Final = 5
 """So often a read begins whose nodes go while it is under way."""
@@ -20,7 +18,7 @@ class BrokenScanError(UnavailableError):
     """A node, or the link to it, went in the middle of a scan. Nobody has asked the others yet, and there is time for that."""
 
 
-def read_whole(read: Callable[[bool], T]) -> T:
+def read_whole[T](read: Callable[[bool], T]) -> T:
     """What `read` gives, which shows nobody any rows before it has all, and so begins anew after a `BrokenScanError`.
 
     It is told whether to leave a silent node: only the first time, since all may only be busy.

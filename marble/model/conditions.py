@@ -139,7 +139,7 @@ def explained(error: ConditionError, tables: Collection[TableInfo]) -> Condition
         told = json.loads(detail)
         info = list(tables)[told["condition"]]
         return ConditionError(text, told["condition"], None if told["row"] is None else _row_of(told["row"], info))
-    except (ValueError, KeyError, IndexError, TypeError, pa.ArrowException):
+    except ValueError, KeyError, IndexError, TypeError, pa.ArrowException:
         return ConditionError(text)
 
 

@@ -65,7 +65,7 @@ class KeyRanges:
 
     def __iter__(self) -> Iterator[Part]:
         """All ranges, in order of their keys."""
-        return map(Part, self.owners, self.starts, (*self.starts[1:], None))
+        return map(Part, self.owners, self.starts, (*self.starts[1:], None), strict=False)
 
     def part_of(self, partition: int) -> Part | None:
         """The range of `partition`, if it has one."""

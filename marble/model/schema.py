@@ -477,7 +477,7 @@ def _read(reader: pa.RecordBatchReader) -> Iterator[pa.RecordBatch]:
     """Not through the C interface, which makes a text of whatever its producer raises, also of Ctrl-C."""
     try:
         yield from reader
-    except (UsageError, OSError):
+    except UsageError, OSError:
         raise
     except Exception as error:
         raise UsageError(f"the {type(reader).__name__} did not give a stream of rows: {error!r}") from error

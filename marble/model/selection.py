@@ -6,20 +6,16 @@ lists. Those are copied first, so that they begin at the start of their buffers.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import pyarrow as pa
 import pyarrow.types as pt
 
-Rows = TypeVar("Rows", pa.RecordBatch, pa.Table, pa.Array)
 
-
-def take_rows(rows: Rows, places: object) -> Rows:
+def take_rows[Rows: (pa.RecordBatch, pa.Table, pa.Array)](rows: Rows, places: object) -> Rows:
     """Those at `places`; a null gives a row of nulls."""
     return unsliced(rows).take(places)
 
 
-def filter_rows(rows: Rows, wanted: pa.Array) -> Rows:
+def filter_rows[Rows: (pa.RecordBatch, pa.Table, pa.Array)](rows: Rows, wanted: pa.Array) -> Rows:
     """Those for which `wanted` is true. For an expression there is `marble._core.expression.RowFilter`."""
     return unsliced(rows).filter(wanted)
 
@@ -29,7 +25,7 @@ def without_nulls(column: pa.Array) -> pa.Array:
     return filter_rows(column, column.is_valid()) if column.null_count else column
 
 
-def unsliced(rows: Rows) -> Rows:
+def unsliced[Rows: (pa.RecordBatch, pa.Table, pa.Array)](rows: Rows) -> Rows:
     """The same values, for Arrow's functions that take rows."""
     if isinstance(rows, pa.Array):
         return pa.concat_arrays([rows]) if _has_matrix(rows.type) and _is_sliced(rows) else rows

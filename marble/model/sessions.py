@@ -315,7 +315,7 @@ class Sessions:
         if session is None or session.errors or last_us - first_us > SESSION_TTL_US:
             return False
         latest = session.sequences[-1] if session.sequences else session.floor
-        if sequences[0] <= latest or any(map(ge, sequences, islice(sequences, 1, None))):
+        if sequences[0] <= latest or any(map(ge, sequences, islice(sequences, 1, None), strict=False)):
             return False
         session = self._own(session)
         self._time_us = max(self._time_us, last_us)

@@ -322,7 +322,7 @@ class LocalChanges:
                 end = min(end, info.lineage.since)
         try:
             entries = None if first <= self._floor else self._entries(first, end)
-        except (InvariantError, UsageError):
+        except InvariantError, UsageError:
             if not self._is_cut_off and first > self._floor:
                 raise
             entries = None

@@ -24,7 +24,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
@@ -67,8 +67,6 @@ FREE_BYTES_MIN: Final = 256 * 1024 * 1024
 
 CHECKS_LAST_S: Final = 60
 """For how long a block of a table's file counts as checked. The system may drop its pages, and read them from the disk again."""
-
-T = TypeVar("T")
 
 
 class NodeStoppedError(InvariantError):
@@ -340,7 +338,7 @@ class Engine:
         """Have `action` run on the engine thread between turns; `future` hears of it if that cannot be."""
         self.inbox.post(action, future)
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Run `function` on the engine thread, between turns."""
         future: Future[T] = promise()
 
@@ -356,11 +354,11 @@ class Engine:
         self.post(run, future)
         return future
 
-    def ask(self, function: Callable[[], T]) -> T:
+    def ask[T](self, function: Callable[[], T]) -> T:
         """Run `function` on the engine thread and wait. Raises UnavailableError if the engine does not answer."""
         return self.answer(self.call(function), self._options.read_timeout_s)
 
-    def answer(self, future: Future[T], timeout_s: float) -> T:
+    def answer[T](self, future: Future[T], timeout_s: float) -> T:
         """What the engine says to `future`. Raises UnavailableError if it does not within `timeout_s` seconds."""
         try:
             return future.result(timeout_s)

@@ -119,7 +119,7 @@ class LocalWriter:
             return None
         try:
             return nothing_done(self._index_of(written, max(0.0, deadline - time.monotonic())))
-        except (NotLeaderError, UnavailableError):
+        except NotLeaderError, UnavailableError:
             return None  # Nothing was written.
         except MarbleError as error:
             return failed(error)

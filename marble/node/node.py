@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from marble._core.entry_batch import Proposal
 from marble._core.plain_table import PlainTable
@@ -76,7 +76,6 @@ REFUSAL_CHARS_MAX: Final = 400
 
 GROUP: Final = 0
 """The group of a node that has only one."""
-T = TypeVar("T")
 
 
 class Transport(Protocol):
@@ -650,7 +649,7 @@ class Node:
             self.fail(error)
             raise
 
-    def call(self, function: Callable[[Raft], T], group: int = GROUP) -> Future[T]:
+    def call[T](self, function: Callable[[Raft], T], group: int = GROUP) -> Future[T]:
         """Run `function` on the engine thread, between turns."""
         self.requests(group)
         return self._engine.call(lambda: function(self._use(group).raft))

@@ -108,7 +108,7 @@ class PartitionWatch:
                 for group, voters, outgoing, leaderless in told["groups"]
             }
             self._told[int(told["node"])] = self._ticks, states
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return
 
     def health(self, tables: Mapping[int, Partitioning], live: Set[int], running: Collection[int]) -> PartitionHealth:

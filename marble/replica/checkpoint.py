@@ -240,7 +240,7 @@ def _read_last(files: Files) -> int:
     try:
         found = unseal(files.read(LAST_BACKUP_FILE), "time of the last backup", files.describe(LAST_BACKUP_FILE))
         return int(found["made_us"])
-    except (CorruptionError, KeyError, TypeError, ValueError):
+    except CorruptionError, KeyError, TypeError, ValueError:
         return 0  # Nothing depends on it but an alert, which is right then.
 
 

@@ -29,7 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from marble.errors import CorruptionError, ProtocolError, UnavailableError, UsageError
 from marble.logstore import segment
@@ -80,8 +80,6 @@ PIECES_BETWEEN_TOUCHES: Final = 64
 WAIT_MIN_S: Final = 0.1
 WAIT_MAX_S: Final = 5.0
 """Between these; it doubles."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +177,7 @@ class _Begun:
         if self._is_kept and self._answers:
             try:
                 self._share.read(IDENTITY_FILE, 0, 1)
-            except (UnavailableError, UsageError):
+            except UnavailableError, UsageError:
                 self._answers = False  # Its turn will show whether it is back.
 
     def end(self) -> None:
@@ -257,7 +255,7 @@ class _Attempt:
                 share.touch()
 
 
-def _attempted(cluster: Cluster, make: Callable[[_Attempt], T], *, cuts: bool) -> T:
+def _attempted[T](cluster: Cluster, make: Callable[[_Attempt], T], *, cuts: bool) -> T:
     """What `make` makes of the first attempt that it can finish."""
     passed = 0
     for tries in range(TRIES_MAX):

@@ -80,7 +80,7 @@ class FeatureGate:
             return proposal
         try:
             self._check(level)
-        except (UsageError, UnavailableError):
+        except UsageError, UnavailableError:
             return proposal
         return Proposal(proposal.kind, level, proposal.payload, proposal.session, proposal.sequence)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from marble._core.entry_batch import Proposal
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
@@ -21,9 +21,6 @@ from marble.model.machine import Result
 from marble.raft.messages import ReadState
 from marble.runtime.settling import EngineFuture
 from marble.types import EntryKind
-
-A = TypeVar("A")
-B = TypeVar("B")
 
 _DRIVERS_KINDS: Final = (EntryKind.HARD_STATE, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.SNAPSHOT)
 
@@ -121,7 +118,7 @@ def _same(error: BaseException) -> BaseException:
     return error
 
 
-def then(
+def then[A, B](
     future: Future[A], function: Callable[[A], B], told: Callable[[BaseException], BaseException] = _same
 ) -> Future[B]:
     """A future of `function` applied to the result of `future`, or of `told` applied to its error."""

@@ -20,7 +20,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import pyarrow as pa
 
@@ -37,8 +37,6 @@ from marble.replica.memtable_memory import MemtableMemory
 from marble.replica.message_sender import Send
 from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Role
-
-J = TypeVar("J")
 
 NO_LIFE: Final = 0
 """In a beat that stands for no group."""
@@ -486,7 +484,7 @@ class Groups:
         """`job` has run."""
         self.use(job.group).finish_compaction(job)
 
-    def _take(self, take: Callable[[Driver], J | None]) -> list[J]:
+    def _take[J](self, take: Callable[[Driver], J | None]) -> list[J]:
         drivers = self._drivers
         # Of one group, as most nodes have it, there is no order.
         touched = self._touched if len(self._touched) < 2 else sorted(self._touched)

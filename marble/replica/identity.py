@@ -62,7 +62,7 @@ def unseal(data: bytes, what: str, where: str) -> dict[str, Any]:
     """What `seal` made `data` of. Raises CorruptionError if it is not that, to the byte."""
     try:
         found = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not isinstance(found, dict) or seal(found) != data:
         raise CorruptionError(f"the {what} is damaged", where, 0)
@@ -114,7 +114,7 @@ def bind(
         data = files.read(IDENTITY_FILE)
         try:
             found = json.loads(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise CorruptionError("the identity file cannot be read", where, 0) from None
         # One without a checksum was written by an early version, or is told by what it lacks.
         if isinstance(found, dict) and "checksum" in found and seal(found) != data:
@@ -323,7 +323,7 @@ def _read_kept(files: Files) -> _Kept:
         levels = {int(node): int(level) for node, level in found.get("levels", {}).items()}
         # Those whom an older version has let in stay.
         compared = [int(node) for node in found.get("compared", met)]
-    except (ValueError, KeyError, TypeError, AttributeError, OverflowError):
+    except ValueError, KeyError, TypeError, AttributeError, OverflowError:
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not all(1 <= node <= NODE_ID_MAX and number for node, number in met.items()):
         raise CorruptionError(f"the {what} cannot be read", where, 0)

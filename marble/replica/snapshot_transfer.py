@@ -124,7 +124,7 @@ class SnapshotTransfer:
         row = None
         try:
             data = self._piece(fetch)
-        except (UnavailableError, CorruptionError):
+        except UnavailableError, CorruptionError:
             pass  # The answer without a row says so: the peer asks for it elsewhere.
         else:
             row = piece_row(self._group, Position(fetch.log_index, fetch.log_term), fetch.context, data)

@@ -66,7 +66,7 @@ def copy_of(node: int, standing: Mapping[str, Any]) -> Copy:
     try:
         voters, outgoing = (tuple(sorted(map(int, standing[name]))) for name in ("members", "outgoing"))
         term, index, time_us = (int(standing[name]) for name in ("last_term", "last_index", "entry_time_us"))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise ProtocolError(f"node {node} does not say how far it is") from None
     return Copy(node, term, index, Members(voters, outgoing), time_us)
 

@@ -145,7 +145,7 @@ class _Verifier:
             identity = unseal(self._files.read(IDENTITY_FILE), "identity file", self._files.describe(IDENTITY_FILE))
             with contextlib.closing(Log.open(self._files, LogOptions(cache_bytes_max=0), writable=False)) as log:
                 tables = read_refounding(self._files, log, found.snapshots.get(0, []))
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             return  # It stands among the findings.
         for place, group in self._missing.items():
             division = None if tables is None else tables.division(group)

@@ -16,13 +16,10 @@ import numbers
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, Protocol
 
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.uninterrupted import assigned
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 TIMEOUT_MAX_S: Final = 366 * 86_400.0
 """Longer than a year is without end."""
@@ -81,10 +78,7 @@ class Timed(Protocol):
     def timeout_s(self) -> float | None: ...
 
 
-S = TypeVar("S", bound=Timed)
-
-
-def in_time(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
+def in_time[S: Timed, **P, T](method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
     """Let `method` end within the ``timeout_s`` of its object, whatever it does on the way."""
 
     @functools.wraps(method)
@@ -98,7 +92,7 @@ def in_time(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P
     return call
 
 
-def carried(function: Callable[P, T]) -> Callable[P, T]:
+def carried[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """`function`, for another thread, with the deadline of the call that is under way here."""
     deadline = _here.deadline
     if deadline == math.inf:

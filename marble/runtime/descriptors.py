@@ -7,17 +7,16 @@ Rule 2: files come before connections. Whoever can do without some of these is a
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import logging
 import os
 import resource
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from marble.errors import UnavailableError
-
-T = TypeVar("T")
 
 WANTED: Final = 65_536
 """Several for each of the calls that a node serves at a time. Most shells and service managers begin with 1,024."""
@@ -34,7 +33,19 @@ GRPC_BEGINS_WITH: Final = 4
 relievers: Final[list[Callable[[], object]]] = []
 """Called when there is none left, on any thread: they free some, if they can."""
 
+_MFD_CLOEXEC: Final = 1
+
+_libc = ctypes.CDLL(None, use_errno=True)
 _log = logging.getLogger("marble.node")
+
+
+def in_memory(name: str) -> int:
+    """That of a new file in memory. Pythons that are built for an old glibc, as conda's are, have no ``os.memfd_create``."""
+    descriptor: int = _libc.memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return descriptor
 
 
 def limit() -> int:
@@ -71,7 +82,7 @@ def are_lacking(error: OSError) -> bool:
     return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def patiently(opening: Callable[[], T]) -> T:
+def patiently[T](opening: Callable[[], T]) -> T:
     """What `opening` gives, which needs a descriptor, and may be repeated. Raises as it does."""
     deadline = None
     while True:

@@ -15,7 +15,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import pyarrow as pa
 
@@ -23,8 +23,6 @@ from marble.errors import UnavailableError, UsageError
 from marble.runtime import forks
 from marble.runtime.descriptors import patiently
 from marble.runtime.disk_space import NO_SPACE, DiskSpace
-
-T = TypeVar("T")
 
 
 class Clock(Protocol):
@@ -363,7 +361,7 @@ class SystemFiles:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         return SystemAppendFile(self._with_space(lambda: _open(self._path(path), flags)), 0, 0, self._space)
 
-    def _with_space(self, step: Callable[[], T]) -> T:
+    def _with_space[T](self, step: Callable[[], T]) -> T:
         """What `step` gives, once there is space for it. File systems that copy on write need some for any change."""
         while True:
             try:

@@ -19,14 +19,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from marble.runtime.later import later
 from marble.runtime.pool import carry_out
 from marble.runtime.threads import LOOK_AGAIN_S, Outcome, Thread, has_begun
 from marble.runtime.uninterrupted import BriefLock, Condition
-
-T = TypeVar("T")
 
 WIDTH: Final = 32
 """So many errands about one subject are under way at a time."""
@@ -66,7 +64,7 @@ class Errands:
         """What wakes each of them that lingers."""
         self._hires = self._one_has_ended = False
 
-    def submit(self, subject: Hashable, rank: float, errand: Callable[[], T]) -> Future[T]:
+    def submit[T](self, subject: Hashable, rank: float, errand: Callable[[], T]) -> Future[T]:
         """Have `errand` run, before those about `subject` with a higher `rank`. It waits while the machine has no thread."""
         future: Future[T] = Outcome()
         with self._lock:

@@ -7,11 +7,8 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import TypeVar
 
 from marble.runtime.threads import Outcome, Thread
-
-T = TypeVar("T")
 
 
 def is_main() -> bool:
@@ -25,7 +22,7 @@ def has_ended() -> bool:
     return bool(getattr(threading, "_SHUTTING_DOWN", False))
 
 
-def interruptible(work: Callable[[], T], name: str, leave: Callable[[], object] | None = None) -> T:
+def interruptible[T](work: Callable[[], T], name: str, leave: Callable[[], object] | None = None) -> T:
     """What `work` gives, which may stand in C for long. Ctrl-C ends the wait for it at once, or after `leave`.
 
     In the main thread it is done by a thread `name`, which goes on to its end if the wait does not. It may begin only after `leave`.
@@ -57,7 +54,7 @@ def ctrl_c_put_off() -> Iterator[None]:
             raise KeyboardInterrupt
 
 
-def beside(work: Callable[[], T], name: str, done: Future[T]) -> None:
+def beside[T](work: Callable[[], T], name: str, done: Future[T]) -> None:
     """Give `done` the outcome of `work`, by a thread `name`. That goes on to its end, whether anybody waits or not."""
 
     def run() -> None:

@@ -15,6 +15,7 @@ from typing import Final
 
 import pyarrow as pa
 
+from marble.runtime import descriptors
 from marble.runtime.env import AppendFile, SystemAppendFile
 
 IN_MEMORY: Final = ":memory:"
@@ -25,11 +26,12 @@ class _File:
     """One file, under any number of names. It ends with the last of them; what was mapped stays as long as it is used."""
 
     def __init__(self) -> None:
-        self.descriptor = os.memfd_create("marble", os.MFD_CLOEXEC)
+        self.descriptor = descriptors.in_memory("marble")
         self.names = 1
 
     def __del__(self) -> None:
-        os.close(self.descriptor)
+        if hasattr(self, "descriptor"):
+            os.close(self.descriptor)
 
     @property
     def size(self) -> int:

@@ -14,7 +14,7 @@ import math
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -200,7 +200,6 @@ class Histogram:
 
 
 Instrument = Counter | Gauge | Histogram
-_Kind = TypeVar("_Kind", Counter, Gauge, Histogram)
 
 
 class Metrics:
@@ -263,7 +262,9 @@ class Metrics:
             values.update({f"{name}{shown(labels)}": instrument.snapshot() for labels, instrument in family})
         return values
 
-    def _get(self, name: str, labels: Mapping[str, str | int], kind: type[_Kind]) -> _Kind:
+    def _get[Kind: (Counter, Gauge, Histogram)](
+        self, name: str, labels: Mapping[str, str | int], kind: type[Kind]
+    ) -> Kind:
         key = tuple(sorted((label, str(value)) for label, value in labels.items()))
         with self._lock:
             family = self._instruments.setdefault(name, {})

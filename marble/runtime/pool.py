@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from marble.errors import UsageError
 from marble.runtime.threads import Outcome, Thread
@@ -20,9 +20,6 @@ PATIENCE_S: Final = 0.1
 
 IDLE_S: Final = 5.0
 """A thread that has had no job for so long ends, unless its pool has an `idle_s`."""
-
-T = TypeVar("T")
-N = TypeVar("N")
 
 
 class Pool:
@@ -40,7 +37,7 @@ class Pool:
         self._work = _Work()
         weakref.finalize(self, self._work.jobs.put, None).atexit = False
 
-    def submit(self, job: Callable[[], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> Future[T]:
         """Have `job` done. After `end` the future has an error."""
         future: Future[T] = Outcome()
         if self._process != os.getpid():
@@ -57,7 +54,7 @@ class Pool:
             work.jobs.put((future, job))
         return future
 
-    def each(self, act: Callable[[N], T], items: Iterable[N]) -> list[T]:
+    def each[N, T](self, act: Callable[[N], T], items: Iterable[N]) -> list[T]:
         """What `act` gives for each of `items`. Raises the first error; what has not begun by then never does.
 
         What finds no thread within `PATIENCE_S` the caller does himself: the jobs of others may hang.
@@ -123,7 +120,7 @@ class _Work:
         self.jobs.put(None)
 
 
-def carry_out(future: Future[T], job: Callable[[], T]) -> None:
+def carry_out[T](future: Future[T], job: Callable[[], T]) -> None:
     """Let `future` have what comes of `job`, unless it was cancelled."""
     if future.set_running_or_notify_cancel():
         try:

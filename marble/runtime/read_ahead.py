@@ -16,7 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from marble.errors import UsageError
 from marble.runtime.threads import Outcome
@@ -44,11 +44,8 @@ _running: set[object] = set()
 
 os.register_at_fork(after_in_child=_running.clear)
 
-A = TypeVar("A")
-B = TypeVar("B")
 
-
-def alone_first(
+def alone_first[B](
     batches: Iterator[pa.RecordBatch], work: Callable[[pa.RecordBatch], B], rest: Callable[[int], Iterator[B]]
 ) -> Iterator[B]:
     """`work` of the first `ALONE_ROWS` rows, done by the reader, and what `rest` gives of those behind them, if there are any.
@@ -71,7 +68,7 @@ def ahead_within(nbytes: int) -> int:
     return max(1, min(2 * READERS, AHEAD_BYTES_MAX // max(1, nbytes)))
 
 
-def read_ahead(
+def read_ahead[A, B](
     take: Callable[[], A | None],
     work: Callable[[A], B],
     *,
@@ -102,7 +99,7 @@ def read_ahead(
             line.close()
 
 
-class _Line(Generic[A, B]):
+class _Line[A, B]:
     """What threads share with their reader."""
 
     def __init__(

@@ -14,12 +14,10 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
-from typing import Any, Final, Protocol, TypeGuard, TypeVar
+from typing import Any, Final, Protocol, TypeGuard
 
 from marble.errors import UsageError
 from marble.runtime.uninterrupted import Condition, undisturbed
-
-T = TypeVar("T")
 
 WAIT_S: Final = 10.0
 """How long a start waits for a thread."""
@@ -38,7 +36,7 @@ ADVICE: Final = "raise the limit on threads (`ulimit -u`, TasksMax of systemd, a
 _log = logging.getLogger("marble.client")
 
 
-def patiently(starting: Callable[[], T]) -> T:
+def patiently[T](starting: Callable[[], T]) -> T:
     """What `starting` gives, which begins a thread, and may be repeated if it finds none. After `WAIT_S` that is a RuntimeError."""
     deadline = time.monotonic() + WAIT_S
     while True:
@@ -98,7 +96,7 @@ class Thread(threading.Thread):
         try:
             super().start()
         except RuntimeError as error:
-            if is_lacking(error):  # From Python 3.13 on it could not be tried again as it is.
+            if is_lacking(error):  # Python would not try it again as it is.
                 super().__init__(name=self.name, daemon=self.daemon)
             raise
 
@@ -167,7 +165,7 @@ class Outcome(Future[Any]):
         super().add_done_callback(functools.partial(call_back, fn))
 
 
-def call_back(callback: Callable[[T], object], argument: T) -> None:
+def call_back[T](callback: Callable[[T], object], argument: T) -> None:
     """Call what a user has given, and log what it raises. Not even ``sys.exit()`` ends a thread that others need, but for the main one."""
     try:
         callback(argument)

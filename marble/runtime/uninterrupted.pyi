@@ -2,9 +2,7 @@
 
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar, final
-
-_Method = TypeVar("_Method", bound=Callable[..., Any])
+from typing import Any, final
 
 @final
 class BriefLock:
@@ -16,6 +14,7 @@ class BriefLock:
 
     def acquire(self) -> bool: ...
     def release(self) -> None: ...
+    def locked(self) -> bool: ...
 
 class Condition(threading.Condition):
     def __init__(self, lock: threading.Lock | threading.RLock | BriefLock | None = None) -> None: ...
@@ -51,8 +50,8 @@ class between:  # noqa: N801
     def __enter__(self) -> None: ...
     def __exit__(self, kind: object, error: object, traceback: object) -> None: ...
 
-def mended_by(mend: Callable[[Any], object]) -> Callable[[_Method], _Method]:
+def mended_by[Method: Callable[..., Any]](mend: Callable[[Any], object]) -> Callable[[Method], Method]:
     """For a method: if it raises anything, even before its first line, ``mend(self)`` is called first."""
 
-def undisturbed(method: _Method) -> _Method:
+def undisturbed[Method: Callable[..., Any]](method: Method) -> Method:
     """For a short method that gives nothing. In the main thread another one carries it out, and handlers of signals run afterwards."""

@@ -52,6 +52,9 @@ cdef class BriefLock:
         if not self._depth:
             PyThread_release_lock(self._lock)
 
+    def locked(self):
+        return self._depth > 0
+
     def _release_save(self):
         depth, self._depth = self._depth, 1
         self.release()

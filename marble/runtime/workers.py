@@ -11,7 +11,7 @@ import queue
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, NoReturn, Protocol, TypeVar
+from typing import Final, NoReturn, Protocol
 
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Histogram
@@ -28,10 +28,7 @@ class Job(Protocol):
     def run(self) -> None: ...
 
 
-J = TypeVar("J", bound=Job)
-
-
-class Worker(Generic[J]):
+class Worker[J: Job]:
     """Owned by the engine thread, but for the thread inside.
 
     Parameters

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -44,9 +44,6 @@ from marble.transport.wire.errors import Unsupported
 from marble.types import Change, EntryKind, Role
 from marble.web.health import as_json
 from marble.web.monitoring import Monitoring
-
-T = TypeVar("T")
-
 
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 """Writing a large state at a measured pace takes its time. The snapshot goes on when the wait for it has ended."""

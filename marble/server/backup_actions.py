@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import pyarrow as pa
 
@@ -17,8 +17,6 @@ from marble.transport.security.tokens import Access
 from marble.transport.wire import acks, json_values
 from marble.transport.wire import tables as wire
 
-T = TypeVar("T")
-
 BACKUP_PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 """What one answer carries of a backup."""
 
@@ -28,7 +26,7 @@ ID_BYTES: Final = 8
 class Waiter(Protocol):
     """Waits for a future of the engine; see `marble.server.service.TablesService`."""
 
-    def __call__(self, future: Future[T], timeout_s: float, late: type[MarbleError]) -> T: ...
+    def __call__[T](self, future: Future[T], timeout_s: float, late: type[MarbleError]) -> T: ...
 
 
 class AtLeader(Protocol):

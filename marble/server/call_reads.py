@@ -11,7 +11,7 @@ import secrets
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -47,8 +47,6 @@ SCAN_BYTES_MAX: Final = 256 * 1024
 Scan = tuple[list[int], bytes, bytes | None, bool, int]
 """Columns by their places, the two ends of the keys, whether from the last one down, and how many rows at most."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _log = logging.getLogger("marble.server")
 
@@ -66,7 +64,7 @@ class Present(NamedTuple):
     expired_until: int
 
 
-def or_elsewhere(method: Callable[P, T]) -> Callable[P, T | None]:
+def or_elsewhere[**P, T](method: Callable[P, T]) -> Callable[P, T | None]:
     """Give None in the place of an error, which sends the caller another way."""
 
     @functools.wraps(method)

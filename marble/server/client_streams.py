@@ -200,7 +200,7 @@ def _index(begun: Future[Committed] | MarbleError, deadline: float) -> int:
         return begun.result(max(0.0, deadline - time.monotonic())).index
     except SessionExpiredError:
         return REFUSED  # This attempt did nothing, and its client knows of others.
-    except (OutcomeUnknownError, TimeoutError):
+    except OutcomeUnknownError, TimeoutError:
         return UNKNOWN
     except MarbleError:
         return REFUSED

@@ -442,7 +442,7 @@ def _unpacked(handle: bytes) -> tuple[str, pa.Table | None]:
             found = reader.read_all()
             found.validate(full=True)
             return text, found
-    except (ValueError, pa.ArrowException):
+    except ValueError, pa.ArrowException:
         raise ProtocolError("the parameters in the handle of a statement are damaged") from None
 
 

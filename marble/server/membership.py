@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pyarrow as pa
 
@@ -12,9 +12,6 @@ from marble.config import addresses_of, canonical_endpoint
 from marble.errors import UsageError
 from marble.transport.wire import json_values
 from marble.types import NODE_ID_MAX, Change, ChangeKind, Members, Transition
-
-E = TypeVar("E", bound=enum.Enum)
-
 
 MEMBERS_BYTES_MAX: Final = 64 * 1024
 """The body of a change of the members."""
@@ -88,7 +85,7 @@ def check_node(value: object, what: str) -> int:
     return node
 
 
-def _one_of(kind: type[E], value: object, what: str) -> E:
+def _one_of[E: enum.Enum](kind: type[E], value: object, what: str) -> E:
     for each in kind:
         if each.value == value:
             return each

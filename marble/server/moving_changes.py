@@ -76,7 +76,7 @@ class MovingChanges:
     def take_ready(self) -> ChangeStep | None:
         try:
             return self._stream.take_ready()
-        except (UnavailableError, UsageError):
+        except UnavailableError, UsageError:
             return None  # A thread meets it again, and may go on elsewhere.
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import pyarrow as pa
 
@@ -52,8 +52,6 @@ from marble.server.ordered_writes import Leading, OrderedWrites, Send, as_unavai
 from marble.transport.link.pool import GroupClients
 from marble.transport.security.files import Credentials
 from marble.types import NO_NODE, EntryKind, Role
-
-T = TypeVar("T")
 
 TRY_LEADER_S: Final = 1.0
 """Between two attempts to make look-ups that cannot wait work again."""
@@ -166,7 +164,7 @@ class NodeClient(RemoteBackend):
                 return None
         return replica
 
-    def _read(
+    def _read[T](
         self,
         consistency: str,
         here: Callable[[PartitionBackend], T],
@@ -183,7 +181,7 @@ class NodeClient(RemoteBackend):
                 return here(replica)  # It waits for no other node.
             with within(left_s(timeout_s) / 2):
                 return here(replica)
-        except (NotLeaderError, UnavailableError):
+        except NotLeaderError, UnavailableError:
             self._near.read_failed(self._group)  # It has gone, is cut off, or catches up.
         except CorruptionError:
             with contextlib.suppress(UnavailableError):
@@ -193,7 +191,7 @@ class NodeClient(RemoteBackend):
             return client()
 
     @in_time
-    def _change(self, here: Callable[[PartitionBackend], T], client: Callable[[], T]) -> T:
+    def _change[T](self, here: Callable[[PartitionBackend], T], client: Callable[[], T]) -> T:
         """What `here` does at this node while it leads, else what `client` does."""
         backoff = Backoff(until(self._options.timeout_s), self._closed)
         while (leader := self._leader()) is not None:
@@ -329,7 +327,7 @@ class NodeClient(RemoteBackend):
             return super().begin_change(changes, conditions)
         try:
             answer = leader.offer_change(changes, conditions)
-        except (NotLeaderError, UnavailableError):
+        except NotLeaderError, UnavailableError:
             return None
 
         deadline = until(self._options.timeout_s)

@@ -70,7 +70,7 @@ class NodeWriter:
             return change(self._client, timeout_s)
         try:
             return 0 if way is None else change(way, min(timeout_s, self._timeout_s))
-        except (NotLeaderError, UnavailableError):
+        except NotLeaderError, UnavailableError:
             return 0  # Nothing was written, and it may lead no more.
 
     def change_each(

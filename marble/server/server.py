@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -44,8 +44,6 @@ from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTabl
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
 from marble.types import Change, ChangeKind, EntryKind, Members, Role, Transition
 from marble.web.health import Check
-
-T = TypeVar("T")
 
 
 def create_raft_server(
@@ -524,7 +522,7 @@ class RaftServer:
         return UsageError(f"{what}: call {self._phase.value}() first")
 
 
-def wait_for(future: Future[T], timeout_s: float, what: str) -> T:
+def wait_for[T](future: Future[T], timeout_s: float, what: str) -> T:
     """The result of `future`. Raises OutcomeUnknownError if `what` has none after `timeout_s` seconds."""
     try:
         return future.result(timeout_s)

@@ -11,7 +11,7 @@ import functools
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 import pyarrow as pa
 
@@ -33,9 +33,6 @@ from marble.server.moving_changes import MovingChanges, is_stall
 from marble.server.partition_clients import NodePartition
 from marble.server.running import RunningServer
 from marble.transport.wire.json_values import encode_json
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class ServerDatabase(Database):
@@ -92,7 +89,7 @@ class LeaderTables(LocalBackend):
         """Nothing is held: the server owns the node."""
 
 
-def _of_catalog(method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[Concatenate[ServerTables, P], T]:
+def _of_catalog[**P, T](method: Callable[Concatenate[LocalBackend, P], T]) -> Callable[Concatenate[ServerTables, P], T]:
     """`method`, which changes what tables there are, done by whoever leads."""
 
     @functools.wraps(method)
@@ -179,7 +176,7 @@ class ServerTables(LeaderTables):
 
     # -- reads ---------------------------------------------------------------------------------------------------------
 
-    def _read(
+    def _read[T](
         self,
         consistency: str,
         tables: Sequence[TableInfo],

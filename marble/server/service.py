@@ -31,7 +31,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -80,9 +80,6 @@ from marble.web.monitoring import Monitoring
 
 logger = logging.getLogger("marble.server")
 
-T = TypeVar("T")
-E = TypeVar("E", bound=BaseException)
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
 STREAMS_MAX: Final = 1024
 """Streams of writes, look-ups and rows open at a time. Each holds a thread, and perhaps a window of batches. Small calls need none."""
@@ -97,7 +94,7 @@ KEYS_MAX: Final = 1024 * 1024
 """Keys in one batch of a lookup; its rows are gathered at once."""
 
 
-def _answering(method: _Method) -> _Method:
+def _answering[Method: Callable[..., Any]](method: Method) -> Method:
     """Let what `method` raises reach the client as an error of Flight that names its kind."""
 
     @functools.wraps(method)
@@ -483,7 +480,7 @@ class TablesService:
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
-    def _result(self, future: Future[T], timeout_s: float, late: type[MarbleError]) -> T:
+    def _result[T](self, future: Future[T], timeout_s: float, late: type[MarbleError]) -> T:
         """The result of `future`. If the engine is silent or the server stops, raises `late`."""
         either: list[Future[Any]] = [future, self._stopped]
         wait(either, timeout_s + ANSWER_MARGIN_S, FIRST_COMPLETED)

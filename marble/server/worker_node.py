@@ -288,7 +288,7 @@ def _was_removed(place: Path, config: RaftClusterConfig) -> bool:
         if json.loads(noted)["cluster_id"] != config.cluster_id:
             return False
         return not present.exists() or present.read_bytes() == noted
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return _removal(place).exists()
 
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -32,8 +32,6 @@ from marble.transport.wire import acks
 from marble.transport.wire import tables as wire
 from marble.transport.wire.calls import CallHeaders
 from marble.types import NO_NODE
-
-E = TypeVar("E", bound=BaseException)
 
 
 class WriteStreams:
@@ -246,7 +244,7 @@ def _in_parts(cut: Iterator[pa.RecordBatch], write: Callable[[pa.RecordBatch], F
     return whole
 
 
-def abroad(error: E) -> E | UnavailableError:
+def abroad[E: BaseException](error: E) -> E | UnavailableError:
     """What a client is told of `error`: that a node stopped by itself is nothing to give up for while there are others."""
     return UnavailableError(f"{error}: ask another node") if isinstance(error, NodeStoppedError) else error
 

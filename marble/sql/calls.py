@@ -17,7 +17,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from marble.errors import MarbleError, UnavailableError
 from marble.runtime.deadlines import CalledOff
@@ -40,9 +40,6 @@ EXIT_S: Final = 5.0
 INTERRUPTED: Final = "Query interrupted"
 """So DuckDB says that a signal's handler raised in the main thread, in place of what was raised."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class Stop:
     """Lets any thread end the statement that `run` carries out, as long as that only reads."""
@@ -53,7 +50,7 @@ class Stop:
         self._changes = False
         self._over = Event()
 
-    def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """What `work` gives, which is one statement. Raises UnavailableError if that was stopped."""
         _here.stop = self
         try:
@@ -187,7 +184,7 @@ def is_used(own: duckdb.DuckDBPyConnection) -> bool:
     return any(call.own is own for call in list(_calls))
 
 
-def wait_for(own: duckdb.DuckDBPyConnection, work: Callable[[], T]) -> T:
+def wait_for[T](own: duckdb.DuckDBPyConnection, work: Callable[[], T]) -> T:
     """What `work` gives, which uses the connection. A signal that raises in the main thread breaks it off."""
     if _exiting or not is_main():
         with under_way(own):

@@ -116,7 +116,7 @@ def _refusals() -> Iterator[None]:
     module = load_duckdb()
     try:
         yield
-    except (pa.ArrowException, OSError):  # As a reader of its answer raises it.
+    except pa.ArrowException, OSError:  # As a reader of its answer raises it.
         if not calls.is_exiting():
             _forget_broken_engines()
         raise
@@ -207,5 +207,5 @@ def value_of(parameters: Parameters, identifier: str) -> object:
     values = parameters if isinstance(parameters, list | tuple | Mapping) else given(parameters) or ()
     try:
         return values[identifier] if isinstance(values, Mapping) else values[int(identifier) - 1]
-    except (KeyError, IndexError, ValueError):
+    except KeyError, IndexError, ValueError:
         raise UsageError(f"there is no parameter ${identifier}") from None

@@ -65,7 +65,7 @@ def _exact(value: Any) -> object:
         return duckdb.Value(text, duckdb.sqltype("timestamptz_ns" if value.type.tz else "timestamp_ns"))
     try:
         return _held(_as_python(value))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise UsageError(
             f"a parameter of type {value.type} has a value that SQL cannot take: pass it as text"
         ) from None

@@ -45,7 +45,7 @@ def ignores_order(text: str) -> bool:
 def _read(text: str) -> bool:
     try:
         [statement] = syntax_tree(text)["statements"]
-    except (UsageError, ValueError):
+    except UsageError, ValueError:
         return False
     last = statement["node"]
     nodes = [node for node, _ in nodes_of(last)]

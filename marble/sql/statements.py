@@ -11,14 +11,12 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pyarrow as pa
 
 from marble.errors import UsageError
 from marble.sql.engine import Parameters, connection, load_duckdb, value_of
-
-T = TypeVar("T")
 
 QUERY_CHARS_MAX: Final = 1 << 20
 """A longer one has values in it that should be parameters, or rows of a table."""
@@ -137,7 +135,7 @@ class Update:
     returning: str | None = None
 
 
-def remembered(read: Callable[[str], T], chars_max: int = KNOWN_CHARS_MAX) -> Callable[[str], T]:
+def remembered[T](read: Callable[[str], T], chars_max: int = KNOWN_CHARS_MAX) -> Callable[[str], T]:
     """`read`, which is asked once of the last short texts. Nobody is to change what it returns."""
     known = functools.lru_cache(maxsize=256)(read)
     return lambda text: known(text) if len(text) <= chars_max else read(text)
@@ -317,7 +315,7 @@ class _Words:
             self._next += 1
         return "".join(word for _, word in self._words[first : self._next]).strip()
 
-    def listed(self, read: Callable[[], T]) -> list[T]:
+    def listed[T](self, read: Callable[[], T]) -> list[T]:
         """What `read` gives for each item of a list. A comma may follow the last, too."""
         items = [read()]
         while self.take(",") and self._next < len(self._words) and not any(map(self.comes, _BEHIND_LISTS)):
@@ -501,7 +499,7 @@ def _may_mean_row_number(star: dict[str, Any]) -> bool:
         return bool(star["columns"]) and not (star["relation_name"] or chosen)
     try:
         return re.search(chosen["literal"]["text"], ROW) is not None
-    except (re.error, KeyError):
+    except re.error, KeyError:
         return True
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 from marble.errors import UnavailableError
 from marble.node.node import GROUP
@@ -30,8 +30,6 @@ EVENTS_MAX: Final = 30
 """So many things may happen in the cluster between two pieces."""
 
 BACKUP: Final = "backup"
-
-T = TypeVar("T")
 
 
 class _Restored(PlacementSimulation):
@@ -158,7 +156,7 @@ class _Share:
         self.snapshots_us = self._do(lambda: checkpoints.snapshots_us(self._token, self.applied))
         return listed
 
-    def _do(self, action: Callable[[], T]) -> T:
+    def _do[T](self, action: Callable[[], T]) -> T:
         if self._node.process is not self._process:
             raise UnavailableError(f"{self.name} is gone")
         try:

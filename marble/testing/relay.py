@@ -162,7 +162,7 @@ class Relay:
         while True:
             try:
                 near, _ = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             far = socket.socket(socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET)
             connection = Connection(self._there, self._back, near, far)

@@ -240,7 +240,7 @@ class _Listener(http.server.HTTPServer):
         try:
             request.settimeout(self.limits.request_s_max)
             self.finish_request(request, client_address)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The caller has gone, or was too slow: nobody is left to be told.
             logger.debug("a connection from %s ended early", client_address)
         except Exception:

@@ -7,16 +7,14 @@ import functools
 import threading
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from server.cluster import WAIT_S, eventually
 
 import marble.aio
 
-T = TypeVar("T")
 
-
-def run(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run[T](main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run `main` on a loop of its own; no thread of `marble.aio` is left behind."""
 
     async def within() -> T:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
+from machine import pidfd_open
 
 ROWS = 3000
 DEADLINE_S = 180
@@ -84,7 +85,7 @@ def test_ctrl_c_leaves_no_process_behind(tmp_path: Path, number: signal.Signals)
             if line.startswith("writing"):
                 break
         assert len(pids) == 3
-        nodes = [os.pidfd_open(pid) for pid in pids]
+        nodes = [pidfd_open(pid) for pid in pids]
         process.send_signal(number)
         process.stdout.read()
         errors = process.stderr.read()

@@ -34,7 +34,7 @@ def make_conjunct(chance: random.Random, column: str, type_: pa.DataType) -> pc.
     near = [other for other in VALUES if isinstance(VALUES[other][0], type(value))]
     try:
         constant = pa.scalar(value, chance.choice([type_, *near]))
-    except (pa.ArrowInvalid, OverflowError):
+    except pa.ArrowInvalid, OverflowError:
         constant = pa.scalar(value, type_)
     left, right = (field, constant) if chance.random() < 0.7 else (pc.scalar(constant), field)
     compare = chance.choice([pc.equal, pc.less, pc.less_equal, pc.greater, pc.greater_equal])

@@ -17,7 +17,6 @@ assert STORED, "no stored data is here"
 @pytest.fixture(params=STORED, ids=lambda path: path.name.split(".")[0])
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
         archive.extractall(tmp_path)
     return tmp_path / request.param.name.removesuffix(".tar.xz")
 

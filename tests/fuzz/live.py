@@ -181,7 +181,7 @@ def _sound(batch: pa.RecordBatch | None) -> pa.RecordBatch:
     try:
         batch.validate(full=True)
         str(batch.schema)
-    except (pa.ArrowException, UnicodeDecodeError):
+    except pa.ArrowException, UnicodeDecodeError:
         return ROWS
     return batch
 

@@ -117,7 +117,7 @@ def batch_of(data: bytes) -> pa.RecordBatch | None:
     try:
         with pa.ipc.open_stream(data) as reader:
             return reader.read_next_batch()
-    except (pa.ArrowException, OSError, StopIteration, UnicodeDecodeError):
+    except pa.ArrowException, OSError, StopIteration, UnicodeDecodeError:
         return None
 
 

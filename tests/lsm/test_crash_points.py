@@ -408,7 +408,7 @@ def is_whole(files: SimulatedFiles) -> bool:
     """Whether there is a checkpoint; and if so, it is sound."""
     try:
         listed = read_manifest(files)
-    except (FileNotFoundError, CorruptionError):
+    except FileNotFoundError, CorruptionError:
         return False
     found = verify(files)
     assert found.sound, found.findings

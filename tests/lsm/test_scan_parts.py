@@ -85,7 +85,7 @@ def test_threads_read_what_one_reader_reads(seed: int, monkeypatch: pytest.Monke
         try:
             # In the other direction nothing is cut.
             expected = view.scan(columns, filter_, keys=keys, reverse=True).read_all().to_pylist()[::-1]
-        except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        except pa.ArrowInvalid, pa.ArrowNotImplementedError:
             continue  # Arrow itself cannot make sense of the filter.
         draw_sizes(chance, monkeypatch)
         batches = list(view.scan(columns, filter_, dictionaries=chance.choice([(), ("s",)]), **scan))

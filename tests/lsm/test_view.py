@@ -110,7 +110,7 @@ def test_any_filter_over_any_tree_gives_what_arrow_gives(seed: int) -> None:
         filter_ = make_filter(chance) if chance.random() < 0.7 else naming_filter(chance)
         try:
             expected = table.filter(filter_).to_pylist()
-        except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        except pa.ArrowInvalid, pa.ArrowNotImplementedError:
             continue  # Arrow itself cannot make sense of it.
         reverse, limit = chance.random() < 0.3, chance.choice([None, None, 0, 3, 50])
         found = view.scan(None, filter_, chance.choice([2, 65536]), reverse=reverse, limit=limit).read_all().to_pylist()

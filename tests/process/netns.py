@@ -23,6 +23,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from machine import pidfd_open
+
 NETWORK = "10.73.0"
 _TOOLS = ("ip", "nft", "unshare", "nsenter", "mount")
 _TIMEOUT_S = 60.0
@@ -203,7 +205,7 @@ def breaking_off(pid: int) -> Iterator[None]:
 
 def _break_off(pid: int) -> None:
     kernel = ctypes.CDLL(None, use_errno=True)
-    process = os.pidfd_open(pid)
+    process = pidfd_open(pid)
     try:
         for name in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):  # It has closed that one meanwhile, or nobody is at its other end.

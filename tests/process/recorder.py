@@ -115,7 +115,7 @@ class _Clients:
                     chunk = reader.read_chunk()
                     if verb == "get" or decode_acks(chunk.app_metadata)[0].error() is None:
                         return time.monotonic()
-            except (pa.ArrowException, OSError, StopIteration):
+            except pa.ArrowException, OSError, StopIteration:
                 self._stop.wait(PROBE_PAUSE_S)
 
     def _status(self, endpoint: str) -> dict[str, Any] | None:

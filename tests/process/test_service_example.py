@@ -98,7 +98,7 @@ class Buyer(threading.Thread):
             patience_s = self._random.choice([0.002, 0.02, DEADLINE_S])
             try:
                 status, _ = self._service.ask("POST", "/orders", order, patience_s)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 continue
             if status == 200:
                 self.bought.append(order["id"])

@@ -140,7 +140,7 @@ class RandomCluster:
             changes = []
         try:
             raft.propose_membership(changes, self.random.choice(list(Transition)))
-        except (UsageError, UnavailableError):
+        except UsageError, UnavailableError:
             return
         for each in changes:
             if each.node not in self.nodes:

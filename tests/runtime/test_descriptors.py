@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+from marble.runtime import descriptors
 
 PROGRAM = """
 import contextlib, os, resource, sys
@@ -62,3 +67,15 @@ def test_all_that_opens_a_file_waits_for_a_descriptor_and_errors_name_the_limit(
         "Too many open files for 0.05 s: this process may have 64 open files and connections: raise `ulimit -n`",
         "no more files can be mapped: raise `sysctl vm.max_map_count`, or `ulimit -v`",
     ], done.stderr
+
+
+def test_a_file_in_memory_needs_no_help_of_python_and_stays_from_other_programs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with open(descriptors.in_memory("rows"), "r+b", buffering=0) as file:
+        file.write(b"abc")
+        assert os.pread(file.fileno(), 9, 0) == b"abc"
+        assert not os.get_inheritable(file.fileno())
+    with pytest.raises(OSError, match="Invalid argument"):
+        descriptors.in_memory("long" * 100)

@@ -92,7 +92,7 @@ def test_commands_that_are_damaged_are_refused() -> None:
             data[random_.randrange(len(data))] = random_.randrange(256)
         try:
             wire.unpack(bytes(data))
-        except (ProtocolError, Unsupported):
+        except ProtocolError, Unsupported:
             refused += 1
     assert 0 < refused < 3000
 

@@ -10,7 +10,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -33,8 +33,6 @@ from marble.transport.wire import tickets
 from marble.transport.wire.json_values import decode_object
 from marble.transport.wire.tickets import encode_ticket
 
-T = TypeVar("T")
-
 EVENTS = pa.schema(
     [
         pa.field("user", pa.string(), nullable=False),
@@ -50,7 +48,7 @@ class OtherWayError(Exception):
     pass
 
 
-def by_call(read: Callable[[], T]) -> T:
+def by_call[T](read: Callable[[], T]) -> T:
     """What `read` gives, as soon as it needs no call of Flight."""
 
     def refuse(*_: object, **__: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -17,7 +17,6 @@ from marble.database import Database
 from marble.server.call_changes import CallChanges
 from marble.server.call_reads import CallReads
 
-T = TypeVar("T")
 TIMED = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us", "UTC"))])
 
 
@@ -34,7 +33,7 @@ def db(cluster: Cluster) -> Iterator[Database]:
         yield connected
 
 
-def unaided(call: Callable[[], T]) -> T:
+def unaided[T](call: Callable[[], T]) -> T:
     """What `call` gives, as soon as no node's Python looks at it."""
     looks: list[object] = []
 

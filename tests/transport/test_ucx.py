@@ -78,7 +78,8 @@ print(*PLAIN.way_to(sys.argv[1]), flush=True)
 if sys.argv[2] == "dies":
     # UCX has taken a place in the server's queue when it finds that these bytes are gone.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    os.ftruncate(file := os.memfd_create("gone"), 1 << 16)
+    from marble.runtime.descriptors import in_memory
+    os.ftruncate(file := in_memory("gone"), 1 << 16)
     gone = pa.Array.from_buffers(pa.uint8(), 1 << 16, [None, pa.py_buffer(mmap.mmap(file, 1 << 16))])
     batch = pa.record_batch([gone], ["gone"])
     writer.begin(batch.schema)

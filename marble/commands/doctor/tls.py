@@ -207,7 +207,7 @@ def _look(
     try:
         with open_socket(address, timeout_s) as plain, context.wrap_socket(plain) as connection:
             return dict(connection.getpeercert() or {})
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

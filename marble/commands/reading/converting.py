@@ -66,14 +66,14 @@ def converted(values: Any, convert: Callable[[Any], pa.Array]) -> pa.Array:
     """What `convert` makes of `values`, a list or an array. Raises WrongValue with the place of the first that cannot be converted."""
     try:
         return convert(values)
-    except (ValueError, OverflowError, RecursionError, pa.ArrowException):
+    except ValueError, OverflowError, RecursionError, pa.ArrowException:
         low, high = 0, len(values)  # The first `low` can be converted, the first `high` cannot.
         while high - low > 1:
             middle = (low + high) // 2
             try:
                 convert(values[:middle])
                 low = middle
-            except (ValueError, OverflowError, RecursionError, pa.ArrowException):
+            except ValueError, OverflowError, RecursionError, pa.ArrowException:
                 high = middle
         raise WrongValue(low) from None
 

@@ -74,7 +74,7 @@ def utf8(file: io.BufferedReader, name: str, encoding: str | None) -> io.Buffere
     try:
         "".encode(found)  # Refuses codecs that are not of text, such as hex.
         decoder = codecs.getincrementaldecoder(found)()
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise UsageError(f"--encoding {found}: Python knows no such encoding of text; a common one is cp1252") from None
     return io.BufferedReader(Blocks(_decoded(file, name, decoder, found)), CHUNK_BYTES)
 

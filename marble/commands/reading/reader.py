@@ -440,7 +440,7 @@ def _as_said(rows: Rows, name: str, hints: Hints, wanted: pa.Schema | None) -> R
     def batches() -> Iterator[pa.RecordBatch]:
         for batch in rows.batches():
             yield pa.RecordBatch.from_arrays(
-                list(map(convert, _without(batch, hints.nulls).columns, schema)), schema=schema
+                list(map(convert, _without(batch, hints.nulls).columns, schema, strict=True)), schema=schema
             )
 
     return Rows(schema, batches, rows.where, untyped)

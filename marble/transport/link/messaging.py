@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 import pyarrow as pa
 
@@ -28,8 +28,8 @@ from marble.transport.link.mailbox import Mailbox
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import Peering
 
-Sendable: TypeAlias = bytes | bytearray | memoryview | pa.Buffer | pa.RecordBatch
-Peer: TypeAlias = int | str
+type Sendable = bytes | bytearray | memoryview | pa.Buffer | pa.RecordBatch
+type Peer = int | str
 """A node's id, or its ``host:port``."""
 OnMessages = Callable[[list[ReceivedMessage]], None]
 

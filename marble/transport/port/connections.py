@@ -153,7 +153,7 @@ def _silent_ms(connection: socket.socket) -> int:
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)
         return int(_LAST_DATA_RECV.unpack(info)[0])
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0  # A sandbox may not say.
 
 

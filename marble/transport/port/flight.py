@@ -447,7 +447,7 @@ class FlightTransport(Messaging):
                     self._calls -= 1
                     if self._calls == 0:
                         self._idle.notify_all()
-        except (GeneratorExit, fl.FlightError, Unsupported):
+        except GeneratorExit, fl.FlightError, Unsupported:
             raise
         except Exception as error:
             raise self._told(error) from None

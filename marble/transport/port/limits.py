@@ -19,7 +19,7 @@ import pyarrow as pa
 from marble.transport.dialer import _client
 from marble.transport.port import _gate
 
-TRIED: Final = ("26.0.",)
+TRIED: Final = ("27.0.",)
 """Releases of pyarrow on which the gate was tried."""
 
 MESSAGE_MARGIN_BYTES: Final = 4 * 1024 * 1024

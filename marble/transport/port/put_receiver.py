@@ -297,7 +297,7 @@ class PutReceiver:
                         self._window.popleft()
                         self._bytes -= each.size
                     self._state.notify_all()
-        except (pa.ArrowException, OSError):
+        except pa.ArrowException, OSError:
             # The client is gone. What is under way takes its course; nobody is left to tell.
             self._break()
         except Exception as error:

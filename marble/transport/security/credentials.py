@@ -19,7 +19,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from marble.config import is_tls, parse_url
 from marble.errors import UsageError
@@ -35,10 +35,9 @@ KEY: Final = "MARBLE_KEY"
 _log = logging.getLogger("marble.client")
 
 _Name = str | os.PathLike[str] | None
-T = TypeVar("T")
 
 
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """What some files say, read again when they change. Thread-safe.
 
     Parameters

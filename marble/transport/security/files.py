@@ -21,7 +21,7 @@ import pyarrow.flight as fl
 
 from marble.config import SecurityConfig, TlsConfig, parse_endpoint
 from marble.errors import UsageError
-from marble.runtime import forks, threads
+from marble.runtime import descriptors, forks, threads
 from marble.transport.dialer._client import SCHEME, way_to
 from marble.transport.security.proof import PEER_HEADER, SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret
 from marble.transport.security.tokens import FILE_BYTES_MAX, TokenFile, check_token, parse_tokens
@@ -289,7 +289,7 @@ def _no_password() -> str:
 @contextmanager
 def _named(data: bytes) -> Iterator[str]:
     """A name under which OpenSSL can read `data`, in memory: what is checked must be what was read, and keys stay off disks."""
-    descriptor = os.memfd_create("marble-pem", os.MFD_CLOEXEC)
+    descriptor = descriptors.in_memory("marble-pem")
     try:
         os.write(descriptor, data)
         yield f"/proc/self/fd/{descriptor}"

@@ -113,7 +113,7 @@ def _certificates(pem: bytes) -> Iterator[_Certificate]:
     for match in _PEM.finditer(pem):
         try:
             yield _parse(base64.b64decode(match[1]))
-        except (ValueError, IndexError, binascii.Error):
+        except ValueError, IndexError, binascii.Error:
             continue
 
 

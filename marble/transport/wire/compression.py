@@ -169,7 +169,7 @@ def decompress(number: int, compressed: pa.Buffer | memoryview | bytes, size: in
         raise ProtocolError(f"a payload unpacks to {size} bytes, {size_max} are the most")
     try:
         codec = _CODECS[Compression(number)]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ProtocolError(f"a payload is compressed in an unknown way, {number}") from None
     try:
         return codec.decompress(compressed, decompressed_size=size)

@@ -261,7 +261,7 @@ def _told(error: BaseException) -> MarbleError | None:
         return None
     try:
         info = json.loads(extra)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(info, dict) or not isinstance(info.get("message"), str):
         return None

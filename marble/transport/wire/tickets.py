@@ -171,7 +171,7 @@ def _decode_bound(text: object, what: str) -> bytes | None:
         raise wrong
     try:
         bound = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise wrong from None
     if len(bound) > BOUND_BYTES_MAX:
         raise wrong
