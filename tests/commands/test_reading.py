@@ -5,10 +5,12 @@ from __future__ import annotations
 import codecs
 import csv
 import datetime
+import encodings
 import gzip
 import io
 import json
 import math
+import pkgutil
 import random
 import sys
 from collections.abc import Callable
@@ -335,6 +337,18 @@ def test_a_decimal_comma_among_commas_is_told(tmp_path: Path) -> None:
         read(tmp_path, "name,price\nfoo,1,5\nbar,2,7\n")
 
 
+@pytest.mark.parametrize("data", [b"k,v\n1,a\n", b"k,v\n1,\xff\x81\n"])
+def test_each_codec_of_python_gives_rows_or_a_message(tmp_path: Path, data: bytes) -> None:
+    refused = set()
+    for codec in pkgutil.iter_modules(encodings.__path__):
+        try:
+            read(tmp_path, data, Hints(codec.name))
+        except UsageError:
+            refused.add(codec.name)
+    assert "utf_16" in refused
+    assert "latin_1" not in refused
+
+
 def test_an_encoding_is_advised_only_if_it_fits(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"0x8E is not utf-8: say which it is with --encoding, e\.g\. mac_roman"):
         read(tmp_path, b"k,v\n1,caf\x8e \x81\n")
@@ -450,11 +464,12 @@ def test_pyarrow_has_let_go_of_a_file_when_it_is_read(rows: int) -> None:
     layout, data = Layout(",", ("a", "b"), 1), b"a,b\n" + b"1,2\n" * rows
     for give_up in (False, True) * (100 if rows == 1 else 1):
         file = io.BufferedReader(io.BytesIO(data))
+        holders = sys.getrefcount(file)
         batches = read_cells(file, "t.csv", layout)
         found = next(batches).num_rows if give_up else sum(batch.num_rows for batch in batches)
         batches.close()  # type: ignore[attr-defined]
         assert found == rows or give_up
-        assert sys.getrefcount(file) == 2
+        assert sys.getrefcount(file) == holders
 
 
 @pytest.mark.parametrize("levels", [16, 100, 700])

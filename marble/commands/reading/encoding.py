@@ -95,16 +95,21 @@ def _decoded(file: io.BufferedReader, name: str, decoder: codecs.IncrementalDeco
         pending = decoder.getstate()[0] if isinstance(decoder.getstate(), tuple) else b""
         try:
             text = decoder.decode(block, final=not block)
-        except UnicodeDecodeError as error:
+        except UnicodeError as error:
+            # No byte is to blame for a missing mark, and idna is for names of hosts.
+            if (
+                not isinstance(error, UnicodeDecodeError)
+                or "BOM" in error.reason
+                or codecs.lookup(encoding).name == "idna"
+            ):
+                raise UsageError(
+                    f"{name}: cannot be read as {encoding}: leave --encoding out, or name another, e.g. utf-16-le"
+                ) from None
             good = before + (pending + block)[: error.start].decode(encoding, "ignore")
             line, column = lines + good.count("\n") + 1, len(good) - (good.rfind("\n") + 1) + 1
             byte = error.object[error.start]
             raise UsageError(
                 f"{name}, line {line}, column {column}: byte 0x{byte:02X} is not {encoding}: {_advice(file, pending + block)}"
-            ) from None
-        except UnicodeError:
-            raise UsageError(
-                f"{name}: cannot be read as {encoding}: leave --encoding out, or name another, e.g. utf-16-le"
             ) from None
         if not block:
             yield f"{text}\n".encode()

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import io
 import re
 import shutil
 import tempfile
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence, Set
 from pathlib import Path
 from typing import IO, Final
@@ -127,9 +129,11 @@ def read_file(path: Path, hints: Hints = Hints(), wanted: pa.Schema | None = Non
 def read_stream(stream: IO[bytes], hints: Hints, wanted: pa.Schema | None, name: str = "standard input") -> Rows:
     """The rows of a stream that can be read only once, such as standard input: it is kept in a temporary file meanwhile."""
     spool = tempfile.NamedTemporaryFile(prefix="marble-")  # noqa: SIM115  (it goes with the last reader)
+    open_ = functools.partial(open, spool.name, "rb")
+    weakref.finalize(open_, spool.close)
     shutil.copyfileobj(stream, spool, 1 << 20)
     spool.flush()
-    return read_rows(name, lambda: open(spool.name, "rb"), hints, wanted)
+    return read_rows(name, open_, hints, wanted)
 
 
 def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema | None = None) -> Rows:
