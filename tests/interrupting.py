@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import _thread
-import dis
 import gc
 import signal
 from collections import Counter
@@ -17,8 +16,6 @@ _SIGNAL = signal.SIGUSR1
 _OURS = str(Path(marble.__file__).parent)
 _VISITS = 2
 """So many times a place counts as another one within one call: a wait is interrupted before and after its answer."""
-_UNGUARDED = dis.opmap["JUMP_BACKWARD"]
-"""Where some loops go round, Python 3.13.0 forgets the `with` around them, whatever its lock is."""
 
 
 class Interrupted(BaseException):
@@ -79,7 +76,7 @@ class Interruptions:
 
 def _place(frame: FrameType | None, within: str) -> tuple[object, ...]:
     """Where `frame` is, and the two innermost places `within` that led there. Empty without any, and where Python drops errors."""
-    if frame is None or frame.f_code.co_code[frame.f_lasti] == _UNGUARDED:
+    if frame is None:
         return ()
     first, ours = (frame.f_code, frame.f_lasti), []
     while frame is not None:

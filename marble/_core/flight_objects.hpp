@@ -1,4 +1,4 @@
-// How pyarrow 26 lays out the ends of a Flight stream, so that C++ can use them without Python's lock.
+// How pyarrow 27 lays out the ends of a Flight stream, so that C++ can use them without Python's lock.
 #pragma once
 
 #include <Python.h>

@@ -40,7 +40,6 @@ class PartitionLeases:
 
     @property
     def _table(self) -> TableInfo:
-        # Python 3.11's `cached_property` has one lock for all objects, which would be held while the cluster is asked.
         if self._known is not None:
             return self._known
         table = self._find()

@@ -59,8 +59,8 @@ class Unbroken:
 class Batches:
     """What a `pyarrow.RecordBatchReader` does, in Python alone. One thread reads.
 
-    Its own reader calls Python back out of C++ for each batch. When the interpreter ends, CPython ends daemon threads where they next
-    want its lock, by unwinding them; through that call the whole process aborts. `to_reader` is for those who need the real one.
+    Its own reader calls Python back out of C++ for each batch. When the interpreter ends, CPython stops daemon threads where they next
+    want its lock: within that call, they keep for good what C++ has locked. `to_reader` is for those who need the real one.
 
     Attributes
     ----------

@@ -18,7 +18,7 @@ def is_main() -> bool:
 
 def has_ended() -> bool:
     """Whether the main thread is at the end of the program, as in a function of `atexit`: some Pythons start no thread then."""
-    # Not `is_alive`: before Python 3.13, Ctrl-C within it makes the thread count as ended for good.
+    # Not `is_alive`, which holds for as long as it waits for the threads of pools.
     return bool(getattr(threading, "_SHUTTING_DOWN", False))
 
 

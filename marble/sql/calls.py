@@ -1,7 +1,7 @@
 """Calls into DuckDB, which end when the user or the program does.
 
-DuckDB calls Python back out of C++ for the rows of a table. When the interpreter ends, CPython ends daemon threads where they next want
-its lock, by unwinding them; through such a call the whole process aborts.
+DuckDB calls Python back out of C++ for the rows of a table. When the interpreter ends, CPython stops daemon threads where they next want
+its lock: within such a call, they keep for good what DuckDB has locked.
 
 Rule 1: when the interpreter ends, no call is under way. Rule 2: the main thread waits for a call in Python, where signals reach it.
 Rule 3: a statement that is stopped has changed nothing, or is not stopped.

@@ -278,7 +278,6 @@ def test_no_thread_is_left_behind(tmp_path: Path) -> None:
     [lambda table: table.write(rows(0, 1)), lambda table: table.get(0), lambda table: table.get_many([0])],
     ids=["write", "get", "get_many"],
 )
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_is_told_instead_of_hanging(tmp_path: Path, call: Callable[[Table], object]) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("t", SCHEMA, key=["id"])

@@ -164,7 +164,6 @@ def test_what_nobody_has_begun_the_reader_may_do_in_steps() -> None:
     assert [number for steps in given for number in steps] == list(range(5))
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_gets_an_error_and_no_endless_wait() -> None:
     reading = read_ahead(itertools.count().__next__, lambda number: number, threads=2, ahead_max=4)
     assert next(reading) == 0

@@ -60,6 +60,8 @@ def test_forked_child_is_told_and_exits() -> None:
     done = run(
         START
         + """
+import warnings
+warnings.simplefilter("ignore", DeprecationWarning)
 child = os.fork()
 if child == 0:
     from marble.errors import UsageError

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import io
 import re
 import shutil
@@ -129,7 +128,10 @@ def read_file(path: Path, hints: Hints = Hints(), wanted: pa.Schema | None = Non
 def read_stream(stream: IO[bytes], hints: Hints, wanted: pa.Schema | None, name: str = "standard input") -> Rows:
     """The rows of a stream that can be read only once, such as standard input: it is kept in a temporary file meanwhile."""
     spool = tempfile.NamedTemporaryFile(prefix="marble-")  # noqa: SIM115  (it goes with the last reader)
-    open_ = functools.partial(open, spool.name, "rb")
+
+    def open_() -> IO[bytes]:
+        return open(spool.name, "rb")
+
     weakref.finalize(open_, spool.close)
     shutil.copyfileobj(stream, spool, 1 << 20)
     spool.flush()

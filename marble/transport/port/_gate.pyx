@@ -18,7 +18,7 @@ them is Arrow's own gRPC transport, with a server in between that hands every ca
 1. Arrow's ``builder_hook`` gives it gRPC's builder. gRPC's headers are not in the wheel, so `BuilderMirror` repeats the layout.
 2. A call's reader holds a pointer to the stream it reads from; a `Filter` takes its place.
 
-Layout: both rest on the layout of private classes, tried with pyarrow 26.0.1. Nothing is believed of it: memory is read through the
+Layout: both rest on the layout of private classes, tried with pyarrow 27.0.0. Nothing is believed of it: memory is read through the
 kernel (which answers where a wild pointer would crash), and compared with all that Arrow must have put there (limits, names of
 options, types, the library that vtables lie in), before one value is written. If anything is not as it must be, nothing is
 touched, and `ask` says so: the server then works as Arrow's own, with Arrow's limits.

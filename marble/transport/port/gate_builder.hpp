@@ -49,7 +49,7 @@ struct VectorMirror {
   char* capacity;
 };
 
-// grpc::ServerBuilder, whose header is not in the wheel: as in the gRPC of pyarrow 26.0.1. Never constructed.
+// grpc::ServerBuilder, whose header is not in the wheel: as in the gRPC of pyarrow 27.0.0. Never constructed.
 struct BuilderMirror {
   void* vtable;
   int max_receive_message_size;

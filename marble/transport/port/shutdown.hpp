@@ -1,4 +1,4 @@
-// How pyarrow 26 lays out a Python Flight server, as far as we reach into it. See _shutdown.pyx.
+// How pyarrow 27 lays out a Python Flight server, as far as we reach into it. See _shutdown.pyx.
 #pragma once
 
 #include <Python.h>
