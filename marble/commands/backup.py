@@ -41,6 +41,7 @@ from marble.replica.past import PartitionsMissingError, shown
 from marble.replica.survivors import Copy, copy_of, remains_of
 from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
+from marble.runtime.paths import is_directory
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 
@@ -259,7 +260,7 @@ def verify_directory(path: str | os.PathLike[str], progress: Progress | None = N
     if is_repository(path):
         with tempfile.TemporaryDirectory(prefix="marble-verify-") as place:
             return Repository(path).take_out(SystemFiles(place), "backup", progress or tell_nobody)
-    if not Path(path).is_dir():
+    if not is_directory(Path(path)):
         raise UsageError(f"there is no directory {os.fspath(path)}")
     files = SystemFiles(path)
     with locked(files):

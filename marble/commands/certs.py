@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from marble.config import parse_endpoint
 from marble.errors import UsageError
+from marble.runtime import paths
 from marble.transport.security.tokens import Access, parse_tokens
 
 DAYS: Final = 365
@@ -199,19 +200,19 @@ def _certs(options: argparse.Namespace) -> int:
             )
         taken.add(first)
         for path in (directory / f"{first}.pem", directory / f"{first}.key"):
-            if path.exists():
+            if paths.exists(path):
                 raise UsageError(f"{path} exists: delete it first, if it is to be replaced")
     ca, ca_key = directory / "ca.pem", directory / "ca.key"
-    if ca.exists() != ca_key.exists():
+    if paths.exists(ca) != paths.exists(ca_key):
         raise UsageError(f"{directory} has one of ca.pem and ca.key: a CA needs both")
-    if not ca.exists():
+    if not paths.exists(ca):
         certificate, key = make_authority(options.name)
         directory.mkdir(parents=True, exist_ok=True)
         _write(ca, certificate, 0o644)
         _write(ca_key, key, 0o600)
     authority = ca.read_bytes(), ca_key.read_bytes()
     secret = directory / "cluster.secret"
-    if not secret.exists():
+    if not paths.exists(secret):
         _write(secret, base64.b64encode(secrets.token_bytes(SECRET_BYTES)) + b"\n", 0o600)
     for names, serves in wanted:
         certificate, key = issue(authority, names, serves=serves, days=options.days)
@@ -242,7 +243,7 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 def _token(options: argparse.Namespace) -> int:
     path: Path = options.file
     try:
-        before = path.read_text() if path.exists() else ""
+        before = path.read_text() if paths.exists(path) else ""
     except UnicodeDecodeError:
         raise UsageError(f"{path}: not a UTF-8 text file: name a file of tokens, or a new one") from None
     token = secrets.token_urlsafe(TOKEN_BYTES)

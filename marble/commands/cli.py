@@ -37,6 +37,7 @@ from marble.commands.signals import Stopped, signals_raise
 from marble.commands.status_commands import add_status_commands
 from marble.commands.terminal import harmless
 from marble.errors import InvariantError, MarbleError, UsageError
+from marble.runtime import paths
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -321,7 +322,7 @@ def _log(options: argparse.Namespace) -> int:
     from marble.logstore.show import rows
     from marble.runtime.env import SystemFiles
 
-    if not (options.directory / "log").is_dir():
+    if not paths.is_directory(options.directory / "log"):
         raise UsageError(f"{options.directory} is not a node's data directory: it has no log")
 
     def report(found: RecoveryReport) -> None:

@@ -18,6 +18,7 @@ from marble.commands.signals import signals_raise
 from marble.commands.silence import telling_of_silence
 from marble.commands.terminal import standard_output
 from marble.errors import UsageError
+from marble.runtime import paths
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -165,7 +166,7 @@ def open_place(text: str, *, new: bool = False) -> Database:
 
 
 def _is_new(place: str) -> bool:
-    return "://" not in place and not (Path(place) / "log").is_dir()
+    return "://" not in place and not paths.is_directory(Path(place) / "log")
 
 
 def _check_meant(place: str) -> None:
@@ -174,7 +175,7 @@ def _check_meant(place: str) -> None:
 
     if not place:
         raise UsageError("the name of the database is empty: write grpc://host:port, or a directory (. is this one)")
-    if "://" not in place and re.match(r"(?i)grpc(\+tls)?(:/|//)", place) and not Path(place).is_dir():
+    if "://" not in place and re.match(r"(?i)grpc(\+tls)?(:/|//)", place) and not paths.is_directory(Path(place)):
         raise UsageError(
             f"{place} looks like the address of a cluster: write grpc://host:port, or ./{place} for a new directory"
         )
@@ -182,7 +183,7 @@ def _check_meant(place: str) -> None:
         parse_url(f"grpc://{place}")
     except UsageError:
         return
-    if not Path(place).is_dir():
+    if not paths.is_directory(Path(place)):
         raise UsageError(
             f"{place} looks like the address of a cluster: write grpc://{place}, or ./{place} for a new directory"
         )
@@ -321,7 +322,7 @@ class _Position:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self.index: Any = None
-        if path is not None and path.exists():
+        if path is not None and paths.exists(path):
             try:
                 self.index = position(path.read_text())
             except (OSError, ValueError) as error:

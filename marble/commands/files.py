@@ -25,6 +25,7 @@ from marble.database.shown_values import as_python, local_times
 from marble.database.values import is_binary, is_text
 from marble.errors import UsageError
 from marble.replica.identity import IDENTITY_FILE
+from marble.runtime import paths
 
 FORMULA: Final = "^'*[=+\\-@\t\r＝＋－＠]"
 """Text that a spreadsheet takes for a formula. An apostrophe before it says that it is none; so that it can be taken away again, text
@@ -37,11 +38,11 @@ def check_output(path: Path) -> None:
     """Raise UsageError if `path` is no name for a file of `write_file`."""
     if path.suffix.lower() not in _FORMATS:
         raise UsageError(f"{path}: the ending says the format: one of {', '.join(_FORMATS)}")
-    if not path.parent.is_dir():
+    if not paths.is_directory(path.parent):
         raise UsageError(f"{path}: there is no directory {path.parent}")
-    if path.is_dir() and not path.is_symlink():
+    if paths.is_directory(path) and not path.is_symlink():
         raise UsageError(f"{path} is a directory: name a file")
-    if path.name == IDENTITY_FILE and (path.parent / "log").is_dir():
+    if path.name == IDENTITY_FILE and paths.is_directory(path.parent / "log"):
         raise UsageError(f"{path} belongs to a database: name a file outside of {path.parent}")
 
 

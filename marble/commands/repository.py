@@ -49,6 +49,7 @@ from marble.replica.cluster_backup import (
 )
 from marble.replica.identity import IDENTITY_FILE, seal, unseal
 from marble.replica.verify import Verified
+from marble.runtime import paths
 from marble.runtime.env import Files
 
 logger = logging.getLogger("marble.client")
@@ -116,7 +117,7 @@ class Backup:
 def is_repository(place: str | os.PathLike[str]) -> bool:
     """Whether backups of `place` are in a repository: it is a URL, or a directory that was made as one."""
     text = os.fspath(place)
-    return "://" in text or (Path(text) / BACKUPS).is_dir()
+    return "://" in text or paths.is_directory(Path(text) / BACKUPS)
 
 
 class Repository:

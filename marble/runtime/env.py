@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import pyarrow as pa
 
 from marble.errors import UnavailableError, UsageError
-from marble.runtime import forks
+from marble.runtime import forks, paths
 from marble.runtime.descriptors import patiently
 from marble.runtime.disk_space import NO_SPACE, DiskSpace
 
@@ -323,7 +323,7 @@ class SystemFiles:
     def make_directory(self, path: str) -> None:
         missing = []
         directory = self._path(path)
-        while not directory.exists():
+        while not paths.exists(directory):
             missing.append(directory)
             directory = directory.parent
         for directory in reversed(missing):
@@ -334,7 +334,7 @@ class SystemFiles:
         return sorted(patiently(lambda: os.listdir(self._path(path))))
 
     def exists(self, path: str) -> bool:
-        return self._path(path).exists()
+        return paths.exists(self._path(path))
 
     def size(self, path: str) -> int:
         return self._path(path).stat().st_size
@@ -424,7 +424,7 @@ class SystemFiles:
         os.unlink(self._path(path))
 
     def remove_tree(self, path: str) -> None:
-        if self._path(path).exists():
+        if paths.exists(self._path(path)):
             patiently(lambda: shutil.rmtree(self._path(path)))
 
     def sync_directory(self, path: str) -> None:
@@ -457,7 +457,7 @@ class SystemFiles:
             It cannot be there.
         """
         place = Path(target).absolute()
-        if place.exists():
+        if paths.exists(place):
             raise UsageError(f"{place} exists already: choose another place")
         try:
             os.rename(self._path(path), place)

@@ -31,7 +31,7 @@ from marble.errors import (
     UsageError,
 )
 from marble.replica.identity import IDENTITY_FILE
-from marble.runtime import forks
+from marble.runtime import forks, paths
 from marble.runtime.deadlines import check_wanted
 from marble.runtime.disk_space import NoSpaceToStartError
 from marble.runtime.logs import fields
@@ -149,7 +149,7 @@ class WorkerNode:
         """Start `node`, and add it to the cluster if it is new there. None: it was removed, or nobody can add it now."""
         config, endpoint = self._config, self._config.endpoints[node]
         joins = self._is_to_join(node, place)
-        is_new = not (place / IDENTITY_FILE).exists()
+        is_new = not paths.exists(place / IDENTITY_FILE)
         may_begin = node == self._first and is_new and not joins
         if may_begin and running_members(self._client, config.endpoints, node) is None:
             config = replace(config, node_endpoints={node: endpoint})
@@ -218,8 +218,8 @@ class WorkerNode:
     def _is_to_join(self, node: int, place: Path) -> bool:
         """Whether the cluster runs already without this node. That is noted beside its directory, for the next start."""
         note = place.with_suffix(".joined")
-        if place.exists():
-            return note.exists()
+        if paths.exists(place):
+            return paths.exists(note)
         if self._first in (None, node) and not self._began_without(node):
             members = running_members(self._client, self._config.endpoints, node)
             if members is None or str(node) in members["endpoints"]:
@@ -287,9 +287,9 @@ def _was_removed(place: Path, config: RaftClusterConfig) -> bool:
         noted, present = _removal(place).read_bytes(), place / IDENTITY_FILE
         if json.loads(noted)["cluster_id"] != config.cluster_id:
             return False
-        return not present.exists() or present.read_bytes() == noted
+        return not paths.exists(present) or present.read_bytes() == noted
     except OSError, ValueError, KeyError, TypeError:
-        return _removal(place).exists()
+        return paths.exists(_removal(place))
 
 
 def nodes_here(config: RaftClusterConfig) -> list[int]:

@@ -16,6 +16,8 @@ from typing import Any
 import pyarrow.flight as flight
 import pytest
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 from server.cluster import Cluster, eventually, free_endpoints
 
 from marble.commands.cli import main
@@ -272,6 +274,35 @@ def test_a_certificate_of_another_ca(tmp_path: Path, port: Callable[..., Port], 
         assert found.check == "tls-ca"
         assert "--ca" in found.advice
     assert str(other) in found.words
+
+
+def without_key_usage(authority: trustme.CA) -> bytes:
+    """Its certificate as ``openssl req -x509`` makes one."""
+    whole = x509.load_pem_x509_certificate(authority.cert_pem.bytes())
+    key = serialization.load_pem_private_key(authority.private_key_pem.bytes(), None)
+    kept = [each for each in whole.extensions if not isinstance(each.value, x509.KeyUsage)]
+    builder = x509.CertificateBuilder(whole.issuer, whole.subject, whole.public_key(), 1, days(-1), days(400), kept)
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+@pytest.mark.parametrize("kind", ["without key usage", "intermediate"])
+def test_a_ca_that_grpc_takes_is_no_problem(tmp_path: Path, authority: trustme.CA, kind: str) -> None:
+    issuer = authority.create_child_ca() if kind == "intermediate" else authority
+    trusted = issuer.cert_pem.bytes() if kind == "intermediate" else without_key_usage(issuer)
+    (tmp_path / "ca.pem").write_bytes(trusted)
+    certificate = issuer.issue_cert("localhost")
+    pair = (certificate.cert_chain_pems[0].bytes(), certificate.private_key_pem.bytes())
+
+    class Encrypted(Talkative):
+        def __init__(self) -> None:
+            flight.FlightServerBase.__init__(self, "grpc+tls://127.0.0.1:0", tls_certificates=[pair])
+            self._answer = json.dumps(
+                {"cluster_id": "c", "node_id": 1, "role": "leader", "term": 2, "leader_id": 1}
+            ).encode()
+
+    with Encrypted() as server:
+        report = examine([f"localhost:{server.port}"], ClientCredentials(ca=tmp_path / "ca.pem"), timeout_s=PATIENT_S)
+    assert problems(report) == []
 
 
 def test_a_certificate_of_another_name(tmp_path: Path, port: Callable[..., Port], authority: trustme.CA) -> None:

@@ -26,6 +26,7 @@ from marble.commands.demo.processes import NodeProcess, Nodes, running_on_free_p
 from marble.commands.demo.source import Source
 from marble.commands.demo.writer import WINDOW, Writer, WriteStats
 from marble.errors import MarbleError, UnavailableError, UsageError
+from marble.runtime import paths
 
 DEFAULT_NODES: Final = 3
 DEFAULT_BATCH_ROWS: Final = 1000
@@ -103,7 +104,11 @@ class DemoOptions:
             raise UsageError(
                 f"{self.source.rows.num_rows} rows are too few to kill a leader among: give {BATCHES_MIN}, or --no-kill"
             )
-        if self.keep is not None and self.keep.exists() and (not self.keep.is_dir() or any(self.keep.iterdir())):
+        if (
+            self.keep is not None
+            and paths.exists(self.keep)
+            and (not paths.is_directory(self.keep) or any(self.keep.iterdir()))
+        ):
             raise UsageError(f"--keep {self.keep}: not an empty directory")
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from marble.commands.doctor.findings import FindingCollector
 from marble.commands.doctor.reach import PREFACE, Address, is_http2, listen_to, open_socket
 from marble.errors import UsageError
+from marble.runtime import paths
 from marble.transport.link.probes import answers_tls
 
 _NOT_YET_VALID: Final = 9
@@ -48,7 +49,7 @@ class ClientCredentials:
         if (self.certificate is None) != (self.key is None):
             raise UsageError("a certificate and its key belong together: give --cert and --key")
         for path in (self.ca, self.certificate, self.key, self.token_file):
-            if path is not None and not path.is_file():
+            if path is not None and not paths.is_file(path):
                 raise UsageError(f"{path}: no such file")
 
     def token(self) -> str | None:
@@ -69,6 +70,7 @@ class ClientCredentials:
         except (ssl.SSLError, OSError) as error:
             names = ", ".join(str(each) for each in (self.ca, self.certificate, self.key) if each is not None)
             raise UsageError(f"the TLS files cannot be used ({names}): {error}") from None
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # gRPC takes the CAs that a plain `openssl req` makes.
         context.set_alpn_protocols(["h2"])
         return context
 

@@ -45,6 +45,7 @@ from marble.database.rows import stored
 from marble.database.values import cast, is_number, is_text
 from marble.errors import UsageError
 from marble.model.schema import nearest
+from marble.runtime import paths
 
 Open = Callable[[], IO[bytes]]
 
@@ -112,7 +113,7 @@ class Rows:
 
 def check_file(path: Path) -> None:
     """Raise UsageError if `read_file` would find no file at `path`."""
-    if not (path.is_file() or path.is_fifo()):
+    if not (paths.is_file(path) or path.is_fifo()):
         raise UsageError(f"{path}: no such file")
 
 
