@@ -48,6 +48,8 @@ CLUSTER_FORMAT: Final = 2
 """Of a backup that holds partitions of several nodes. No node starts on it, and a marble that knows no such backups refuses it."""
 ACQUAINTANCES_MAX: Final = 4096
 """More ids than a cluster uses up; bounds what a stranger who invents some can make a node keep."""
+DEPTH_MAX: Final = 32
+"""Of what is sealed. Python reads JSON that is too deep for it to write again, or to show."""
 
 _log = logging.getLogger("marble.transport")
 
@@ -60,14 +62,25 @@ def seal(value: Mapping[str, Any]) -> bytes:
 
 def unseal(data: bytes, what: str, where: str) -> dict[str, Any]:
     """What `seal` made `data` of. Raises CorruptionError if it is not that, to the byte."""
-    try:
-        found = json.loads(data)
-    except ValueError, RecursionError:
-        raise CorruptionError(f"the {what} cannot be read", where, 0) from None
+    found = _from_json(data, what, where)
     if not isinstance(found, dict) or seal(found) != data:
         raise CorruptionError(f"the {what} is damaged", where, 0)
     del found["checksum"]
     return found
+
+
+def _from_json(data: bytes, what: str, where: str) -> Any:
+    """Raises CorruptionError if `data` is none, or nests deeper than `DEPTH_MAX`."""
+    with contextlib.suppress(ValueError, RecursionError):
+        level = [found := json.loads(data)]
+        for _ in range(DEPTH_MAX):
+            nested = (
+                each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)
+            )
+            level = [value for values in nested for value in values]
+        if not level:
+            return found
+    raise CorruptionError(f"the {what} cannot be read", where, 0)
 
 
 class Identity(NamedTuple):
@@ -112,10 +125,7 @@ def bind(
     where = files.describe(IDENTITY_FILE)
     if files.exists(IDENTITY_FILE):
         data = files.read(IDENTITY_FILE)
-        try:
-            found = json.loads(data)
-        except ValueError, RecursionError:
-            raise CorruptionError("the identity file cannot be read", where, 0) from None
+        found = _from_json(data, "identity file", where)
         # One without a checksum was written by an early version, or is told by what it lacks.
         if isinstance(found, dict) and "checksum" in found and seal(found) != data:
             raise CorruptionError("the identity file is damaged", where, 0)

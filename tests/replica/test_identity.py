@@ -19,6 +19,7 @@ from marble.replica.identity import (
     make_identity,
     read_incarnations,
     seal,
+    unseal,
 )
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
@@ -40,6 +41,19 @@ def test_a_directory_is_bound_at_first_use_and_for_good() -> None:
         with pytest.raises(UsageError, match="choose another directory"):
             bind(files, cluster_id, node_id)
     assert files.read(IDENTITY_FILE) == bound
+
+
+@pytest.mark.parametrize("depth", [40, 10_000, 30_000, 50_000, 1_000_000])
+@pytest.mark.parametrize("checksum", [b"", b', "checksum": "0"'])
+def test_json_that_nests_without_end_is_damage(depth: int, checksum: bytes) -> None:
+    data = b'{"cluster_id": ' + b"[" * depth + b"]" * depth + checksum + b"}"
+    files = disk()
+    bind(files, "c", 1)
+    files.put(IDENTITY_FILE, data)
+    with pytest.raises(CorruptionError, match="the identity file cannot be read"):
+        bind(files, "c", 1)
+    with pytest.raises(CorruptionError, match="the manifest cannot be read"):
+        unseal(data, "manifest", "there")
 
 
 def test_who_votes_first_is_bound_too_and_no_configuration_changes_it() -> None:
