@@ -87,7 +87,7 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
     cdef cppclass CCallbacks "marble::Callbacks":
         void* self
         void (*news)(void* self) noexcept
-        cbool (*roll)(void* self) noexcept
+        cbool (*roll)(void* self, uint64_t full) noexcept
         void (*failed)(void* self, const char* what) noexcept
 
     cdef cppclass CStreamCallbacks "marble::StreamCallbacks":

@@ -80,9 +80,9 @@ class PeerStreams:
 class Replicator:
     """A `marble.replica.lending.Borrower` with threads, files and streams.
 
-    `owner` has the methods ``news()``, ``roll()`` and ``failed(error)``; they are called on any thread. No answer waits for Python's
-    lock if the first is a `marble.runtime.actions.Reminder`. `streams` are those to peers, of which this uses `lane`; None: there are
-    none.
+    `owner` has the methods ``news()``, ``roll(full)`` and ``failed(error)``; they are called on any thread. No answer waits for
+    Python's lock if the first is a `marble.runtime.actions.Reminder`. `streams` are those to peers, of which this uses `lane`; None:
+    there are none.
     """
 
     owner: Any

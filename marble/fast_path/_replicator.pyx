@@ -112,10 +112,10 @@ cdef void remind(void* self) noexcept nogil:
     (<Replicator>self).reminder.actions.bell.Ring((<Replicator>self).reminder.number)
 
 
-cdef cbool on_roll(void* self) noexcept with gil:
+cdef cbool on_roll(void* self, uint64_t full) noexcept with gil:
     owner = (<Replicator>self).owner
     try:
-        owner.roll()
+        owner.roll(full)
         return True
     except BaseException as error:
         owner.failed(error)

@@ -86,8 +86,8 @@ class _Owner:
         self.news = engine.looking(group)
 
     @undisturbed
-    def roll(self) -> None:
-        self._log.roll()
+    def roll(self, full: int) -> None:
+        self._log.roll(full=full)
 
     @undisturbed
     def failed(self, error: BaseException) -> None:

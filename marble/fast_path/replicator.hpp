@@ -44,7 +44,7 @@ inline std::shared_ptr<StreamWriter> MetadataWriterOf(const std::shared_ptr<arro
 struct Callbacks {
   void* self;
   void (*news)(void* self);                             // the engine is to look
-  bool (*roll)(void* self);                             // another segment is needed; false: there is none
+  bool (*roll)(void* self, uint64_t full);              // a segment behind that one is needed; false: there is none
   void (*failed)(void* self, const char* what);         // the disk: this node must stop
 };
 
@@ -962,10 +962,11 @@ class Replicator final : public GroupEnd {
   // False: there is no space on the disk or in the segment, and the caller does not wait for it.
   Result<bool> Write(const std::vector<EntryRun>& runs, bool waits) {
     while (true) {
+      const uint64_t tried = segment_->segment();
       ARROW_ASSIGN_OR_RAISE(const auto outcome, segment_->Write(runs, waits));
       if (outcome != FrameAppender::Outcome::kFull) return outcome == FrameAppender::Outcome::kWritten;
       if (!waits) return false;  // To begin a segment may wait for space.
-      if (!callbacks_.roll(callbacks_.self)) return Status::IOError("no further segment of the log could be begun");
+      if (!callbacks_.roll(callbacks_.self, tried)) return Status::IOError("no further segment of the log could be begun");
     }
   }
 

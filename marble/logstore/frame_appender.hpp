@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cerrno>
 #include <chrono>
 #include <condition_variable>
@@ -93,7 +94,10 @@ class FrameAppender {
   void set_end(const SegmentEnd& end) {
     if (end.descriptor != end_.descriptor || end.segment != end_.segment) syncs_writes_ = SyncsWrites(end.descriptor);
     end_ = end;
+    segment_ = end.segment;
   }
+  // The one that is written. Needs no lock.
+  uint64_t segment() const { return segment_; }
 
   enum class Outcome { kWritten, kFull, kNoSpace };
   // Writes `runs`, which follow each other, and returns when they are durable. kFull: they need another segment; nothing was written.
@@ -361,6 +365,7 @@ class FrameAppender {
   int locking_ = 0;  // They come first: writes that follow each other leave no time to wake up in.
   std::vector<Asked*> asked_;
   SegmentEnd end_;
+  std::atomic<uint64_t> segment_ = 0;
   bool syncs_writes_ = false;
   std::vector<WrittenFrame> written_;
   std::string failure_;

@@ -274,15 +274,17 @@ class Log:
                     nbytes = frame.check_entries(pending.batch, group)[3]
                     self._queue.append((extents, pending, nbytes))
 
-    def roll(self, bytes_min: int = 0) -> None:
+    def roll(self, bytes_min: int = 0, *, full: int | None = None) -> None:
         """Begin another segment, for `appender`, which finds no room, or so that this one can go when nobody needs it any more.
 
-        Not if it has fewer than `bytes_min`. Raises InvariantError if the disk fails.
+        Not if it has fewer than `bytes_min`, or is another than the one that was found `full`: several threads find that at once.
+        Raises InvariantError if the disk fails.
         """
         with self._sync_lock, self._shared():
             self._check_usable()
             tail = self._writer.tail
-            if self._writer.is_open and tail.end > max(tail.opening, frame.METADATA_BYTES_MAX, bytes_min):
+            has_enough = tail.end > max(tail.opening, frame.METADATA_BYTES_MAX, bytes_min)
+            if self._writer.is_open and has_enough and full in (None, tail.segment):
                 with self._failing("written"):
                     self._roll()
 

@@ -36,8 +36,8 @@ class Owner:
     def news(self) -> None:
         self.news_told += 1
 
-    def roll(self) -> None:
-        self.log.roll()
+    def roll(self, full: int) -> None:
+        self.log.roll(full=full)
 
     def failed(self, error: BaseException) -> None:
         self.errors.append(error)
@@ -244,6 +244,25 @@ def test_a_disk_that_fails_is_told_and_ends_the_log(tmp_path: Path) -> None:
         log.sync()
 
 
+def test_groups_that_find_a_segment_full_at_once_begin_one_other(tmp_path: Path) -> None:
+    log = open_log(tmp_path, 64 * 1024)
+    first, late = Alone(log), Alone(log, 1)
+    first.write(command(1, 56 * 1024))
+
+    def roll(full: int) -> None:
+        first.write(command(2, 8192))
+        log.roll(full=full)
+
+    late.owner.roll = roll  # type: ignore[method-assign]
+    late.write(command(7, 8192))
+    assert (first.tell_log(), late.tell_log()) == (2, 1)
+    log.sync()
+    assert [segment for segment, _ in log.sealed()] == [1]
+    log.close()
+    with contextlib.closing(open_log(tmp_path)) as again:
+        assert (numbers(again, 0, 1, 3), numbers(again, 1, 1, 2)) == ([1, 2], [7])
+
+
 @pytest.mark.parametrize("follows", [True, False])
 @pytest.mark.parametrize("first", ["sync", "write"])
 def test_what_a_write_under_way_leaves_is_overruled_by_what_took_its_place(
@@ -255,10 +274,10 @@ def test_what_a_write_under_way_leaves_is_overruled_by_what_took_its_place(
     alone.write(command(1, 8192), command(2, 8192))
     entered, go = threading.Event(), threading.Event()
 
-    def roll() -> None:
+    def roll(full: int) -> None:
         entered.set()
         assert go.wait(WAIT_S)
-        log.roll()
+        log.roll(full=full)
 
     alone.owner.roll = roll  # type: ignore[method-assign]
     replicator = alone.replicator

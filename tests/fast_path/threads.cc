@@ -63,7 +63,7 @@ struct Engine {
   }
 };
 
-constexpr Callbacks kNobody{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+constexpr Callbacks kNobody{nullptr, [](void*) {}, [](void*, uint64_t) { return false; }, [](void*, const char* what) { Check(false, what); }};
 
 ProposalData Command() {
   ProposalData command;
@@ -143,7 +143,7 @@ void PlayRest(const std::shared_ptr<FrameAppender>& segment) {
 std::vector<EntryRun> Play(uint32_t group, const std::shared_ptr<FrameAppender>& segment, const PlainTable& table, OwnWriters* line) {
   const int count = line == nullptr ? kWriters : 4 * kWriters;
   std::atomic<int> news = 0;
-  const Callbacks callbacks{&news, [](void* self) { ++*static_cast<std::atomic<int>*>(self); }, [](void*) { return false; },
+  const Callbacks callbacks{&news, [](void* self) { ++*static_cast<std::atomic<int>*>(self); }, [](void*, uint64_t) { return false; },
                             [](void*, const char* what) { Check(false, what); }};
   Replicator replicator(group, 1, nullptr, 0, segment, callbacks);
   std::atomic<int> writing = count;
@@ -327,7 +327,7 @@ struct Node {
 };
 
 void PlayTogether(const std::shared_ptr<FrameAppender>& segment) {
-  const Callbacks nothing{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+  const Callbacks nothing{nullptr, [](void*) {}, [](void*, uint64_t) { return false; }, [](void*, const char* what) { Check(false, what); }};
   Node node;
   Check(node.table.schema->Equals(*Row(0)->schema(), true), "another schema");
   for (uint32_t group = 0; group < kGroups; ++group) {
@@ -474,7 +474,7 @@ void WriteAndWait(Pipeline* pipeline) {
 }
 
 void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
-  const Callbacks nothing{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+  const Callbacks nothing{nullptr, [](void*) {}, [](void*, uint64_t) { return false; }, [](void*, const char* what) { Check(false, what); }};
   Server server;
   Check(KeyCodec::Make(Row(0)->schema(), &server.codec).ok(), "no codec");
   for (uint32_t group = 0; group <= kGroups; ++group) {
@@ -654,7 +654,7 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
 
 // A stream's answers have ended, as when its client is gone or has lost its rights, and what that has sent before is still read.
 void PlayEnded(const std::shared_ptr<FrameAppender>& segment) {
-  const Callbacks nothing{nullptr, [](void*) {}, [](void*) { return false; }, [](void*, const char* what) { Check(false, what); }};
+  const Callbacks nothing{nullptr, [](void*) {}, [](void*, uint64_t) { return false; }, [](void*, const char* what) { Check(false, what); }};
   Replicator group(30, 1, nullptr, 0, segment, nothing);
   group.Lead(1, 0, 0, 1, 1 << 20);
   group.Accept(true, 1);
