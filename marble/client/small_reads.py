@@ -301,9 +301,9 @@ class SmallReads:
         return place, calls
 
     def _to_leader(self, seek_s: float | None) -> CallStream | None:
-        if seek_s and self._tracker.leader is None:
+        if (leader := self._tracker.leader) is None and seek_s:
             self._seek(until(seek_s))
-        leader = self._tracker.leader
+            leader = self._tracker.leader
         calls = None if leader is None else self._streams.at(leader, connected=seek_s is None)
         if calls is not None:
             self._in_vain = None

@@ -10,6 +10,7 @@ from functools import partial
 import pyarrow as pa
 
 from marble._core.plain import checked_table
+from marble.database.entries import LimitedBackend
 from marble.database.window import attempted
 from marble.model.schema import TableInfo
 from marble.runtime.settling import is_telling
@@ -24,6 +25,8 @@ class RemoteWriter:
     ----------
     table
         The table.
+    limited
+        Knows how large an entry may be.
     writes, deletes
         Give the streams of these.
     is_settled
@@ -37,6 +40,7 @@ class RemoteWriter:
     def __init__(
         self,
         table: TableInfo,
+        limited: LimitedBackend,
         writes: Callable[[], WriteStream],
         deletes: Callable[[], WriteStream],
         is_settled: Callable[[], bool],
@@ -44,6 +48,7 @@ class RemoteWriter:
         together: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._plain = checked_table(table)
+        self._limited = limited
         self._open = writes
         self._open_deletes = deletes
         self._is_settled = is_settled
@@ -53,7 +58,11 @@ class RemoteWriter:
         self._deletes: WriteStream | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        return 0 if is_telling() else self._ready().write_plain(self._plain, batch, timeout_s)
+        if is_telling():
+            return 0
+        self._check_open()
+        stream = self._stream or self._ready()
+        return stream.write_plain(self._plain, batch, self._limited.entry_bytes_max // 2, timeout_s)
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         return self._ready().write_plain_async(self._plain, batch, awaited)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import adbc_driver_flightsql.dbapi as adbc
@@ -45,6 +46,24 @@ def test_the_first_write_of_a_client_is_cut(url: str) -> None:
     with marble.connect(url, timeout_s=WAIT_S) as db:
         db.table("t").write(ROWS)
         assert db.table("t").scan().to_table() == ROWS
+
+
+@pytest.mark.parametrize("partitions", [None, 1])
+@pytest.mark.parametrize("way", ["client", "worker", "embedded"])
+def test_a_write_that_is_small_for_the_short_ways_is_cut_too(tmp_path: Path, way: str, partitions: int | None) -> None:
+    limit, rows = 16 * 1024, ROWS.slice(0, 200).to_batches()[0]
+    config = marble.RaftClusterConfig("alone", free_endpoints(1), max_entry_size=limit)
+    with ExitStack() as opened:
+        node = marble.open(tmp_path, max_entry_size=limit) if way == "embedded" else marble.serve(config, tmp_path)
+        db = opened.enter_context(node)
+        db.create_table("t", ROWS.schema, ["k"], partitions=partitions)
+        if way == "client":
+            db = opened.enter_context(marble.connect(f"grpc://{config.endpoints[1]}", timeout_s=WAIT_S))
+        table = db.table("t")
+        for _ in range(3):  # They open those ways.
+            table.write(rows.slice(0, 1))
+        table.write(rows)
+        assert table.scan().to_table() == pa.table(rows)
 
 
 @pytest.mark.parametrize("ending", ["", "on conflict do nothing", "on conflict do update set v = excluded.v"])

@@ -15,12 +15,14 @@
 #include <Python.h>
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <chrono>
 #include <cstdint>
 #include <deque>
 #include <map>
 #include <memory>
+#include <memory_resource>
 #include <mutex>
 #include <numeric>
 #include <string>
@@ -373,7 +375,10 @@ class CallStream final : public LineStream {
 
   // Takes what may go now out of `waiting_`.
   std::vector<AskedRef> TakeReady() {
-    std::unordered_map<uint64_t, size_t> calls;
+    // Each caller comes here, and most of them leave with nothing.
+    std::array<std::byte, 1024> room;
+    std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
+    std::pmr::unordered_map<uint64_t, size_t> calls(&memory);
     for (const AskedRef& asked : waiting_) calls[LineOf(asked->head)] += CallsOf(*asked);
     std::erase_if(calls, [this](const auto& each) {
       const auto owed = owed_.find(each.first);
@@ -421,7 +426,7 @@ class CallStream final : public LineStream {
     while (!ended_ && !MightWait()) {
       CallMessage message;
       const auto together = TakeReady();
-      std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
+      std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
       if (holders_ == 0 || written_bytes_ >= kHeldMax) {
         written.swap(written_);
         written_bytes_ = 0;
@@ -555,8 +560,8 @@ class CallStream final : public LineStream {
   std::unordered_map<uint64_t, WriteLine> lines_;
   std::vector<CallerRef> answered_;              // They do not know it yet.
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait
-  std::deque<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
-  int64_t written_bytes_ = 0;                                            // of these
+  std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
+  int64_t written_bytes_ = 0;                                             // of these
   std::atomic<int> holders_ = 0;
   int64_t unanswered_bytes_ = 0;                  // of writes, and of calls that were sent: the node may not have read them
   std::atomic<Clock::time_point> heard_{};        // when an answer came last, or the first that is owed was asked for
