@@ -30,6 +30,7 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import decode_payload, encode_payload
 from marble._core.filters import columns_read, filter_batches
 from marble._core.plain import checked_table
+from marble.client._shortcuts import forget_choices
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, FRESH_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -56,7 +57,7 @@ from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.database import Database
-from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, check_scan
+from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, InProcessBackend, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.window import outcome
 from marble.database.write_gathering import size_of
@@ -779,7 +780,11 @@ class RemoteBackend:
         self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
     ) -> dict[str, object] | Literal[False] | None:
         """See `marble.database.backend.InProcessBackend`."""
-        return self._small_reads.get_row(table, key, consistency)
+        return self._small_reads.shortcut().get_row(table, names, key, consistency)
+
+    def shortcut(self) -> InProcessBackend:
+        """See `marble.database.backend.ShortcutBackend`."""
+        return self._small_reads.shortcut()
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         """See `marble.database.backend.CountingBackend`."""
@@ -1160,6 +1165,7 @@ class RemoteBackend:
         self._close_sessions([*(put.session for put in puts), self._leader_client.session])
         self._own_calls.close()
         self._closed.set()
+        forget_choices()
         self._watchdog.join()
         if self._owns_clients:
             self._clients.pool.close()

@@ -13,10 +13,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
+from marble.client._shortcuts import ReadShortcut
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
 from marble.client.endpoints import EndpointTracker
 from marble.database.backend import AskedKeys
@@ -164,17 +165,9 @@ class SmallReads:
             found = small()  # There may be a leader by now.
             return by_flight() if found is None else found
 
-    def get_row(
-        self, table: TableInfo, key: tuple[object, ...], consistency: str
-    ) -> dict[str, object] | Literal[False] | None:
-        """See `marble.database.backend.InProcessBackend`."""
-        place, calls = self._way(table, consistency, self._brief_s)
-        if calls is None:
-            return False
-        row = calls.get_row(place.table, key, self._brief_s)
-        if row is False:
-            self._refused(place)
-        return False if row is NotImplemented else row
+    def shortcut(self) -> ReadShortcut:
+        """Looks single rows up."""
+        return ReadShortcut(self._way, self._refused, self._brief_s)
 
     def get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> tuple[pa.RecordBatch, int] | None:
         """A row for each key, and the index of their state."""

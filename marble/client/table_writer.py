@@ -10,6 +10,8 @@ from functools import partial
 import pyarrow as pa
 
 from marble._core.plain import checked_table
+from marble._core.plain_table import PlainTable
+from marble.client._shortcuts import WriteShortcut
 from marble.database.entries import LimitedBackend
 from marble.database.window import attempted
 from marble.model.schema import TableInfo
@@ -60,9 +62,15 @@ class RemoteWriter:
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         if is_telling():
             return 0
-        self._check_open()
-        stream = self._stream or self._ready()
-        return stream.write_plain(self._plain, batch, self._limited.entry_bytes_max // 2, timeout_s)
+        write, bytes_max = self._way()
+        return write(self._plain, batch, bytes_max, timeout_s)
+
+    def shortcut(self, database: object, timeout_s: float) -> WriteShortcut:
+        """See `marble.database.backend.FirstWriter`."""
+        return WriteShortcut(self._way, self._plain, database, timeout_s)
+
+    def _way(self) -> tuple[Callable[[PlainTable, pa.RecordBatch, int, float], int], int]:
+        return self._ready().write_plain, self._limited.entry_bytes_max // 2
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         return self._ready().write_plain_async(self._plain, batch, awaited)

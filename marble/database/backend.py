@@ -167,6 +167,22 @@ class InProcessBackend(Protocol):
         ...
 
 
+@runtime_checkable
+class ShortcutBackend(Protocol):
+    """An `InProcessBackend` that is quicker for who reads one table again and again."""
+
+    def shortcut(self) -> InProcessBackend:
+        """One for each such table."""
+        ...
+
+
+def row_reader(backend: object) -> InProcessBackend | None:
+    """What looks single rows of one table up in `backend`, if it can do that without batches."""
+    if isinstance(backend, ShortcutBackend):
+        return backend.shortcut()
+    return backend if isinstance(backend, InProcessBackend) else None
+
+
 AskedKeys = list[tuple[Sequence[int], Future[Any]]]
 """Places in a list of keys, and what will give a list with their rows, or False for all."""
 
@@ -339,6 +355,14 @@ class TableWriter(Protocol):
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         """As `Backend.delete`, which is handed such keys, but waits as `write` does. 0: it must go another way."""
+        ...
+
+
+class FirstWriter(Protocol):
+    """Takes the usual write of a caller before anybody has looked at it, or at him. A `TableWriter` may give one by ``shortcut``."""
+
+    def write(self, data: object) -> int:
+        """The index of a small batch or a dict that is right as it is, if nothing is to be waited for first. Else 0: nothing was done."""
         ...
 
 

@@ -32,6 +32,7 @@ from marble.database.backend import (
     ScanAskingBackend,
     TableWriter,
     WritingBackend,
+    row_reader,
 )
 from marble.database.indexes import GroupIndexes
 from marble.errors import MarbleError, MovedError, UnavailableError
@@ -293,7 +294,7 @@ class SingleRows:
         backend = part.backend  # It judges which keys it takes: what is known of that here gets old.
         ways = self._ways[number] = _Ways(
             part,
-            backend if isinstance(backend, InProcessBackend) else None,
+            row_reader(backend),
             backend if isinstance(backend, AskingBackend) else None,
             backend.writer(replace(part.info, span=None)) if isinstance(backend, WritingBackend) else None,
             backend if isinstance(backend, HostedBackend) else None,

@@ -45,7 +45,7 @@ from marble.database.backend import (
     Backend,
     Consistency,
     CountingBackend,
-    InProcessBackend,
+    FirstWriter,
     QueueingBackend,
     TableWriter,
     WaitingBackend,
@@ -53,6 +53,7 @@ from marble.database.backend import (
     check_consistency,
     check_count,
     check_scan,
+    row_reader,
 )
 from marble.database.changes import Changes
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
@@ -116,7 +117,7 @@ class Table:
     def __init__(self, backend: Backend, info: TableInfo) -> None:
         self._backend = backend
         self._database = database_of(backend)
-        self._near = backend if isinstance(backend, InProcessBackend) else None
+        self._near = row_reader(backend)
         self._waiting = backend if isinstance(backend, WaitingBackend) else None
         self._queueing = backend if isinstance(backend, QueueingBackend) else None
         self._limited = backend if isinstance(backend, LimitedBackend) else None
@@ -144,6 +145,8 @@ class Table:
         """
         self.info = info
         self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
+        shortcut = getattr(self._writer, "shortcut", None)
+        self._first: FirstWriter | None = None if shortcut is None else shortcut(self._database, self._answer_s)
         self._spreader = self._backend.spreader(info) if isinstance(self._backend, Partitions) else None
         # Together, since other threads may be reading.
         self._row_form = info, tuple(info.schema.names)
@@ -181,7 +184,7 @@ class Table:
         assert isinstance(self._backend, Partitions)
         part = self._backend.part(self.info, number)
         made = Table(part.backend, part.info)
-        made._all, made._number = self.info, number
+        made._all, made._number, made._first = self.info, number, None
         made._database, made._limited = self._database, self._limited
         made._sent_to = f"{self._sent_to}{number}"
         if self.info.partitioning is not None and self.info.partitioning.ranges is None:
@@ -346,6 +349,12 @@ class Table:
 
         Whatever the error, batches before the one named are written, and some after it may be.
         """
+        if self._first is not None and not if_absent and in_transaction.get() is None:
+            try:
+                if index := self._first.write(data):
+                    return index
+            except MarbleError as error:
+                raise noted(error, at_batch(1, self.name)) from error.__cause__
         warn_beside(self._backend, "write")
         index = self._write(data, if_absent)
         return index if self._all is None else self._marked(index)

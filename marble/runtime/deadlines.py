@@ -35,6 +35,8 @@ class _Here(threading.local):
 
 
 _here = _Here()
+THIS_CALL: Final = _here
+"""For kernels, to which the functions here would cost too much."""
 
 
 def check_timeout(timeout_s: object) -> float:

@@ -47,6 +47,8 @@ class _Here(threading.local):
 
 
 _here = _Here()
+THIS_THREAD: Final = _here
+"""For kernels, to which the functions here would cost too much."""
 
 
 def tells_outcomes() -> None:

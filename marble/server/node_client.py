@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Self
 
 import pyarrow as pa
 
@@ -381,6 +381,10 @@ class NodeClient(RemoteBackend):
             lambda: client(table, names, key, consistency),
             table,
         )
+
+    def shortcut(self) -> Self:
+        """Each look-up finds out whether this node can answer it."""
+        return self
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         client = super().count_rows

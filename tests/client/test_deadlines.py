@@ -156,7 +156,7 @@ def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytes
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     first, second = {
-        "get": ((SmallReads, "get_row"), (SmallReads, "get_many")),
+        "get": ((RemoteBackend, "get_row"), (SmallReads, "get_many")),
         "delete": ((RemoteBackend, "_settle"), (WriteStream, "_start")),
     }[call]
     ends: list[float] = []
@@ -170,6 +170,7 @@ def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pyte
     with marble.connect(url, timeout_s=WAIT_S) as db:
         table = db.create_table(call, SCHEMA, ["id"])
         monkeypatch.setattr(table._writer, "_is_settled", lambda: False)
+        monkeypatch.setattr(table, "_near", db._backend)
         monkeypatch.setattr(*first, in_vain)
         monkeypatch.setattr(*second, lambda *args: ends.append(until(WAIT_S)) or go_on(*args))
         getattr(table, call)(7)

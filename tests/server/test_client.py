@@ -112,7 +112,7 @@ def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_f
     reads._locate = lambda deadline: (sought.append(deadline - time.monotonic()), locate(deadline))
     for _ in range(3):
         assert reads.get_many(TABLE, pa.record_batch({"k": [1]}, schema=SCHEMA), "linearizable") is None
-        assert reads.get_row(TABLE, (1,), "linearizable") is False
+        assert backend.get_row(TABLE, ("k",), (1,), "linearizable") is False
     assert len(sought) == 1
     assert sought[0] <= small_reads.SILENT_S
 

@@ -6,6 +6,8 @@ Thread safety: any thread may write; `next` and all below it belong to the strea
 """
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
+from cpython.time cimport monotonic
+from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr
@@ -20,13 +22,12 @@ from marble._core.plain_table cimport PlainTable, small_rows
 
 import sys
 from _thread import start_new_thread
-from time import monotonic
 
 import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.runtime.deadlines import left_s
+from marble.runtime.deadlines import THIS_CALL, left_s
 from marble.runtime.lazy_future import ClientFuture
 from marble.runtime.settling import abandon, is_calling_back
 from marble.transport.stream import limits
@@ -247,7 +248,7 @@ cdef class Pipeline:
         return 0 if rows.get() == NULL or BytesOf(rows.get()[0]) > bytes_max else self._write(rows, patience_s)
 
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s):
-        cdef double timeout_s = left_s(self._timeout_s)
+        cdef double timeout_s = self._timeout_s if <double>THIS_CALL.deadline == INFINITY else left_s(self._timeout_s)
         patience_s = min(patience_s, timeout_s + <double>limits.LATE_MAX_S)
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
         cdef uint64_t ticket = self._add(rows, timeout_s, caller, None, True)
