@@ -34,12 +34,12 @@ class ReadShortcut:
 class WriteShortcut:
     """A `marble.database.backend.FirstWriter` of `table` in `database`.
 
-    `choose` returns the ``write_plain`` of a pipeline, and its ``bytes_max``.
+    `choose` returns the ``write_plain`` of a pipeline; None: there is no shortcut for now.
     """
 
     def __new__(
         cls,
-        choose: Callable[[], tuple[Callable[[PlainTable, pa.RecordBatch, int, float], int], int]],
+        choose: Callable[[], Callable[[PlainTable, pa.RecordBatch, float], int] | None],
         table: PlainTable,
         database: object,
         patience_s: float,

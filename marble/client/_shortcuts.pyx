@@ -6,7 +6,7 @@ that choose a way cost more than all the rest.
 
 Ownership: a shortcut keeps the stream that was chosen last, but not its socket. Thread safety: all of it, by Python's lock.
 Invariants:
- 1. A choice is made of hints. Whether the node leads, has the table and lets the caller in, it judges with each call.
+ 1. A choice is made of hints. The node judges with each call whether it leads, has the table and lets the caller in.
  2. What depends on the calling thread is looked at with each call.
  3. No choice outlasts `KEPT_S`, a fork, or `forget_choices`.
 """
@@ -74,7 +74,7 @@ cdef class ReadShortcut:
 
 @cython.final
 cdef class WriteShortcut:
-    cdef object _choose, _table, _database, _patience_s, _write, _bytes_max
+    cdef object _choose, _table, _database, _patience_s, _write
     cdef double _chosen_at
 
     def __cinit__(self, choose, table, database, patience_s):
@@ -89,7 +89,8 @@ cdef class WriteShortcut:
             return 0
         if not is_recent(self._chosen_at):
             now = monotonic()
-            self._write, self._bytes_max = self._choose()
+            self._write = self._choose()
             self._chosen_at = now
         _thread.database = self._database
-        return self._write(self._table, rows, self._bytes_max, self._patience_s)
+        write = self._write
+        return 0 if write is None else write(self._table, rows, self._patience_s)

@@ -213,7 +213,6 @@ class RemoteBackend:
     ) -> None:
         self._tracker = EndpointTracker(endpoints, presence=presence or Presence(self._all_nodes))
         self._gather_bytes_max = 0
-        self.entry_bytes_max = USUAL_BYTES_MAX
         self._nodes_known: tuple[Mapping[str, str], float] = {}, 0.0
         self._catalog_known: tuple[object, list[TableInfo]] = None, []
         """The last list of all tables, with its mark: each statement of SQL and each transaction of a task asks."""
@@ -235,7 +234,7 @@ class RemoteBackend:
         """Each is kept by its thread, its line, or a `Table`: so those of dropped tables go."""
         self._written = WrittenDefinitions()
         self._closing = False  # No stream of writes is opened any more: `close` would not end it.
-        self._closed = Event()  # Never before `_closing`.
+        self._closed = Event()
         self._leader_client = LeaderClient(self._locate, options.timeout_s, self._closed)
         forks.check_grpc()
         self._forked = False
@@ -271,10 +270,9 @@ class RemoteBackend:
 
     # -- writes ------------------------------------------------------------------------------------------------------
 
-    def _limit_entries(self, bytes_max: int) -> None:
-        """To the ``max_entry_size`` of the nodes; 0: they do not tell."""
-        self._gather_bytes_max = bytes_max // 2
-        self.entry_bytes_max = 2 * self._gather_bytes_max or USUAL_BYTES_MAX
+    @property
+    def entry_bytes_max(self) -> int:
+        return 2 * self._gather_bytes_max or USUAL_BYTES_MAX
 
     def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         if is_telling():
@@ -292,7 +290,6 @@ class RemoteBackend:
     def writer(self, table: TableInfo) -> RemoteWriter | None:
         return RemoteWriter(
             table,
-            self,
             lambda: self._stream(table, UPSERT, table.schema),
             lambda: self._stream(table, DELETE, table.key_schema),
             lambda: not (any_pending() and self._unsettled((table,), (UPSERT,))),
@@ -453,7 +450,7 @@ class RemoteBackend:
     def _learn(self, status: dict[str, Any]) -> None:
         self._tracker.learn(status)
         self._clients.pool.meet(status)
-        self._limit_entries(status.get("max_entry_size", 0))
+        self._gather_bytes_max = status.get("max_entry_size", 0) // 2
 
     # -- catalog and actions -------------------------------------------------------------------------------------------
 
@@ -1205,7 +1202,7 @@ class RemoteBackend:
                 'this connection was made before a fork: start the process with multiprocessing\'s "spawn" or "forkserver", and '
                 "connect there"
             )
-        if self._closing and (begins or self._closed.is_set()):
+        if self._closed.is_set() or (begins and self._closing):
             self._check_not_dropped()
             raise UsageError("the connection is closed")
 

@@ -6,18 +6,21 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Final
 
 import pyarrow as pa
 
 from marble._core.plain import checked_table
-from marble._core.plain_table import PlainTable
 from marble.client._shortcuts import WriteShortcut
-from marble.database.entries import LimitedBackend
+from marble.database.entries import limit_of
 from marble.database.window import attempted
 from marble.model.schema import TableInfo
 from marble.runtime.settling import is_telling
 from marble.transport.stream.writes import WriteStream
 from marble.types import EntryKind
+
+ENTRY_BYTES_MIN: Final = 128 * 1024
+"""All rows that kernels take as small fit into such an entry. Where entries are smaller, rows are measured first."""
 
 
 class RemoteWriter:
@@ -27,8 +30,6 @@ class RemoteWriter:
     ----------
     table
         The table.
-    limited
-        Knows how large an entry may be.
     writes, deletes
         Give the streams of these.
     is_settled
@@ -42,7 +43,6 @@ class RemoteWriter:
     def __init__(
         self,
         table: TableInfo,
-        limited: LimitedBackend,
         writes: Callable[[], WriteStream],
         deletes: Callable[[], WriteStream],
         is_settled: Callable[[], bool],
@@ -50,7 +50,6 @@ class RemoteWriter:
         together: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._plain = checked_table(table)
-        self._limited = limited
         self._open = writes
         self._open_deletes = deletes
         self._is_settled = is_settled
@@ -60,17 +59,15 @@ class RemoteWriter:
         self._deletes: WriteStream | None = None
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        if is_telling():
-            return 0
-        write, bytes_max = self._way()
-        return write(self._plain, batch, bytes_max, timeout_s)
+        return 0 if is_telling() else self._ready().write_plain(self._plain, batch, timeout_s)
 
     def shortcut(self, database: object, timeout_s: float) -> WriteShortcut:
         """See `marble.database.backend.FirstWriter`."""
-        return WriteShortcut(self._way, self._plain, database, timeout_s)
 
-    def _way(self) -> tuple[Callable[[PlainTable, pa.RecordBatch, int, float], int], int]:
-        return self._ready().write_plain, self._limited.entry_bytes_max // 2
+        def choose() -> Callable[..., int] | None:
+            return self._ready().write_plain if limit_of(database) >= ENTRY_BYTES_MIN else None
+
+        return WriteShortcut(choose, self._plain, database, timeout_s)
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
         return self._ready().write_plain_async(self._plain, batch, awaited)

@@ -346,7 +346,7 @@ class TableWriter(Protocol):
     """The short ways of small writes into one table. Thread-safe."""
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
-        """As `WaitingBackend.write_now`. `batch` was not looked at, nor measured; 0: it must go another way."""
+        """As `WaitingBackend.write_now`. `batch` was not looked at; 0: it must go another way."""
         ...
 
     def write_async(self, batch: object, awaited: bool) -> Future[int] | None:

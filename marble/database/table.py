@@ -369,19 +369,17 @@ class Table:
         try:
             if type(data) is not pa.RecordBatch:
                 data = rows_for(info, data)
-            index = None
-            if (batch := sole_batch(data)) is not None:
-                # First of all: with many threads, each call of Python's on this way costs a hundredth of the rate.
-                writer = self._writer if self._divider is None else self._writer_of(batch)
-                index = (writer and writer.write(batch, self._answer_s)) or self._write_batch(info, batch)
+            index = None if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
         except MarbleError as error:
             raise noted(error, at_batch(1, self.name)) from error.__cause__
         return self._write_stream(data) if index is None else index
 
     def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int | None:
-        """The index at which `batch` is written, which no short way took as it is; None: it is too large for one entry."""
+        """The index at which `batch` is written; None: it is too large for one entry."""
         if not fits(batch, bytes_max := self._entry_bytes_max):
             return None
+        if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
+            return index
         if not fits(rows := self._rows(info, batch), bytes_max):
             return None
         for short in (self._writer if rows is not batch else None, self._spreader):
@@ -412,7 +410,7 @@ class Table:
 
     def _keep_order(self) -> None:
         """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
-        settle_abandoned(self._database, self._timeout_s or self._answer_s)
+        self._settle_abandoned()
         if self._queueing is not None and not is_calling_back():
             self._queueing.settle_beside(self.info)
 

@@ -127,7 +127,6 @@ inline bool ProposalOf(std::vector<PlainChange>* changes, int64_t entry_bytes_ma
   std::vector<ChangePart> parts;
   int64_t bytes = 0;
   for (auto& [table, rows] : *changes) {
-    if (BytesOfBuffers(*rows) > entry_bytes_max) return false;  // Before a gigabyte is looked at, and encoded.
     if (!Carried(*table, std::move(rows)).Value(&rows).ok() || !ProposalOf(*table, entry_bytes_max - bytes, rows, out)) return false;
     if (changes->size() == 1) return true;
     bytes += out->payload->size();

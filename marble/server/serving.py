@@ -53,7 +53,7 @@ class WorkerTables(NodeClient):
         places = [address for place in config.endpoints.values() for address in addresses_of(place)]
         super().__init__(Replicas(), places, options, credentials)
         self._partitions = PartitionClients(self._near, self._nodes_heard_of, credentials, options)
-        self._limit_entries(config.max_entry_size)  # No other node may ever be asked.
+        self._gather_bytes_max = config.max_entry_size // 2  # No other node may ever be asked.
         self.ending: Callable[[float], object] = lambda timeout_s: None
         """Ends what else there is for this database, within so many seconds."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -64,6 +64,18 @@ def test_a_write_that_is_small_for_the_short_ways_is_cut_too(tmp_path: Path, way
             table.write(rows.slice(0, 1))
         table.write(rows)
         assert table.scan().to_table() == pa.table(rows)
+
+
+def test_the_first_write_into_a_partition_or_through_a_follower_is_cut(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(max_entry_size=16 * 1024, append_bytes_max=16 * 1024)
+    rows, url = ROWS.slice(0, 200), f"grpc://{cluster.config.endpoints[1]}"
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        db.create_table("whole", ROWS.schema, ["k"])
+        db.create_table("divided", ROWS.schema, ["k"], partitions=1)
+    with marble.connect(url, timeout_s=WAIT_S) as db:
+        for table in (db.table("divided").partition(0), cluster.servers[cluster.follower()].database.table("whole")):
+            table.write(rows)
+            assert table.scan().to_table() == rows
 
 
 @pytest.mark.parametrize("ending", ["", "on conflict do nothing", "on conflict do update set v = excluded.v"])

@@ -61,8 +61,8 @@ class Pipeline:
     def write_async(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
         """Write `batch`; the future gets its index. Raises as `write` does if there is no room."""
 
-    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, bytes_max: int, patience_s: float) -> int:
-        """As `write`, of a batch that nobody has looked at. 0: it is large, above `bytes_max`, or not right for `table` as it is."""
+    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
+        """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
 
     def write_plain_async(self, table: PlainTable, batch: object, awaited: bool) -> Future[int] | None:
         """As `write_async`, with None where `write_plain` returns 0."""

@@ -242,10 +242,10 @@ cdef class Pipeline:
         """Write `batch` and return its index; raises what it ended with, or OutcomeUnknownError after `patience_s` seconds."""
         return self._write(unwrap_batch(batch).ValueOrDie(), patience_s)
 
-    def write_plain(self, PlainTable table not None, batch, int64_t bytes_max, double patience_s):
-        """As `write`, of a batch that nobody has looked at. 0: it is large, above `bytes_max`, or not right for `table` as it is."""
+    def write_plain(self, PlainTable table not None, batch, double patience_s):
+        """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
-        return 0 if rows.get() == NULL or BytesOf(rows.get()[0]) > bytes_max else self._write(rows, patience_s)
+        return 0 if rows.get() == NULL else self._write(rows, patience_s)
 
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s):
         cdef double timeout_s = self._timeout_s if <double>THIS_CALL.deadline == INFINITY else left_s(self._timeout_s)
