@@ -320,6 +320,14 @@ def test_the_commands_say_what_carries_streams(tmp_path: Path, capsys: pytest.Ca
     cluster.stop()
 
 
+def test_doctor_calls_no_unix_socket_slow(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, transport=TransportConfig(ucx="auto"))
+    report = examine(list(cluster.config.endpoints.values()), ClientCredentials())
+    cluster.stop()
+    [words] = [finding.words for finding in report.findings if finding.check == "streams"]
+    assert words.partition(", not by UCX: ")[0] == "streams from here go by a Unix socket"
+
+
 class Silent(fl.FlightServerBase):  # type: ignore[misc]
     """Offers UCX at a plain socket that says no more than who it is."""
 

@@ -236,7 +236,7 @@ def _see_streams(
         writer.close()
     way, why = way_to(*parse_endpoint(endpoint))
     words = {"unix": "a Unix socket", "tcp": "a plain TCP socket", "ucx": "UCX"}.get(way, "gRPC")
-    reason = "" if not why else f" ({why})" if way == "ucx" else f", the slower way: {why}"
+    reason = why and {"ucx": " ({})", "unix": ", not by UCX: {}"}.get(way, ", the slower way: {}").format(why)
     collector.good("streams", f"streams from here go by {words}{reason}")
 
 
