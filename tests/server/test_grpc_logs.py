@@ -6,8 +6,10 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 
 import pytest
+from server.cluster import WAIT_S, Cluster
 
 PROGRAM = """
 import os, sys, tempfile, marble
@@ -21,6 +23,26 @@ with tempfile.TemporaryDirectory() as directory:
         print(error)
 assert dict(os.environ) == before
 """
+
+CLIENT = """
+import sys, marble
+with marble.connect(sys.argv[1]) as db:
+    while print(len(db.tables()), db.status()["node_id"] > 0, flush=True) or sys.stdin.readline():
+        pass
+"""
+
+
+def test_a_client_prints_nothing_when_its_node_stops(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1)
+    environment = {name: value for name, value in os.environ.items() if name != "GRPC_VERBOSITY"}
+    command = [sys.executable, "-P", "-c", CLIENT, f"grpc://{cluster.config.endpoints[1]}"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, env=environment) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == "0 True\n"
+        cluster.stop_node(1)
+        cluster.start_node(1)
+        assert client.communicate("again\n", WAIT_S) == ("0 True\n", "")
 
 
 @pytest.mark.parametrize("asked", [False, True])
