@@ -3,26 +3,40 @@
 from __future__ import annotations
 
 import faulthandler
+import os
 import subprocess
 import sys
 from pathlib import Path
 
+import pyarrow.flight as fl
+import pytest
 from machine import machine_lacks
 from process.netns import NamespacesForbidden, network
 from server.cluster import SCHEMA, Cluster, Writer, eventually, rows
+from transport.test_sockets import Node
 
 import marble
 from marble.commands.doctor import examine
 from marble.config import TransportConfig, parse_endpoint
 from marble.transport.link import detours
+from marble.transport.security.files import PLAIN
 
 DEADLINE_S = 120.0
 
 
 def test_changes_go_on_over_flight_and_streams_come_back(tmp_path: Path) -> None:
+    run_in_a_network(str(tmp_path))
+
+
+@pytest.mark.parametrize("hook", ["input", "output"])
+def test_a_socket_on_which_nothing_is_acknowledged_is_given_up(hook: str) -> None:
+    run_in_a_network("--silent", hook)
+
+
+def run_in_a_network(*arguments: str) -> None:
     try:
         with network(["one"]) as net:
-            program = ["env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-P", __file__, str(tmp_path)]
+            program = ["env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-P", __file__, *arguments]
             ended = subprocess.run(
                 net.hosts["one"].command(*program), capture_output=True, text=True, timeout=2 * DEADLINE_S
             )
@@ -68,8 +82,24 @@ def play(cluster: Cluster) -> None:
         cluster.await_fast_path(lambda: table.write(rows(0, 1)))
 
 
+def fall_silent(hook: str) -> None:
+    node = Node("tcp")
+    with PLAIN.client(f"127.0.0.1:{node.port}") as client:
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
+        writer.write_metadata(b"1")
+        assert (reader.read_chunk().app_metadata, node.way()) == (b"1", "tcp")
+        rule = f"type filter hook {hook} priority 0; tcp dport {node.limits.sockets[0]} drop;"
+        subprocess.run(["nft", f"table inet wall {{ chain in {{ {rule} }}; }}"], check=True)
+        writer.write_metadata(b"2")
+        with pytest.raises(fl.FlightUnavailableError, match="timed out"):
+            reader.read_chunk()
+    os._exit(0)  # The server would wait for the end of that stream.
+
+
 if __name__ == "__main__":
     faulthandler.dump_traceback_later(1.5 * DEADLINE_S, exit=True)
+    if sys.argv[1] == "--silent":
+        fall_silent(sys.argv[2])
     detours.TRY_MIN_S = detours.TRY_MAX_S = 1.0
     three = Cluster(Path(sys.argv[1]), transport=TransportConfig(sockets="tcp"))
     try:

@@ -242,6 +242,20 @@ def test_a_receiver_that_takes_nothing_holds_the_sender_back_and_nobody_else(sta
     assert numbers == list(range(sent))
 
 
+@pytest.mark.parametrize("sockets", ["tcp", "auto", "off"])
+def test_a_receiver_that_takes_nothing_for_long_loses_nothing(stack: contextlib.ExitStack, sockets: str) -> None:
+    limits = {"queue_bytes_max": 1 << 20, "mailbox_bytes_max": 1 << 20}
+    pair = Pair(stack, replace(QUICK, **limits, compression="off", sockets=sockets, silent_peer_s=1.0))
+    sent = 0
+    with contextlib.suppress(UnavailableError):
+        while sent < 2000:
+            # The last one waits for so long in vain.
+            pair.one.send_message(2, sent.to_bytes(4, "little") + bytes(100_000), timeout_s=4.0)
+            sent += 1
+    assert sent < 2000, "nothing held the sender back"
+    assert [int.from_bytes(pair.take()[:4], "little") for _ in range(sent)] == list(range(sent))
+
+
 def test_many_messages_are_sent_at_once(stack: contextlib.ExitStack) -> None:
     pair = Pair(
         stack,

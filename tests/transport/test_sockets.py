@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import struct
@@ -10,11 +11,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pyarrow.flight as fl
 import pytest
-from machine import need_ucx
+from machine import machine_lacks, need_ucx
 
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
@@ -167,6 +169,57 @@ def test_who_stands_still_for_a_while_keeps_its_sockets(sockets: str) -> None:
         assert way_to("127.0.0.1", port) == quick
         assert quick[0] == {"tcp": "tcp", "auto": "unix"}[sockets]
         process.kill()
+
+
+BY_NAME = """
+import contextlib, sys
+from transport.test_sockets import LIMIT, PLAIN, Echo, ServerLimits, fl, way_to
+
+limits = ServerLimits(LIMIT, sockets="tcp")
+with Echo(limits.location("twice.test:0", tls=False)) as server:
+    for host in sys.argv[1:]:
+        with PLAIN.client(f"{host}:{server.port}") as client:
+            with contextlib.suppress(NotImplementedError):
+                client.list_actions()  # It connects, so that the question for sockets takes no time.
+            client.do_exchange(fl.FlightDescriptor.for_command(b""))[0].close()
+        print(*way_to(host, server.port), sep="")
+"""
+
+
+def test_names_that_are_slow_or_have_several_addresses(tmp_path: Path) -> None:
+    compiler, library = shutil.which("g++") or machine_lacks("there is no g++"), tmp_path / "slow_names.so"
+    here = Path(__file__)
+    subprocess.run([compiler, "-shared", "-fPIC", "-o", library, here.with_name("slow_names.cc")], check=True)
+    environment = {"LD_PRELOAD": str(library), "PYTHONPATH": str(here.parents[1]), "GRPC_DNS_RESOLVER": "native"}
+    hosts = ["127.0.0.1", "127.0.0.2", "twice.test"]
+    command = [sys.executable, "-P", "-c", BY_NAME, *hosts]
+    ended = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert ended.stdout.splitlines() == ["tcp"] * len(hosts), ended.stderr
+
+
+WITHOUT_DESCRIPTORS = """
+import contextlib, os, resource, sys
+import pyarrow.flight as fl
+from marble.transport.dialer._client import own_way
+from marble.transport.security.files import PLAIN
+
+with PLAIN.client(sys.argv[1]) as client:
+    with contextlib.suppress(NotImplementedError):
+        client.list_actions()  # It connects.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    with contextlib.suppress(OSError):
+        while True:
+            os.dup(1)
+    writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
+    print(*own_way())
+    writer.close()
+"""
+
+
+def test_who_is_short_of_descriptors_knows_that_his_stream_is_on_a_detour(node: Node) -> None:
+    command = [sys.executable, "-P", "-c", WITHOUT_DESCRIPTORS, f"127.0.0.1:{node.port}"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert ended.stdout == "grpc True\n", ended.stderr
 
 
 def test_who_comes_through_something_in_between_stays_there(node: Node) -> None:

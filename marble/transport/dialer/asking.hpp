@@ -6,6 +6,7 @@
 
 #include <dirent.h>
 
+#include <cerrno>
 #include <chrono>
 #include <memory>
 #include <optional>
@@ -23,11 +24,11 @@ namespace marble {
 
 namespace fl = arrow::flight;
 
-// This process's ends of connections to `port` of whatever host: gRPC does not say which one is a client's.
-inline std::string OwnEnds(const std::string& port) {
+// This process's ends of connections to `port` of whatever host: gRPC does not say which one is a client's. Nothing: there is no descriptor to look with.
+inline std::optional<std::string> OwnEnds(const std::string& port) {
   std::string ends;
   DIR* open = opendir("/proc/self/fd");
-  if (open == nullptr) return ends;
+  if (open == nullptr) return errno == EMFILE || errno == ENFILE ? std::nullopt : std::optional(ends);
   for (const dirent* each = readdir(open); each != nullptr; each = readdir(open)) {
     const int descriptor = std::atoi(each->d_name);
     if (!NameOfPeer(descriptor).ends_with(":" + port)) continue;
@@ -59,11 +60,12 @@ inline arrow::Result<std::optional<SocketOffer>> AskForSockets(fl::internal::Cli
   std::string named;
   // The first question may be what makes the connection.
   for (int i = 0; i < 2 && offer.empty(); ++i) {
-    const std::string ends = OwnEnds(port);
-    if (i > 0 && ends == named) break;
-    named = ends;
+    const auto ends = OwnEnds(port);
+    if (!ends) return std::nullopt;  // Without them the node would take this for a call through a proxy.
+    if (i > 0 && *ends == named) break;
+    named = *ends;
     std::unique_ptr<fl::ResultStream> results;
-    const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(ends)}, &results);
+    const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(named)}, &results);
     const auto next = asked.ok() ? results->Next() : arrow::Result<std::unique_ptr<fl::Result>>(asked);
     if (!next.ok()) return Unanswered(next.status());
     if (*next == nullptr || (*next)->body == nullptr) return SocketOffer::None("the node is of an earlier version");

@@ -90,11 +90,11 @@ inline bool TryAddress(int socket, const addrinfo& address, Lookup::Clock::time_
   return getsockopt(socket, SOL_SOCKET, SO_ERROR, &error, &size) == 0 && error == 0;
 }
 
-// A connected socket, or -1. Each address of the host has its share of the time.
-inline int Connect(const std::string& host, const std::string& port, std::chrono::milliseconds time) {
-  const auto end = Lookup::Clock::now() + time;
+// A connected socket, or -1, by `end`. Each address of the host has its share of `time`, which begins when a name server has told of them.
+inline int Connect(const std::string& host, const std::string& port, Lookup::Clock::duration time, Lookup::Clock::time_point end) {
   const auto lookup = Lookup::Find(host, port, end);
   if (lookup == nullptr) return -1;
+  end = std::min(end, Lookup::Clock::now() + time);
   const auto addresses = lookup->addresses();
   for (size_t i = 0; i < addresses.size(); ++i) {
     const int made = socket(addresses[i]->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, addresses[i]->ai_protocol);

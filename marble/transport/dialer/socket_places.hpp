@@ -8,7 +8,6 @@
 #pragma once
 
 #include <fcntl.h>
-#include <netinet/tcp.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -32,6 +31,7 @@
 #include "../sockets/socket_call.hpp"
 #include "../ucx/link.hpp"
 #include "connecting.hpp"
+#include "silent_sockets.hpp"
 #include "ways.hpp"
 
 namespace marble {
@@ -104,7 +104,7 @@ class SocketPlaces {
     if (!known.offer.empty() && begun < known.ask_again) {
       // Perhaps only the way to them is closed: then there must be time to ask.
       const auto half = begun + (end - begun) / 2;
-      if (auto link = Greet(place, known.offer, request, half, half, end, &known.way)) {
+      if (auto link = Greet(place, known.offer, request, half - begun, half, end, &known.way)) {
         Keep(place, known);
         return link;
       }
@@ -119,7 +119,7 @@ class SocketPlaces {
     const auto took = Clock::now() - asked;
     end = std::min(call_end, end + took);  // What a slow answer has left would make a busy node look like a firewall.
     std::shared_ptr<MessageLink> link;
-    if (!known.offer.empty()) link = Greet(place, known.offer, request, std::min(end, Clock::now() + kConnectMin + 4 * took), end, end, &known.way);
+    if (!known.offer.empty()) link = Greet(place, known.offer, request, kConnectMin + 4 * took, end, end, &known.way);
     if (link != nullptr) {
       known.pause = kPauseMin;
       known.ask_again = asked + std::chrono::seconds(SocketOffer::kHoldsS - 60);
@@ -149,16 +149,16 @@ class SocketPlaces {
     return found == known_.end() ? Known{} : found->second;
   }
 
-  // Null: there is no way to it. It must take the connection until `connect_end`, and say who it is until `hear_end`.
+  // Null: there is no way to it. It must take the connection within `connect_time`, and say who it is until `hear_end`.
   static std::shared_ptr<MessageLink> Greet(const CallPlace& place, const SocketOffer& offer, const SocketCall::Request& request,
-                                            Clock::time_point connect_end, Clock::time_point hear_end, Clock::time_point end, Way* way) {
+                                            Clock::duration connect_time, Clock::time_point hear_end, Clock::time_point end, Way* way) {
     bool is_here = false;
     for (const bool local : {true, false}) {
       if ((local ? offer.unix_name : offer.port).empty()) continue;
-      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, Left(connect_end));
+      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, connect_time, hear_end);
       if (made < 0) continue;
-      if (!local) setsockopt(made, IPPROTO_TCP, TCP_USER_TIMEOUT, &place.unacknowledged_ms, sizeof(place.unacknowledged_ms));
       auto socket = std::make_shared<MessageSocket>(made, INT32_MAX);
+      if (!local) SilentSockets::Get().Watch(socket, std::chrono::milliseconds(place.unacknowledged_ms));
       socket->ReadUntil(hear_end);
       std::string answer;
       if (offer.tls) {

@@ -144,7 +144,18 @@ class MessageSocket final : public MessageLink {
     const timeval time{milliseconds / 1000, milliseconds % 1000 * 1000};
     setsockopt(socket_, SOL_SOCKET, SO_SNDTIMEO, &time, sizeof(time));
   }
-  void Break() override { shutdown(socket_, SHUT_RDWR); }
+  void Break() override {
+    if (const int milliseconds = lasts_ms_) setsockopt(socket_, IPPROTO_TCP, TCP_USER_TIMEOUT, &milliseconds, sizeof(milliseconds));
+    shutdown(socket_, SHUT_RDWR);
+  }
+  // Once it is broken off, TCP tries for so long to deliver what waits in it. Else that could arrive minutes later.
+  void LimitDelivery(std::chrono::milliseconds time) { lasts_ms_ = static_cast<int>(time.count()); }
+  // Breaks it off for the silence of its other end.
+  void GiveUp() {
+    given_up_ = true;
+    lasts_ms_ = 1;
+    Break();
+  }
 
  private:
   struct Head {
@@ -178,7 +189,7 @@ class MessageSocket final : public MessageLink {
   }
   ssize_t Read(uint8_t* to, size_t bytes) {
     const ssize_t read = tls_ == nullptr ? reader_.Read(to, bytes) : tls_->Read(to, bytes);
-    if (read <= 0) Fail(reader_.WhyNot(read));
+    if (read <= 0) Fail(given_up_ ? std::strerror(ETIMEDOUT) : reader_.WhyNot(read));
     return read;
   }
   void Fail(std::string why) {
@@ -190,7 +201,8 @@ class MessageSocket final : public MessageLink {
   SocketReader reader_{socket_};     // of whoever receives
   std::unique_ptr<TlsSession> tls_;  // null: nothing is encrypted
   std::mutex writing_;
-  std::atomic<bool> unread_ = false;
+  std::atomic<bool> unread_ = false, given_up_ = false;
+  std::atomic<int> lasts_ms_ = 0;
   // Whoever receives has these.
   const std::unique_ptr<uint8_t[]> in_;  // what was never used takes no memory
   size_t begin_ = 0, end_ = 0;

@@ -148,10 +148,9 @@ class SocketServer {
     offer.unix_name = "marble-" + RandomWord();
     if (offer.tls && OpenSsl::Get() == nullptr) return arrow::Status::NotImplemented("TLS is on, and the node finds no OpenSSL");
     if (pipe2(state_->closing, O_CLOEXEC) != 0) return arrow::Status::IOError("the node has no more descriptors");
-    const int local = locally ? ListenLocally(offer.unix_name) : -1, near = ListenAt(host, &offer.port);
-    for (const int each : {local, near}) {
-      if (each >= 0) state_->listeners.push_back(each);
-    }
+    const int local = locally ? ListenLocally(offer.unix_name) : -1;
+    state_->listeners = ListenAt(host, &offer.port);
+    if (local >= 0) state_->listeners.push_back(local);
     if (local < 0) offer.unix_name.clear();
     if (state_->listeners.empty()) {
       for (const int end : state_->closing) close(end);
@@ -231,29 +230,32 @@ class SocketServer {
     const auto size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + name.size());
     return ListenOn(AF_UNIX, reinterpret_cast<sockaddr*>(&address), size);
   }
-  // At a free port.
-  static int ListenAt(const std::string& host, std::string* port) {
+  // At one free port, on each address of `host` where that is possible, as gRPC does.
+  static std::vector<int> ListenAt(const std::string& host, std::string* port) {
     addrinfo wanted{}, *found = nullptr;
     wanted.ai_socktype = SOCK_STREAM;
     wanted.ai_flags = AI_PASSIVE;
     // gRPC takes the one for the other, too: everybody.
     const bool all = host == "0.0.0.0" || host == "::" || host == "[::]";
-    if (getaddrinfo(all ? "::" : host.c_str(), "0", &wanted, &found) != 0) return -1;
-    int listener = -1;
-    for (const addrinfo* each = found; each != nullptr && listener < 0; each = each->ai_next) {
-      listener = ListenOn(each->ai_family, each->ai_addr, each->ai_addrlen);
-    }
-    freeaddrinfo(found);
-    if (listener < 0 && all) {
-      sockaddr_in any{};
-      any.sin_family = AF_INET;
-      listener = ListenOn(AF_INET, reinterpret_cast<sockaddr*>(&any), sizeof(any));
-    }
-    if (listener >= 0) {
+    if (getaddrinfo(all ? "::" : host.c_str(), "0", &wanted, &found) != 0) return {};
+    std::vector<int> listeners;
+    const auto add = [&](sockaddr* address, socklen_t size) {
+      static_assert(offsetof(sockaddr_in, sin_port) == offsetof(sockaddr_in6, sin6_port));
+      if (!listeners.empty()) reinterpret_cast<sockaddr_in*>(address)->sin_port = htons(static_cast<uint16_t>(std::stoi(*port)));
+      const int listener = ListenOn(address->sa_family, address, size);
+      if (listener < 0) return;
+      listeners.push_back(listener);
       const std::string name = NameOfOwn(listener);
       *port = name.substr(name.rfind(':') + 1);
+    };
+    for (const addrinfo* each = found; each != nullptr; each = each->ai_next) add(each->ai_addr, each->ai_addrlen);
+    freeaddrinfo(found);
+    if (listeners.empty() && all) {
+      sockaddr_in any{};
+      any.sin_family = AF_INET;
+      add(reinterpret_cast<sockaddr*>(&any), sizeof(any));
     }
-    return listener;
+    return listeners;
   }
   static int ListenOn(int family, const sockaddr* address, socklen_t size) {
     const int listener = socket(family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
