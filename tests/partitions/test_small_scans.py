@@ -92,9 +92,15 @@ def await_short_way(scan: Callable[[], object], by_threads: list[object]) -> Non
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
 def test_they_need_no_threads(db: marble.Database, by_threads: list[object], consistency: Consistency) -> None:
     table, rows = filled(db)
+
+    def with_leaders_known() -> None:
+        table.scan(limit=1).to_table()  # A scan of all rows does not look for one that has changed.
+        by_threads.clear()
+        scan.to_table()
+
     for arguments, wanted in SCANS.values():
         scan = table.scan(**arguments, consistency=consistency)
-        await_short_way(scan.to_table, by_threads)
+        await_short_way(with_leaders_known, by_threads)
         eventually(lambda scan=scan, wanted=wanted: scan.to_table().to_pylist() == wanted(rows), "the rows")
 
 
