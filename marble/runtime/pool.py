@@ -47,10 +47,11 @@ class Pool:
             if self._refusal is not None:
                 future.set_exception(self._refusal())
                 return future
-            if len(work.threads) < min(self._most, work.jobs.qsize() + len(work.busy) + 1):
+            if len(work.threads) < min(self._most, len(work.undone) + 1):
                 thread = Thread(self._name, partial(work.run, self._idle_s))
                 thread.start()
                 work.threads.append(thread)
+            work.undone.add(future)
             work.jobs.put((future, job))
         return future
 
@@ -95,7 +96,8 @@ class _Work:
         self.lock = threading.Lock()
         self.jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
         self.threads: list[threading.Thread] = []
-        self.busy: set[threading.Thread] = set()
+        self.undone: set[Future[Any]] = set()
+        """The queue's size leaves out the jobs that it has handed to threads which have not woken yet."""
 
     def run(self, idle_s: float | None) -> None:
         this = threading.current_thread()
@@ -113,10 +115,9 @@ class _Work:
                 continue
             if job is None:
                 break
-            self.busy.add(this)
             carry_out(*job)
+            self.undone.discard(job[0])
             del job  # What came of it is not kept until the next one comes.
-            self.busy.discard(this)
         self.jobs.put(None)
 
 

@@ -27,6 +27,17 @@ def test_jobs_run_beside_each_other_on_so_many_threads_at_most() -> None:
     assert isinstance(pool.submit(int).exception(), UsageError)
 
 
+def test_idle_threads_that_have_not_woken_yet_count_as_busy() -> None:
+    for _ in range(20):
+        pool = Pool("waking", 3)
+        for count in (2, 3):
+            together = threading.Barrier(count, timeout=DEADLINE_S)
+            met = [pool.submit(together.wait) for _ in range(count)]
+            assert sorted(each.result() for each in met) == [*range(count)]
+        pool.end()
+        pool.join()
+
+
 def test_who_finds_all_threads_hung_does_his_jobs_himself() -> None:
     pool, freed = Pool("hung"), threading.Event()
     hung = pool.submit(lambda: freed.wait(DEADLINE_S))
