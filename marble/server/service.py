@@ -72,7 +72,7 @@ from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import ACKS_MAX
 from marble.transport.wire.calls import CallHeaders
 from marble.transport.wire.changes import decode_changes_ticket
-from marble.transport.wire.errors import Unsupported, to_flight_error
+from marble.transport.wire.errors import NoRoomError, Unsupported, to_flight_error
 from marble.transport.wire.flight_sql import is_sql
 from marble.transport.wire.tickets import decode_ticket, encode_ticket
 from marble.types import Change
@@ -143,7 +143,7 @@ class OpenStreams:
     def one(self) -> Iterator[None]:
         """Another one is open in here. Raises UnavailableError if that is one too many."""
         if not self._free.acquire(blocking=False):
-            raise UnavailableError(f"this node has {self._most} {self._what} open: close some, or retry later")
+            raise NoRoomError(f"this node has {self._most} {self._what} open: close some, or retry later")
         try:
             yield
         finally:

@@ -15,7 +15,7 @@ from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
 
 import marble
 from marble.errors import CorruptionError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
-from marble.transport.wire.errors import from_flight_error, to_flight_error
+from marble.transport.wire.errors import NoRoomError, from_flight_error, is_unread, to_flight_error
 
 HASTY_S = 1.0
 
@@ -179,3 +179,13 @@ def test_a_node_without_threads_has_done_nothing_and_is_asked_again() -> None:
     error = from_flight_error(said, changes=True, peer="a:1")
     assert type(error) is UnavailableError
     assert str(error).startswith("a:1: the node can start no more threads: raise the limit")
+    assert is_unread(said)
+
+
+def test_only_the_node_without_room_says_that_a_stream_is_unread() -> None:
+    said = to_flight_error(NoRoomError("full"))
+    assert is_unread(said)
+    assert type(from_flight_error(said, changes=True)) is UnavailableError
+    assert not is_unread(to_flight_error(from_flight_error(said)))
+    assert not is_unread(to_flight_error(UnavailableError("it stops")))
+    assert not is_unread(flight.FlightUnavailableError("the connection broke"))

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import random
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
+import marble
+from marble.client.call_streams import CallStreams
 from marble.errors import UnavailableError, UsageError
 from marble.server import service as service_module
 from marble.transport.wire import calls
@@ -147,20 +152,50 @@ def test_an_operation_above_max_entry_size_is_refused(shared: Cluster, node: int
             shared.act(node, "propose", b"x" * size)
 
 
+@contextlib.contextmanager
+def all_streams_taken(cluster: Cluster, node: int) -> Iterator[None]:
+    free = cluster.servers[node]._started("a test").service._streams._free
+    assert all(free.acquire(timeout=WAIT_S) for _ in range(service_module.STREAMS_MAX))
+    try:
+        assert not free.acquire(blocking=False)
+        yield
+    finally:
+        free.release(service_module.STREAMS_MAX)
+
+
 @pytest.mark.usefixtures("unharmed")
 def test_more_streams_than_the_node_holds_are_refused(shared: Cluster, table: str) -> None:
-    service = shared.servers[1]._started("a test").service
-    held = [service._streams._free.acquire(blocking=False) for _ in range(service_module.STREAMS_MAX + 1)]
-    assert held == [True] * service_module.STREAMS_MAX + [False]
-    try:
+    with all_streams_taken(shared, 1):
         with refused(UnavailableError, "streams open"):
             shared.get(1, table.encode())
         writer, _ = shared.client(1).do_put(flight.FlightDescriptor.for_path(table), SCHEMA, options())
         with refused(UnavailableError, "streams open"):
             writer.close()
-    finally:
-        service._streams._free.release(service_module.STREAMS_MAX)
     assert shared.get(1, table.encode()).num_rows == 0
+
+
+def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So the table needs a stream of its own.
+    with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
+        written = db.table(table)
+        with all_streams_taken(shared, shared.leader()), pytest.raises(UnavailableError, match="streams open"):
+            written.write_async(rows(0, 1)).result(WAIT_S)
+        written.write_async(rows(1, 2)).result(WAIT_S)
+    assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
+
+
+def test_a_follower_passes_a_write_on_when_the_leader_has_a_stream_again(shared: Cluster, table: str) -> None:
+    leader = shared.leader()
+    follower = next(node for node in shared.servers if node != leader)
+    streams = shared.servers[leader]._started("a test").service._streams
+    with ThreadPoolExecutor(1) as thread, mock.patch.object(streams, "one", wraps=streams.one) as asked:
+        with all_streams_taken(shared, leader):
+            acks = thread.submit(shared.put, follower, [table], [rows(0, 1), rows(1, 2)])
+            eventually(lambda: asked.call_count > 1 or acks.done(), "a second attempt")
+        assert [ack.error() for ack in acks.result()] == [None, None]
+    assert shared.get(1, table.encode()).column("id").to_pylist() == [0, 1]
 
 
 def test_streams_that_ended_any_way_are_no_longer_counted(shared: Cluster, table: str) -> None:

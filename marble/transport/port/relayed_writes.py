@@ -38,7 +38,7 @@ from marble.errors import (
 from marble.runtime.threads import Thread
 from marble.transport.stream import limits as patience
 from marble.transport.wire.acks import Ack, Stamp, decode_acks, encode_stamp
-from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
+from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_unread
 
 _log = logging.getLogger("marble.transport")
 
@@ -374,6 +374,10 @@ class RelayedWrites:
             self._writer = self._reader = None
             unknown = list(self._sent)
             self._sent.clear()
+            if is_unread(why):
+                refused, unknown = unknown, []
+                for write in refused:
+                    write.refusal = UnavailableError(str(reason))
             if any(write.stamp is not None for write in unknown):
                 self._die()
             now, kept = time.monotonic(), []

@@ -56,7 +56,7 @@ from marble.transport.stream._pipeline import Message, Pipeline
 from marble.transport.stream.openings import Openings
 from marble.transport.wire.acks import Ack, decode_acks, sequence_start
 from marble.transport.wire.calls import call_options
-from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long
+from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long, is_unread
 from marble.types import EntryKind
 
 _log = logging.getLogger("marble.client")
@@ -400,7 +400,7 @@ class WriteStream:
         forbidden = isinstance(told, ForbiddenError | UnauthenticatedError) and not too_long
         lost = told if forbidden or too_long else UnavailableError(str(told))
         for message in owed:
-            message.open |= not (self._pipeline.refused or forbidden)
+            message.open |= not (self._pipeline.refused or forbidden or is_unread(why))
         # A new stream may be short enough, unless it ends at the same place again.
         cut, self._cut = self._cut, (owed[0].session, owed[0].sequence) if too_long and owed else None
         lasting = (forbidden and not is_of_stranger(told)) or (cut is not None and cut == self._cut)

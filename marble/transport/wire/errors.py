@@ -1,7 +1,7 @@
 """Errors over Flight: each `MarbleError` becomes a Flight error and the same `MarbleError` again at the other end.
 
 A Flight error carries, in ``extra_info``, a JSON object: ``code`` (a key of `marble.errors.ERROR_CODES`), ``message``,
-and for a NotLeaderError ``leader`` (``host:port`` or null). Clients in other languages can read it too.
+for a NotLeaderError ``leader`` (``host:port`` or null), and for a NoRoomError ``unread``. Clients in other languages can read it too.
 
 Rule 1: an error without that object says nothing about what happened at the server. For a call that changes something,
 the outcome is then unknown, and only an error that the server itself sent makes it known.
@@ -131,6 +131,10 @@ _REFUSALS: Final = (
 )
 
 
+class NoRoomError(UnavailableError):
+    """A node refuses a call before it has read what that brings. Who passes the error on may have read: he gets its base class."""
+
+
 def to_flight_error(error: BaseException) -> fl.FlightError:
     """The Flight error that tells a client of `error`.
 
@@ -147,6 +151,8 @@ def to_flight_error(error: BaseException) -> fl.FlightError:
     info: dict[str, Any] = {"code": error.code, "message": message}
     if isinstance(error, NotLeaderError):
         info["leader"] = error.leader
+    if isinstance(error, NoRoomError):
+        info["unread"] = True
     flight_class = next((_FLIGHT_CLASSES[kind] for kind in type(error).__mro__ if kind in _FLIGHT_CLASSES), None)
     # Non-ASCII is escaped by json, and gRPC escapes the message itself.
     return (flight_class or fl.FlightInternalError)(message, json.dumps(info).encode())
@@ -189,7 +195,7 @@ def from_flight_error(error: BaseException, *, changes: bool = False, peer: str 
         # It never got as far as to do anything.
         return UnavailableError(explained)
     who = f"{peer}: " if peer else ""
-    if isinstance(error, pa.ArrowInvalid) and _EXHAUSTED in str(error):
+    if _has_no_thread(error):
         return UnavailableError(f"{who}{_NO_THREAD}")
     if sizes := _TOO_LARGE.search(str(error)):
         return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} {SEND_SMALLER}")
@@ -244,6 +250,15 @@ def is_refusal(error: BaseException) -> bool:
     return isinstance(_told(error), _REFUSALS)
 
 
+def is_unread(error: BaseException | None) -> bool:
+    """Whether the node had no room for a stream and read none of it. Any other end says nothing of what has no answer."""
+    return error is not None and (_info(error).get("unread") is True or _has_no_thread(error))
+
+
+def _has_no_thread(error: BaseException) -> bool:
+    return isinstance(error, pa.ArrowInvalid) and _EXHAUSTED in str(error)
+
+
 def is_of_proxy(error: BaseException) -> bool:
     """Whether something on the way has answered in place of the server, as web servers do."""
     return re.search("http2 header with status|Data frame with END_STREAM flag received", str(error)) is not None
@@ -254,17 +269,21 @@ def is_too_long(error: BaseException) -> bool:
     return isinstance(error, STREAM_ERRORS) and _TOO_LONG.search(str(error)) is not None
 
 
-def _told(error: BaseException) -> MarbleError | None:
-    """What the server says in ``extra_info``; None if it says nothing that we understand."""
+def _info(error: BaseException) -> dict[str, Any]:
+    """The object in ``extra_info``; empty if there is none of ours."""
     extra = getattr(error, "extra_info", b"")
     if not extra:
-        return None
+        return {}
     try:
         info = json.loads(extra)
     except ValueError, RecursionError:
-        return None
-    if not isinstance(info, dict) or not isinstance(info.get("message"), str):
-        return None
+        return {}
+    return info if isinstance(info, dict) and isinstance(info.get("message"), str) else {}
+
+
+def _told(error: BaseException) -> MarbleError | None:
+    """What the server says in ``extra_info``; None if it says nothing that we understand."""
+    info = _info(error)
     kind = ERROR_CODES.get(str(info.get("code")))
     if kind is None:
         return None
