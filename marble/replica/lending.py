@@ -5,6 +5,7 @@ borrower is held from `enter` until `settle`.
 Rule 2: what the core decided leaves this node only after `settle`, which ends a lend that no longer fits.
 Rule 3: the log on disk has its entries in order: nothing is lent while a write of the driver's own waits for the disk, and what the
 borrower had not written when the lend ended is the driver's to write.
+Rule 4: a leader's borrower goes on with all committed that the core has committed: it tells reads how far to look.
 
 No thread, clock or socket: the node and the simulator drive the same code.
 """
@@ -49,7 +50,9 @@ class Borrower(Protocol):
     def applied(self, first: int, results: Sequence[Result]) -> None: ...
     def add_peer(self, node: int, votes: bool, match: int) -> bool: ...
     def drop_peer(self, node: int) -> None: ...
-    def matched(self, node: int, votes: bool, index: int) -> None: ...
+    def matched(self, node: int, votes: bool, index: int) -> None:
+        """`node` has all up to `index`. Commits what a majority has, which `add_peer` does not."""
+
     def take(self) -> Taken | None: ...
     def reaches(self) -> bool: ...
     def take_heard(self) -> bool: ...
@@ -288,16 +291,15 @@ class Lending:
                 continue
             votes = peer in raft.voters
             if progress.lent:
-                self._borrower.matched(peer, votes, progress.match_index)
                 # It may be sent more now.
                 self._written |= progress.match_index > self._matches.get(peer, 0)
             elif self._borrower.add_peer(peer, votes, progress.match_index) and raft.lend_peer(peer):
                 self._peers.add(peer)
             else:
                 self._borrower.drop_peer(peer)
-                self._borrower.matched(peer, votes, progress.match_index)
                 self._peers.discard(peer)
                 raft.feed_peer(peer)
+            self._borrower.matched(peer, votes, progress.match_index)  # Rule 4.
 
     def _end(self) -> None:
         given = self._borrower.stop()

@@ -232,6 +232,8 @@ class SimulatedReplicator:
     def matched(self, node: int, votes: bool, index: int) -> None:
         assert isinstance(self._kernel, FastPathLeader)
         self._kernel.matched(node, votes, index)
+        if self._kernel.advance():
+            self._answer()
 
     def take(self) -> Taken | None:
         kernel = self._kernel

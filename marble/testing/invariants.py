@@ -299,6 +299,8 @@ def message_is_true(ledger: Ledger, raft: Raft, message: Message, cores: Mapping
     kind, term = message.kind, message.term
     if kind is MessageKind.TIMEOUT_NOW:
         ledger.handed_over.add(term)
+    if kind is MessageKind.CONFIRM_RESPONSE and not message.reject:
+        confirms_no_term_that_it_left(ledger, raft.id, term)
     if kind not in _SPEAKS_FOR_ITS_TERM:
         return
     expected_log = ledger.expected_logs[raft.id]
@@ -324,6 +326,12 @@ def message_is_true(ledger: Ledger, raft: Raft, message: Message, cores: Mapping
                 f"node {raft.id} acknowledges its entry {index} of term {having}, and the leader's is of term "
                 f"{leader.log.term_or_zero(index)}"
             )
+
+
+def confirms_no_term_that_it_left(ledger: Ledger, node: int, term: int) -> None:
+    """A borrower's word confirms reads because its node can have voted in no later term (thesis §6.4)."""
+    later = ledger.expected_logs[node].hard_state.term
+    hold(later <= term, f"node {node} confirms reads of term {term}, and its disk says term {later}")
 
 
 def _has(ledger: Ledger, raft: Raft, index: int, term: int) -> bool:
@@ -399,9 +407,8 @@ def exactly_once(
             raise Violation(f"write {sequence} of session {session} was executed at {known} and at {index}")
 
 
-def read_is_current(ledger: Ledger, node: int, request: int, index: int) -> None:
-    """A read sees everything that was committed before it began (Raft §8, thesis §6.4)."""
-    began = ledger.reads.pop((node, request), None)
+def read_is_current(ledger: Ledger, node: int, began: int | None, index: int) -> None:
+    """A read sees everything that was committed before it `began` (Raft §8, thesis §6.4)."""
     if began is None or not index:
         return
     ledger.reads_answered += 1

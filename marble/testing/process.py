@@ -36,6 +36,7 @@ from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
 from marble.replica.recovery import recover
 from marble.replica.snapshot_policy import SnapshotPolicy
+from marble.runtime.settling import EngineFuture
 from marble.testing import invariants
 from marble.testing.clocks import SimulatedClock
 from marble.testing.context import SimulationContext
@@ -310,7 +311,7 @@ class SimulatedProcess:
         borrower = self._borrowers.get(group)
         if borrower is not None and self._loop.chance(0.5):
             self._groups.settle()
-            confirmed: Future[int] = promise()
+            confirmed: Future[int] = promise(_Confirmation(self.replicas[group].ledger, self.id))
             confirmed.add_done_callback(partial(self._confirmed, group, future, slots))
             if borrower.read(confirmed):
                 self._context.injected["reads taken by borrowers"] += 1
@@ -432,7 +433,8 @@ class SimulatedProcess:
         for applied in outcome.applied:
             replica.pending.applied(applied.first, applied.terms, applied.results)
         for answer in outcome.reads:
-            invariants.read_is_current(replica.ledger, self.id, answer.request, answer.index)
+            began = replica.ledger.reads.pop((self.id, answer.request), None)
+            invariants.read_is_current(replica.ledger, self.id, began, answer.index)
         replica.pending.answered(outcome.reads, replica.raft.applied_index)
         for event in outcome.events:
             self._loop.note(
@@ -514,6 +516,18 @@ class SimulatedProcess:
                     replica.ledger, replica.raft, envelope.message, self._context.cores[envelope.group]
                 )
         return self._context.send(self.id, to, envelopes)
+
+
+class _Confirmation(EngineFuture):
+    """What a borrower tells a read. It is checked here and not in a callback, whose errors are only logged."""
+
+    def __init__(self, ledger: Ledger, node: int) -> None:
+        super().__init__()
+        self._check = partial(invariants.read_is_current, ledger, node, len(ledger.committed))
+
+    def set_result(self, result: int) -> None:
+        self._check(result)
+        super().set_result(result)
 
 
 def _slots_of(change: payload.Operation, infos: Mapping[int, TableInfo]) -> list[int]:
