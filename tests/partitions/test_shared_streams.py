@@ -192,6 +192,23 @@ def test_a_line_that_was_refused_has_one_answer(cluster: Cluster) -> None:
         stream.answers()
 
 
+def test_nothing_of_a_line_is_done_after_its_refusal(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1)
+    with marble.connect("grpc://" + cluster.config.endpoints[1]) as db:
+        table = db.create_table("orders", SCHEMA, ["id"])
+        session, stream = int(cluster.act(1, "open_session")["session"]), Stream(cluster)
+        groups = (0, 7777, 0)  # A line keeps to one group.
+        stamps = [
+            struct.pack(WRITE, 5, session, at + 1, each, table.info.id, 1, not at) for at, each in enumerate(groups)
+        ]
+        stream.writer.write_with_metadata(rows(0, 3), pa.py_buffer(b"".join(stamps)))
+        while not stream.answers().endswith(struct.pack(ANSWER, 5, REFUSED)):
+            pass
+        stream.writer.close()
+        table.write(rows(9, 10))
+        assert table.scan().to_table().column("id").to_pylist() == [0, 9]
+
+
 @pytest.mark.usefixtures("table")
 def test_a_message_that_does_not_say_whose_its_rows_are_is_refused(cluster: Cluster) -> None:
     stream = Stream(cluster)
