@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from machine import machine_lacks, need_ucx
+from machine import machine_lacks, need_recent_ucx, need_ucx
 from process.links import LINKS, Link
 from process.netns import Drop, NamespacesForbidden
 from process.observed import CLIENTS, DEADLINE_S, PORT, Cluster, running_cluster
@@ -85,6 +85,8 @@ class Flood:
 def flooded(link: Link, directory: Path) -> Iterator[Flood]:
     if link.ucx:
         need_ucx()
+    if link.ucx == "posix":
+        need_recent_ucx()
     try:
         with running_cluster(directory, link=link) as (cluster, _):
             flood = Flood(cluster, directory / "flood.log")

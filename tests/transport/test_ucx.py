@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
 from fuzz.socket_targets import WORDS, frame, texts
-from machine import machine_lacks, need_ucx
+from machine import machine_lacks, need_recent_ucx, need_ucx
 from server.cluster import Cluster, eventually
 
 from marble.commands.cli import main
@@ -213,6 +213,7 @@ def test_who_is_killed_in_the_middle_of_a_message_keeps_nobody_waiting() -> None
 
 def test_who_dies_while_he_writes_into_shared_memory_spoils_it_for_nobody() -> None:
     """All senders share one queue there, and its reader gets past no place that was left empty."""
+    need_recent_ucx()
     shared = {"UCX_TLS": "posix,self", "UCX_RNDV_THRESH": "inf"}
     with start(**shared) as server:
         endpoint = f"127.0.0.1:{said(server)}"
@@ -230,6 +231,7 @@ def test_who_dies_while_he_writes_into_shared_memory_spoils_it_for_nobody() -> N
 
 
 def test_ends_at_a_loopback_address_listen_at_no_other() -> None:
+    need_recent_ucx()
     with start(UCX_TLS="tcp,self") as server, start(f"127.0.0.1:{said(server)}", "waits", UCX_TLS="tcp,self") as caller:
         try:
             assert said(caller) == "ucx tcp on lo"
@@ -258,6 +260,8 @@ def test_who_does_not_read_is_dropped() -> None:
 
 @pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
 def test_who_pauses_gets_nothing_that_took_the_place_of_a_message(ways: str) -> None:
+    if "posix" in ways:
+        need_recent_ucx()
     with start(UCX_TLS=ways) as server:
         try:
             with start(f"127.0.0.1:{said(server)}", "gives up", UCX_TLS=ways) as caller:
