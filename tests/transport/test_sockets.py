@@ -173,13 +173,14 @@ def test_who_stands_still_for_a_while_keeps_its_sockets(sockets: str) -> None:
 
 BY_NAME = """
 import contextlib, sys
+import pyarrow as pa
 from transport.test_sockets import LIMIT, PLAIN, Echo, ServerLimits, fl, way_to
 
 limits = ServerLimits(LIMIT, sockets="tcp")
 with Echo(limits.location("twice.test:0", tls=False)) as server:
     for host in sys.argv[1:]:
         with PLAIN.client(f"{host}:{server.port}") as client:
-            with contextlib.suppress(NotImplementedError):
+            with contextlib.suppress(pa.ArrowNotImplementedError):
                 client.list_actions()  # It connects, so that the question for sockets takes no time.
             client.do_exchange(fl.FlightDescriptor.for_command(b""))[0].close()
         print(*way_to(host, server.port), sep="")
@@ -199,12 +200,13 @@ def test_names_that_are_slow_or_have_several_addresses(tmp_path: Path) -> None:
 
 WITHOUT_DESCRIPTORS = """
 import contextlib, os, resource, sys
+import pyarrow as pa
 import pyarrow.flight as fl
 from marble.transport.dialer._client import own_way
 from marble.transport.security.files import PLAIN
 
 with PLAIN.client(sys.argv[1]) as client:
-    with contextlib.suppress(NotImplementedError):
+    with contextlib.suppress(pa.ArrowNotImplementedError):
         client.list_actions()  # It connects.
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
     with contextlib.suppress(OSError):
