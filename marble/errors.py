@@ -6,7 +6,27 @@ leaf the name under which it crosses the wire, so that a remote call raises the 
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+import re
+from typing import Any, ClassVar, Final, Self
+
+LIMITS: Final = {
+    "calls_max": "calls and streams that a node serves at once: a setting",
+    "streams": "1,024 streams of rows of one Raft group at a node. Small calls take none of them",
+    "change_streams": "4,096 streams of changes of one Raft group at a node. Who has caught up takes none of them",
+    "unknown_peers": "64 streams to a node that have not yet said where they come from",
+    "writes_in_flight": "writes of one `Table` that wait for their answer, for longer than `timeout_s`",
+    "proposals": "bytes that wait at a leader to go into its log",
+    "uncommitted_bytes_max": "bytes in a leader's log that no majority has: a setting",
+    "max_log_size": "bytes of a node's log: a setting",
+    "memory_bytes_max": "bytes of tables in memory: a setting",
+    "backlog": "bytes of tables that wait to be written to files",
+    "lease_waiters": "callers who wait for leases at one node",
+    "joint_transactions": "transactions over several partitions that are under way in one of them",
+    "moments": "moments that a partition keeps for scans that have not come yet",
+}
+"""What a `LimitError` may name, and what that counts."""
+
+_NAMED_LIMIT: Final = re.compile(rf"\(limit: ({'|'.join(LIMITS)})\)")
 
 
 class MarbleError(Exception):
@@ -40,9 +60,30 @@ class NotLeaderError(MarbleError):
 
 
 class UnavailableError(MarbleError):
-    """It cannot be done now (no leader, a full queue, a node that stops). Nothing was replicated: retry later."""
+    """It cannot be done now (no leader, a full disk, a node that stops). Nothing was replicated: retry later."""
 
     code = "unavailable"
+
+    def __new__(cls, *args: object) -> Self:
+        # As OSError does by a number. Earlier versions know no other code, and pass on nothing but the message.
+        is_limit = cls is UnavailableError and args and _NAMED_LIMIT.search(str(args[0]))
+        return super().__new__(LimitError if is_limit else cls, *args)  # type: ignore[arg-type]
+
+
+class LimitError(UnavailableError):
+    """A limit is reached, which ``limit`` names. Nothing was replicated: have less under way, and retry later."""
+
+    @classmethod
+    def of(cls, limit: str, message: str) -> Self:
+        """The error for `limit`, a key of `LIMITS`."""
+        check(limit in LIMITS, f"there is no limit {limit!r}")
+        return cls(f"{message} (limit: {limit})")
+
+    @property
+    def limit(self) -> str | None:
+        """Which one it is; None if the message does not say."""
+        named = _NAMED_LIMIT.search(str(self))
+        return named[1] if named else None
 
 
 class MovedError(MarbleError):

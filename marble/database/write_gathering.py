@@ -33,7 +33,7 @@ from marble._core.validity import mended
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.outcomes import PartialOutcomes
 from marble.database.window import failed
-from marble.errors import MovedError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import LimitError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites, is_calling_back
@@ -219,7 +219,9 @@ class WriteGathering:
             if is_held and not self._changed.wait_for(
                 lambda: len(self._waiting) < WAITING_MAX or self._closed, left_s(self._timeout_s)
             ):
-                raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
+                raise LimitError.of(
+                    "writes_in_flight", "too many writes wait for their answer: nothing was sent; retry later"
+                )
             if self._closed:
                 raise UsageError("the database is closed")
             if self._sending or self._waiting or self._may_be_refused() or (write.nbytes and self._under_way()):

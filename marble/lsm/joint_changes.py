@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from marble._core.entry_batch import decode_payload
-from marble.errors import CorruptionError, UnavailableError, UsageError
+from marble.errors import CorruptionError, LimitError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.apply import plan_all
 from marble.lsm.held_keys import keys_by_table
@@ -104,7 +104,9 @@ class JointChanges:
         if step.transaction in self.held:
             return self.held[step.transaction].time_us
         if len(self.held) >= HELD_MAX:
-            raise UnavailableError(f"{HELD_MAX} transactions over several partitions are under way here: retry")
+            raise LimitError.of(
+                "joint_transactions", f"{HELD_MAX} transactions over several partitions are under way here: retry"
+            )
         keys = self.look(data)
         if keys is None:
             keys = self._look(data, time_us)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from marble.errors import UnavailableError
+from marble.errors import LimitError
 from marble.runtime.later import later
 from marble.runtime.threads import Event
 from marble.runtime.uninterrupted import undisturbed
@@ -121,7 +121,9 @@ class LeaseLines:
     def _add(self, waiter: _Waiter, by_lot: bool) -> None:
         with self._lock:
             if len(self._ends) >= WAITERS_MAX:
-                raise UnavailableError(f"{WAITERS_MAX:,} wait for leases at this node already: retry later")
+                raise LimitError.of(
+                    "lease_waiters", f"{WAITERS_MAX:,} wait for leases at this node already: retry later"
+                )
             end = self._ends[waiter] = partial(self._end, waiter)
             later.call(end, waiter.timeout_s)
             line = self._lines.setdefault(waiter.name, _Line(partial(self._look, waiter.name)))

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final
 
-from marble.errors import UnavailableError, UsageError
+from marble.errors import LimitError, UnavailableError, UsageError
 from marble.lsm.history import PublishedState
 from marble.model.requests import MOMENT_OVER
 
@@ -44,7 +44,9 @@ class Moments:
         with self._lock:
             self._expire(time_us)
             if len(self._announced) >= ANNOUNCED_MAX:
-                raise UnavailableError(f"{ANNOUNCED_MAX} moments are kept for scans that have not come yet: retry")
+                raise LimitError.of(
+                    "moments", f"{ANNOUNCED_MAX} moments are kept for scans that have not come yet: retry"
+                )
         moment = self.wait_for(time_us)
         with self._lock:
             self._announced[time_us] = moment

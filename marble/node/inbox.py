@@ -15,7 +15,7 @@ from typing import Any, Final
 from marble._core.entry_batch import Proposal, encode_payload
 from marble._core.gathered_writes import GatheredWrites
 from marble._core.plain_table import PlainTable
-from marble.errors import MarbleError, UnavailableError
+from marble.errors import LimitError, MarbleError
 from marble.replica.futures import Committed, Offer, OfferStream
 from marble.runtime.actions import Actions
 from marble.runtime.lazy_future import LazyFuture
@@ -163,4 +163,6 @@ class Inbox:
 
     def _check_room(self, nbytes: int) -> None:
         if self._bytes and self._bytes + nbytes > self._bytes_max:
-            raise UnavailableError("too many proposals wait on this node: retry later, or keep fewer writes in flight")
+            raise LimitError.of(
+                "proposals", "too many proposals wait on this node: retry later, or keep fewer writes in flight"
+            )

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from marble.database.window import failed
-from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
+from marble.errors import LimitError, MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm.held_keys import HELD
 from marble.lsm.machine import TableMachine
 from marble.model.machine import StoredMachine
@@ -188,7 +188,9 @@ class PendingRequests:
         if limit is not None and self._log_bytes() > limit:
             # A snapshot should have made room before. If one can be written by now, it will.
             self.driver.request_snapshot()
-            error = UnavailableError(f"the log has {self._log_bytes()} bytes, more than max_log_size ({limit}): retry")
+            error = LimitError.of(
+                "max_log_size", f"the log has {self._log_bytes()} bytes, more than max_log_size ({limit}): retry"
+            )
             self._refuse(batch, error)
             return self._waits
         stalled_since, self._stalled_since = self._stalled_since, None
@@ -263,13 +265,15 @@ class PendingRequests:
     def _check_backlog(self) -> None:
         """Raise UnavailableError while the machine's files lag too far behind: who writes waits, who applies never does."""
         if self._memory is not None and self._memory.share >= 1:
-            raise UnavailableError(
-                f"tables are written faster than their files: {self._memory.nbytes} bytes wait in memory, all that memory_bytes_max allows"
+            raise LimitError.of(
+                "memory_bytes_max",
+                f"tables are written faster than their files: {self._memory.nbytes} bytes wait in memory, all that memory_bytes_max allows",
             )
         limit = self._options.backlog_bytes_max
         if self._stored is not None and self._stored.backlog_bytes > limit:
-            raise UnavailableError(
-                f"tables are written faster than their files: {self._stored.backlog_bytes} bytes wait, more than {limit}"
+            raise LimitError.of(
+                "backlog",
+                f"tables are written faster than their files: {self._stored.backlog_bytes} bytes wait, more than {limit}",
             )
 
     def change_membership(

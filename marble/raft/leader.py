@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from marble._core.term_index import EntrySpan
-from marble.errors import NotLeaderError, ProtocolError, UnavailableError, UsageError
+from marble.errors import LimitError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.raft.membership import Membership, leave
 from marble.raft.messages import MembershipProposed, Message, MessageKind
 from marble.raft.progress import Progress, ProgressState
@@ -121,8 +121,9 @@ def check_proposal(state: State, sizes: Sequence[int]) -> None:
     # An entry above the limit must pass when nothing else is in its way, or it never could; one without a payload
     # always passes.
     if uncommitted > 0 and total > 0 and uncommitted + total > limit:
-        raise UnavailableError(
-            f"{uncommitted} bytes of entries wait to be committed; {total} more would pass the limit of {limit}"
+        raise LimitError.of(
+            "uncommitted_bytes_max",
+            f"{uncommitted} bytes of entries wait to be committed; {total} more would pass the limit of {limit}",
         )
 
 

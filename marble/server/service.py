@@ -134,16 +134,19 @@ def _called(method: str, arguments: Sequence[Any]) -> str:
 class OpenStreams:
     """Counts streams while they are open, up to a number of them. Thread-safe."""
 
-    def __init__(self, most: int, what: str) -> None:
+    def __init__(self, limit: str, most: int, what: str) -> None:
+        self._limit = limit
         self._most = most
         self._what = what
         self._free = threading.BoundedSemaphore(most)
 
     @contextlib.contextmanager
     def one(self) -> Iterator[None]:
-        """Another one is open in here. Raises UnavailableError if that is one too many."""
+        """Another one is open in here. Raises LimitError if that is one too many."""
         if not self._free.acquire(blocking=False):
-            raise NoRoomError(f"this node has {self._most} {self._what} open: close some, or retry later")
+            raise NoRoomError.of(
+                self._limit, f"this node has {self._most} {self._what} open: close some, or retry later"
+            )
         try:
             yield
         finally:
@@ -187,8 +190,8 @@ class TablesService:
         self._stopped: Future[None] = Future()
         self._group_ended = False
         self._lock = threading.Lock()
-        self._streams = OpenStreams(STREAMS_MAX, "streams")
-        followers = OpenStreams(FOLLOWERS_MAX, "streams of changes")
+        self._streams = OpenStreams("streams", STREAMS_MAX, "streams")
+        followers = OpenStreams("change_streams", FOLLOWERS_MAX, "streams of changes")
         self._actions = Actions(backend, self._relays, self._result, self._confirm, watch, self._stopped)
         self._writes = WriteStreams(backend, self._relays, self._actions.not_leader)
         self._client_streams = ClientStreams(backend)

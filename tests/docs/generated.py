@@ -26,7 +26,7 @@ from marble.config import (
 )
 from marble.config.node import _KEYS, NodeConfig
 from marble.config.transport import PROFILES
-from marble.errors import ERROR_CODES, UsageError
+from marble.errors import ERROR_CODES, LIMITS, LimitError, UsageError
 from marble.server.actions import ACTIONS, RIGHTS
 from marble.transport.security.tokens import Access
 from marble.web.metric_definitions import METRIC_DEFINITIONS
@@ -222,10 +222,14 @@ def metrics() -> str:
 
 def errors() -> str:
     rows = []
-    for code, kind in ERROR_CODES.items():
+    for kind in (*ERROR_CODES.values(), LimitError):
         text = re.split(r"\n\n(?:Parameters|Attributes)\n-", inspect.getdoc(kind) or "")[0]
-        rows.append((f"`{kind.__name__}`", f"`{code}`", " ".join(text.split()).replace("``", "`")))
+        rows.append((f"`{kind.__name__}`", f"`{kind.code}`", " ".join(text.split()).replace("``", "`")))
     return table(("class", "code", "meaning, and what to do"), rows)
+
+
+def limits() -> str:
+    return table(("`limit`", "what it counts"), [(f"`{name}`", counts) for name, counts in LIMITS.items()])
 
 
 def actions() -> str:
@@ -254,6 +258,7 @@ TABLES: Final[dict[str, Callable[[], str]]] = {
     "commands": commands,
     "metrics": metrics,
     "errors": errors,
+    "limits": limits,
     "actions": actions,
     "worker": lambda: program("worker/worker.py"),
     "service": lambda: program("service/service.py"),

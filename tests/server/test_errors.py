@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
+import re
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -14,8 +16,19 @@ import pytest
 from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
 
 import marble
-from marble.errors import CorruptionError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
-from marble.transport.wire.errors import NoRoomError, from_flight_error, is_unread, to_flight_error
+from marble.errors import (
+    LIMITS,
+    CorruptionError,
+    LimitError,
+    MarbleError,
+    NotLeaderError,
+    ProtocolError,
+    UnavailableError,
+    UsageError,
+)
+from marble.model.machine import Result
+from marble.transport.wire.acks import Ack, decode_ack, encode_ack
+from marble.transport.wire.errors import NoRoomError, TurnedAwayError, from_flight_error, is_unread, to_flight_error
 
 HASTY_S = 1.0
 
@@ -180,6 +193,33 @@ def test_a_node_without_threads_has_done_nothing_and_is_asked_again() -> None:
     assert type(error) is UnavailableError
     assert str(error).startswith("a:1: the node can start no more threads: raise the limit")
     assert is_unread(said)
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_a_limit_is_known_however_it_is_passed_on(limit: str) -> None:
+    error = LimitError.of(limit, "too many")
+    assert error.code == "unavailable"  # Which earlier versions know.
+    for passed in (
+        from_flight_error(to_flight_error(error), changes=True),
+        decode_ack(encode_ack(Ack.of_error(error))).error(),
+        Result(error_code=error.code, message=str(error)).error(),
+        UnavailableError(f"no node took the write: {error}; see there"),
+        pickle.loads(pickle.dumps(error)),
+    ):
+        assert type(passed) is LimitError
+        assert passed.limit == limit
+
+
+def test_nothing_else_is_taken_for_a_limit() -> None:
+    assert type(UnavailableError()) is type(UnavailableError("no leader (limit: none)")) is UnavailableError
+    assert type(TurnedAwayError("(limit: streams)")) is TurnedAwayError
+    assert LimitError("by a user").limit is None
+
+
+def test_each_limit_is_raised_somewhere() -> None:
+    files = [*Path(marble.__file__).parent.rglob("*.py")]
+    named = re.compile(r'(?:(?:LimitError|NoRoomError)\.of|OpenStreams)\(\s*"(\w+)"')
+    assert {name for path in files for name in named.findall(path.read_text())} == set(LIMITS)
 
 
 def test_only_the_node_without_room_says_that_a_stream_is_unread() -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import dataclasses
 import random
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
@@ -18,7 +19,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused
 
 import marble
 from marble.client.call_streams import CallStreams
-from marble.errors import UnavailableError, UsageError
+from marble.errors import UsageError
 from marble.server import service as service_module
 from marble.transport.wire import calls
 from marble.transport.wire import tables as wire
@@ -166,10 +167,10 @@ def all_streams_taken(cluster: Cluster, node: int) -> Iterator[None]:
 @pytest.mark.usefixtures("unharmed")
 def test_more_streams_than_the_node_holds_are_refused(shared: Cluster, table: str) -> None:
     with all_streams_taken(shared, 1):
-        with refused(UnavailableError, "streams open"):
+        with refused(marble.LimitError, "streams open"):
             shared.get(1, table.encode())
         writer, _ = shared.client(1).do_put(flight.FlightDescriptor.for_path(table), SCHEMA, options())
-        with refused(UnavailableError, "streams open"):
+        with refused(marble.LimitError, "streams open"):
             writer.close()
     assert shared.get(1, table.encode()).num_rows == 0
 
@@ -180,10 +181,37 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
     monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So the table needs a stream of its own.
     with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
         written = db.table(table)
-        with all_streams_taken(shared, shared.leader()), pytest.raises(UnavailableError, match="streams open"):
+        with all_streams_taken(shared, shared.leader()), pytest.raises(marble.LimitError) as caught:
             written.write_async(rows(0, 1)).result(WAIT_S)
+        assert caught.value.limit == "streams"
         written.write_async(rows(1, 2)).result(WAIT_S)
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
+
+
+@pytest.mark.parametrize("call", ["table", "scan", "write", "create"])
+def test_a_node_that_serves_all_its_calls_names_that_limit_and_has_done_nothing(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # One that is open needs no further call.
+    cluster = make_cluster(1)
+    cluster.create_table("t")
+    transport = cluster.servers[1]._started("a test").flight
+    with marble.connect(f"grpc://{cluster.config.endpoints[1]}", timeout_s=1) as db:
+        table = db.table("t")
+        calls = {
+            "table": lambda: db.table("t"),
+            "scan": lambda: table.scan().to_table(),
+            "write": lambda: table.write(rows(0, 1)),
+            "create": lambda: db.create_table("u", SCHEMA, key=["id"]),
+        }
+        with (
+            transport.serve(),
+            mock.patch.object(transport, "options", dataclasses.replace(transport.options, calls_max=1)),
+            pytest.raises(marble.LimitError) as caught,
+        ):
+            calls[call]()
+        assert caught.value.limit == "calls_max"
+        assert table.count_rows() == 0
 
 
 def test_a_follower_passes_a_write_on_when_the_leader_has_a_stream_again(shared: Cluster, table: str) -> None:

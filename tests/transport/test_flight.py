@@ -371,7 +371,7 @@ def test_calls_at_once_are_bounded() -> None:
     hanging = threading.Thread(target=lambda: list(client.do_action(fl.Action("hang", b""))))
     hanging.start()
     assert port.service.entered.wait(DEADLINE_S)
-    with pytest.raises(fl.FlightUnavailableError, match=r"it serves 1 already \(calls_max\)"):
+    with pytest.raises(fl.FlightUnavailableError, match=r"it serves 1 already \(limit: calls_max\)"):
         port.client().do_get(fl.Ticket(b"t"))
     port.service.release.set()
     hanging.join()

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 import pyarrow as pa
 
-from marble.errors import ProtocolError, UnavailableError
+from marble.errors import LimitError, ProtocolError
 from marble.model.features import LATEST_LEVEL, too_old
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import NO_HELLO, Stream
@@ -228,8 +228,8 @@ class Handshake:
             self._strangers += not refused
         if refused:
             self._refused.add()
-            raise UnavailableError(
-                f"too many streams to node {self._codec.node_id} that do not say where they come from"
+            raise LimitError.of(
+                "unknown_peers", f"too many streams to node {self._codec.node_id} that do not say where they come from"
             )
         try:
             yield

@@ -49,6 +49,7 @@ from marble.transport.security.reloading import WatchedSecurity
 from marble.transport.wire.codec import NO_PEER_OF, Codec, Envelope
 from marble.transport.wire.errors import (
     STREAM_ERRORS,
+    NoRoomError,
     TurnedAwayError,
     Unsupported,
     cause_of,
@@ -438,8 +439,10 @@ class FlightTransport(Messaging):
         try:
             if refused or service is None:
                 self._refused.add()
-                why = "" if closed else f": it serves {self.options.calls_max:,} already (calls_max)"
-                raise UnavailableError(f"node {self.node_id} does not take calls now{why}")
+                why = f"node {self.node_id} does not take calls now"
+                if closed:
+                    raise UnavailableError(why)
+                raise NoRoomError.of("calls_max", f"{why}: it serves {self.options.calls_max:,} already")
             try:
                 yield service
             finally:

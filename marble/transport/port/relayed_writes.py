@@ -27,6 +27,7 @@ import pyarrow.flight as fl
 
 from marble.errors import (
     InvariantError,
+    LimitError,
     MarbleError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -205,7 +206,9 @@ class RelayedWrites:
             return not full or not self._count or self._closing
 
         if not self._state.wait_for(room, max(0.0, write.deadline - time.monotonic())):
-            raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
+            raise LimitError.of(
+                "writes_in_flight", "too many writes wait for their answer: nothing was sent; retry later"
+            )
         if self._closing:
             raise self._closed()
         self._count += 1

@@ -26,7 +26,7 @@ from _thread import start_new_thread
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import LimitError, MarbleError, OutcomeUnknownError, UsageError
 from marble.runtime.deadlines import THIS_CALL, left_s
 from marble.runtime.lazy_future import ClientFuture
 from marble.runtime.settling import abandon, is_calling_back
@@ -198,7 +198,7 @@ cdef class Pipeline:
             self._start()
         while room == 0 and not is_calling_back():
             if monotonic() >= deadline:
-                raise UnavailableError("too many writes wait for their answer: nothing was sent; retry later")
+                raise LimitError.of("writes_in_flight", "too many writes wait for their answer: nothing was sent; retry later")
             with nogil:
                 room = self.core.get().WaitForRoom(nbytes, SLICE_S)
             PyErr_CheckSignals()

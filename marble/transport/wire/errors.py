@@ -22,6 +22,7 @@ from marble.errors import (
     CorruptionError,
     ForbiddenError,
     InvariantError,
+    LimitError,
     MarbleError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -131,7 +132,7 @@ _REFUSALS: Final = (
 )
 
 
-class NoRoomError(UnavailableError):
+class NoRoomError(LimitError):
     """A node refuses a call before it has read what that brings. Who passes the error on may have read: he gets its base class."""
 
 
