@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from marble.transport.security.files import PLAIN
 
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 60.0
+FOR_GOOD_US = 3_600_000_000
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +66,7 @@ def call(endpoint):
     return writer, reader
 
 if len(sys.argv) == 1:
-    server = Echo(ServerLimits(1 << 28, ucx="on").location("127.0.0.1:0", tls=False))
+    server = Echo(ServerLimits(1 << 28, ucx="on", ucx_spin_us=int(os.environ.get("SPIN_US", 0))).location("127.0.0.1:0", tls=False))
     print(server.port, flush=True)
     sys.stdin.read()
     os._exit(0)
@@ -276,6 +278,48 @@ def test_who_pauses_gets_nothing_that_took_the_place_of_a_message(ways: str) -> 
                 assert said(server) in ("over", "got [1]")
         finally:
             server.kill()
+
+
+def state_of_threads(pid: int) -> list[tuple[str, int]]:
+    """For each thread of a process whether it runs ("R"), and how often it has been given a processor."""
+    found = []
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):
+            status = dict(line.split(":\t", 1) for line in (task / "status").read_text().splitlines() if ":\t" in line)
+            turns = int(status["voluntary_ctxt_switches"]) + int(status["nonvoluntary_ctxt_switches"])
+            found.append((status["State"][0], turns))
+    return found
+
+
+@pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
+@pytest.mark.parametrize("spin_us", [0, 1000, FOR_GOOD_US])
+def test_who_waits_sleeps_unless_a_setting_says_otherwise_and_then_no_longer(ways: str, spin_us: int) -> None:
+    if "posix" in ways:
+        need_recent_ucx()
+    look = threading.Event()
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(start(UCX_TLS=ways, SPIN_US=str(spin_us)))
+        stack.callback(server.kill)
+        caller = stack.enter_context(start(f"127.0.0.1:{said(server)}", "waits", UCX_TLS=ways))
+        stack.callback(caller.kill)
+        assert said(caller).startswith("ucx")
+
+        def runs() -> int:
+            """At how many of 20 looks a thread of the server wants a processor, whether there is one or not."""
+            looks = (state_of_threads(server.pid) for _ in range(20) if not look.wait(0.01))
+            return sum(any(state == "R" for state, _ in threads) for threads in looks)
+
+        def turns() -> int:
+            return sum(each for end in (server, caller) for _, each in state_of_threads(end.pid))
+
+        if spin_us == FOR_GOOD_US:
+            eventually(lambda: runs() >= 18, "its spinning")
+            return
+        eventually(lambda: not runs(), "its sleep")
+        before, since = turns(), time.monotonic()
+        look.wait(1.0)
+        # Nor does it look again and again between short sleeps. The timers of gRPC and the allocator make 20 a second.
+        assert (turns() - before) / (time.monotonic() - since) < 100
 
 
 def test_ends_that_share_no_way_stay_on_their_socket() -> None:
