@@ -176,7 +176,7 @@ class FastPathLeader {
   // changes; none: that is not known.
   uint64_t Append(ProposalData entry, uint64_t time_us, bool certain = false, const LastWrites::Slots& slots = {}) {
     last_writes.Note(last_ + 1, slots);
-    stamps.Note(entry.session, entry.sequence, certain);
+    stamps.Note(entry.session, entry.sequence, certain, time_us);
     if (!certain) uncertain_.push_back(last_ + 1);
     fresh_.push_back(std::move(entry));
     time_us_ = std::max(time_us_, time_us);

@@ -1,4 +1,5 @@
-// The numbers under which the entries of sessions stand in a leader's log, since it was lent: whether another entry would take effect, or be a repeat.
+// The numbers under which the entries of sessions stand in a leader's log, since it was lent: whether another entry would take effect, or be a repeat, or
+// find its session ended.
 //
 // `applied` is the highest number of the session among entries that were applied when it was looked at: by then all from before the lend were.
 // Thread safety: none.
@@ -13,7 +14,8 @@ namespace marble {
 class Stamps {
  public:
   // `is_new`: that was known when the entry came.
-  void Note(uint64_t session, uint64_t sequence, bool is_new) {
+  void Note(uint64_t session, uint64_t sequence, bool is_new, uint64_t time_us) {
+    time_us_ = std::max(time_us_, time_us);
     if (session == 0) return;
     Highest& highest = sessions_[session];
     highest.any = std::max(highest.any, sequence);
@@ -30,7 +32,13 @@ class Stamps {
     return sequence > std::max(applied, highest.doubtful) && sequence + kLateMax > highest.any;
   }
 
+  // Whether a session that was there when it was looked at, and was used at `used_us` or later, is there for an entry of `now_us`. Sessions end by the
+  // highest time of any entry, to which clocks that were set back have yet to come.
+  bool Lasts(uint64_t used_us, uint64_t now_us) const { return std::max(now_us, time_us_) < used_us + kIdleUs; }
+
  private:
+  // Far below the hour after which a session that is not used ends.
+  static constexpr uint64_t kIdleUs = 600'000'000;
   // Far below the answers that a session keeps (marble/model/sessions.py).
   static constexpr uint64_t kLateMax = 2048;
 
@@ -44,6 +52,7 @@ class Stamps {
   }
 
   std::unordered_map<uint64_t, Highest> sessions_;
+  uint64_t time_us_ = 0;
 };
 
 }  // namespace marble

@@ -149,6 +149,7 @@ class Replicator:
         known_at: int,
         session: int,
         sequence: int,
+        used_us: int,
         term: int,
         reader: fl.MetadataRecordBatchReader,
         writer: fl.MetadataRecordBatchWriter,
@@ -163,6 +164,8 @@ class Replicator:
             What an entry may have.
         session, sequence
             The stamp of the client's last write, which was applied then.
+        used_us
+            When that session was last used, by the log's time.
         term
             In which this node leads.
 

@@ -35,7 +35,8 @@ cdef extern from "table_writes.hpp" namespace "marble" nogil:
 
     cdef cppclass CTableWrites "marble::TableWrites":
         @staticmethod
-        CEnded Serve(CReplicator* group, const CClientTable& table, CStreamReader* reader, CStreamWriter* writer, CChunk* next)
+        CEnded Serve(CReplicator* group, const CClientTable& table, uint64_t used_us, CStreamReader* reader, CStreamWriter* writer,
+                     CChunk* next)
 
 
 import_pyarrow()
@@ -304,14 +305,14 @@ cdef class Replicator:
         return index
 
     def take_writes(self, PlainTable table not None, int64_t entry_bytes_max, uint64_t known_at, uint64_t session, uint64_t sequence,
-                    uint64_t term, _MetadataRecordBatchReader reader not None, _CRecordBatchWriter writer not None):
+                    uint64_t used_us, uint64_t term, _MetadataRecordBatchReader reader not None, _CRecordBatchWriter writer not None):
         cdef CClientTable client
         cdef CChunk chunk
         cdef CEnded ended
         client.table, client.entry_bytes_max, client.known_at = table.core, entry_bytes_max, known_at
         client.session, client.sequence, client.term = session, sequence, term
         with nogil:
-            ended = CTableWrites.Serve(self.core.get(), client, reader.reader.get(), MetadataWriterOf(writer.writer).get(), &chunk)
+            ended = CTableWrites.Serve(self.core.get(), client, used_us, reader.reader.get(), MetadataWriterOf(writer.writer).get(), &chunk)
         if ended == CEnded.kClosed:
             return "closed", None, None
         if ended == CEnded.kLost:

@@ -697,7 +697,7 @@ class Replicator final : public GroupEnd {
   // - it is no repeat: no write of that session in the log has its number, or a later one.
   bool MayTake(const ClientTable& table, const ClientStream& client, uint64_t session, uint64_t sequence, uint64_t now_us) {
     if (session != table.session || !Accepts(client, table.known_at) || held_ > table.known_at) return false;
-    return leader_->stamps.IsNext(session, sequence, client.sequence) && now_us < client.last_us + kSessionIdleUs;
+    return leader_->stamps.IsNext(session, sequence, client.sequence) && leader_->stamps.Lasts(client.last_us, now_us);
   }
   // Whether what this client sends goes into the log as it comes, if it knows tables as they were when entry `known_at` had been applied.
   bool Accepts(const ClientStream& client, uint64_t known_at) const {
@@ -722,8 +722,6 @@ class Replicator final : public GroupEnd {
   static constexpr int64_t kWatchedUs = 1'000'000;
   // Who follows is away between two calls.
   static constexpr int64_t kFollowedUs = 10'000'000;
-  // Far below the hour after which a session that is not used ends (marble/model/sessions.py).
-  static constexpr uint64_t kSessionIdleUs = 600'000'000;
 
   // Also counts the time that the machine is suspended: a group that sleeps is not told the time when that ends.
   static int64_t SteadyUs() {
@@ -768,7 +766,7 @@ class Replicator final : public GroupEnd {
     const uint64_t now_us = NowUs();
     if (client->lost || client->full(bytes) || !MayTake(table, *client, session, sequence, now_us)) return false;
     client->sequence = sequence;
-    client->last_us = now_us;
+    client->last_us = std::max(client->last_us, now_us);
     client->taken_bytes = bytes;
     const bool certain = table.table.IsCertain(*rows);
     const uint64_t index = certain ? AppendCertain(std::move(entry), now_us, slots)
@@ -811,8 +809,8 @@ class Replicator final : public GroupEnd {
     if (client->lost || client->full(bytes) || !Accepts(*client, known_at)) return Taken::kNo;
     const bool same = held_ <= known_at;
     const uint64_t now_us = NowUs();
-    const bool used = now_us < client->last_us + kSessionIdleUs;
-    if (used) client->last_us = now_us;
+    const bool used = leader_->stamps.Lasts(client->last_us, now_us);
+    if (used) client->last_us = std::max(client->last_us, now_us);
     // A repeat does nothing, and who follows tables must not be sent it.
     if (early && same && used && leader_->stamps.IsFirst(entry.session, entry.sequence, client->sequence)) {
       Owe(client, {AppendCertain(std::move(entry), now_us, slots), 0, bytes, came, number});

@@ -22,12 +22,13 @@ class TableWrites {
   enum class Ended { kClosed, kOther, kLost, kBroken };
 
   // Takes writes from `reader` as long as they are plain. kOther: the next is not, and is in `next`; all before it were answered. kLost: what
-  // became of the last ones is not known.
-  static Ended Serve(Replicator* group, const ClientTable& table, StreamReader* reader, StreamWriter* writer,
+  // became of the last ones is not known. `used_us`: when the session was last used, by the log's time.
+  static Ended Serve(Replicator* group, const ClientTable& table, uint64_t used_us, StreamReader* reader, StreamWriter* writer,
                      arrow::flight::FlightStreamChunk* next) {
     ClientStream client;
     client.term = table.term;
     client.sequence = table.sequence;
+    client.last_us = used_us;
     std::thread answering;
     try {
       answering = std::thread([&] { Answer(group, &client, writer); });
@@ -36,7 +37,6 @@ class TableWrites {
     }
     {
       const std::lock_guard lock(group->mutex_);
-      client.last_us = group->NowUs();
       group->clients_.push_back(&client);
     }
     Ended ended = Ended::kClosed;

@@ -251,7 +251,7 @@ class TableMachine:
 
     def session_used_us(self, session: int) -> int | None:
         """When `session` was last used, by the log's time, as of the same moment as `last_sequence`; None if there is none."""
-        return self._sessions.used_us(session)
+        return self._sessions.used_us(session, self._time_us)
 
     @property
     def retention(self) -> int:

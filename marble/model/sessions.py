@@ -152,10 +152,13 @@ class Sessions:
         sequences = session.sequences
         return sequences[-1] if sequences else session.floor
 
-    def used_us(self, id: int) -> int | None:  # noqa: A002
-        """When this session was last used, by the time of entries; None if there is none. Any thread may ask."""
+    def used_us(self, id: int, time_us: int) -> int | None:  # noqa: A002
+        """When this session was last used, by the time of entries. Any thread may ask.
+
+        None if there is none, or its next entry would end it: others have moved the time on to `time_us`.
+        """
         session = self._sessions.get(id)
-        return None if session is None else session.active_us
+        return None if session is None or time_us - session.active_us > SESSION_TTL_US else session.active_us
 
     def open(self, index: int, time_us: int) -> None:
         """Take in a new session.
@@ -278,7 +281,7 @@ class Sessions:
             seen.add((id_, sequence))
             if id_ not in latest:
                 latest[id_] = session.sequences[-1] if session.sequences else session.floor
-            if sequence > latest[id_]:
+            if sequence > latest[id_] and count < SESSION_ANSWERS_MAX:
                 continue
             at = bisect_left(session.sequences, sequence, session.start)
             known = at < len(session.sequences) and session.sequences[at] == sequence

@@ -73,7 +73,7 @@ class PlainWrites:
         self._tries += 1
         self._again = time.monotonic() + REST_S
         known_at = self._machine.applied_index
-        sequence = self._machine.last_sequence(stamp.session)
+        used_us, sequence = self._machine.session_used_us(stamp.session), self._machine.last_sequence(stamp.session)
         try:
             table = self._machine.table(self._name)
         except UsageError:
@@ -81,7 +81,7 @@ class PlainWrites:
         plain = plain_table(table)
         if definition is not None and definition != table.id:
             return self._next()  # These rows are in former columns.
-        if replicator is None or not term or plain is None or sequence < stamp.sequence:
+        if replicator is None or not term or plain is None or used_us is None or sequence < stamp.sequence:
             return self._next()
         before = replicator.answered
         ended, data, metadata = replicator.take_writes(
@@ -90,6 +90,7 @@ class PlainWrites:
             known_at,
             stamp.session,
             sequence,
+            used_us,
             term,
             self._reader,
             self._writer,
