@@ -14,10 +14,10 @@
 #pragma once
 
 #include <algorithm>
-#include <deque>
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <set>
 #include <utility>
 #include <vector>
@@ -25,6 +25,7 @@
 #include "arrow/util/byte_size.h"
 #include "group_turns.hpp"
 #include "helper_thread.hpp"
+#include "line_order.hpp"
 #include "part_writes.hpp"
 
 namespace marble {
@@ -71,7 +72,7 @@ class WriteLines {
       const auto line = Find(write, kind);
       if (line == nullptr) continue;
       taking.push_back(line);
-      if (line->refuses) continue;
+      if (!line->order.Takes()) continue;
       if (line->group == nullptr || write.group != line->first.group || write.table != line->first.table || kind != line->kind) {
         Refuse(line.get());
         continue;
@@ -82,8 +83,7 @@ class WriteLines {
         continue;
       }
       const auto& part = *rows;
-      const bool follows = std::find(waiting.begin(), waiting.end(), line) != waiting.end();
-      if (!follows && TakeOne(line.get(), write, part)) {
+      if (line->order.MayGoQuickly() && TakeOne(line.get(), write, part)) {
         groups.push_back(line->group);
         continue;
       }
@@ -92,6 +92,7 @@ class WriteLines {
         bell_->Ring();
         continue;
       }
+      line->order.GoesSlowly();
       waiting.push_back(line);
       slow.push_back({write, kind, part, line->client.owed.empty() ? 0 : line->client.term});
     }
@@ -119,19 +120,19 @@ class WriteLines {
     }
     bool owes = false;
     for (const auto& [line, taken_messages] : lines) {
-      bool ended = line->group == nullptr, lost = false;
+      std::optional<uint64_t> end = kRefused;
       if (line->group != nullptr) {
-        const bool refuses = line->refuses;  // first: then nothing more is taken
         const std::lock_guard lock(line->group->mutex_);
-        TakeWritten(line.get(), answers);
-        const bool owed = !line->client.owed.empty() || !line->written.empty();
-        lost = line->client.lost;
-        ended = lost || (refuses && !owed);
-        owes |= !ended && owed;
-        if (!ended && owed) continue;
+        line->order.Tell(line->group->TakeWritten(&line->client), [&](uint64_t index) { answers->push_back({line->number, index}); });
+        end = line->order.End(!line->client.owed.empty(), line->client.lost);
+        if (!end && (!line->client.owed.empty() || line->order.owes_slow())) {
+          owes = true;
+          continue;
+        }
       }
+      const bool ended = end.has_value();
       if (ended) {
-        answers->push_back({line->number, lost ? kUnknown : kRefused});
+        answers->push_back({line->number, *end});
         Leave(line.get());
       }
       const std::lock_guard lock(mutex_);
@@ -151,21 +152,14 @@ class WriteLines {
   void FinishWriting() { disk_.End(); }
 
  private:
-  // A write that was taken slowly, and how many were taken quickly before it.
-  struct Written {
-    uint64_t index, behind;
-  };
   struct Line {
     uint64_t number;
     PartWrite first;
     uint32_t kind;
     Replicator* group;  // null: it is not to be written to here
     ClientTable table;  // the reader's alone; plain, if there is a group
-    // What follows is guarded as `client`, by the group.
-    ClientStream client;
-    std::deque<Written> written;
-    uint64_t taken = 0, told = 0;  // quickly
-    std::atomic<bool> refuses = false;
+    ClientStream client;  // guarded by the group
+    LineOrder order;      // too, where it needs that
     // Guarded as `lines_`: how many messages had something for it, and how many of them were taken whole.
     uint64_t messages = 0, taken_messages = 0;
   };
@@ -182,7 +176,7 @@ class WriteLines {
 
   static bool TakeOne(Line* line, const PartWrite& write, const std::shared_ptr<RecordBatch>& rows) {
     if (!line->group->TakeRows(line->table, &line->client, write.session, write.sequence, rows, /*waits=*/false)) return false;
-    ++line->taken;
+    line->order.WentQuickly();
     return true;
   }
 
@@ -191,16 +185,13 @@ class WriteLines {
     const auto indexes = callbacks_.write(callbacks_.self, slow);
     for (size_t i = 0; i < slow.size(); ++i) {
       Line* line = lines[i].get();
-      if (line->refuses) continue;
-      if (indexes[i] == kRefused) {
-        Refuse(line);
-        continue;
-      }
-      OpenedLine anew = callbacks_.open(callbacks_.self, slow[i].place, slow[i].kind);
+      OpenedLine anew;
+      if (indexes[i] != kRefused) anew = callbacks_.open(callbacks_.self, slow[i].place, slow[i].kind);
       const std::lock_guard lock(line->group->mutex_);
-      if (line->client.lost) continue;
-      if (indexes[i] != kUnknown) line->written.push_back({indexes[i], line->taken});
-      line->client.lost = indexes[i] == kUnknown || anew.group != line->group;
+      // Answers go by their order, and those to quick writes before this one may be lost.
+      line->order.Written(line->client.lost ? kUnknown : indexes[i]);
+      if (indexes[i] == kRefused) continue;
+      line->client.lost |= anew.group != line->group;
       if (line->client.lost) continue;
       // What comes next is taken quickly again, if the group is awake.
       line->table = std::move(anew.table);
@@ -212,7 +203,7 @@ class WriteLines {
   }
 
   void Refuse(Line* line) {
-    line->refuses = true;
+    line->order.Refuse();
     bell_->Ring();
   }
 
@@ -259,7 +250,7 @@ class WriteLines {
     lock.unlock();
     if (callbacks_.open(callbacks_.self, line->first, line->kind).group != nullptr) return;
     lock.lock();
-    line->refuses = true;
+    line->order.Refuse();
     busy_.insert(line);
     lock.unlock();
     bell_->Ring();
@@ -269,21 +260,6 @@ class WriteLines {
     ++line->messages;
     busy_.insert(line);
     return line;
-  }
-
-  // What `line` can be told, in the order of its writes.
-  static void TakeWritten(Line* line, std::vector<PartAnswer>* answers) {
-    const auto tell_slow = [&] {
-      for (; !line->written.empty() && line->written.front().behind <= line->told; line->written.pop_front()) {
-        answers->push_back({line->number, line->written.front().index});
-      }
-    };
-    tell_slow();
-    for (const auto& written : line->group->TakeWritten(&line->client)) {
-      answers->push_back({line->number, written.index});
-      ++line->told;
-      tell_slow();
-    }
   }
 
   static void Leave(Line* line) {
