@@ -8,6 +8,7 @@ from cpython.pystate cimport PyThreadState
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr, unique_ptr
+from libcpp.optional cimport optional
 from libcpp.string cimport string
 from libcpp.utility cimport move
 from libcpp.vector cimport vector
@@ -18,6 +19,28 @@ from marble._core.arrow_face cimport CResult, batch_of, import_pyarrow, raise_st
 from marble._core.entry_batch cimport Proposal, ProposalData
 from marble._core.entry_columns cimport OwnedEntries
 from marble._core.plain_table cimport CPlainTable, PlainTable
+
+
+cdef extern from "line_order.hpp" namespace "marble" nogil:
+    """
+    static std::vector<uint64_t> Told(marble::LineOrder& order, const std::vector<uint64_t>& indexes) {
+      std::vector<marble::PartAnswer> quick;
+      for (const uint64_t index : indexes) quick.push_back({0, index});
+      std::vector<uint64_t> told;
+      order.Tell(quick, [&](uint64_t index) { told.push_back(index); });
+      return told;
+    }
+    """
+    cdef cppclass CLineOrder "marble::LineOrder":
+        cbool Takes()
+        cbool MayGoQuickly()
+        void Refuse()
+        void WentQuickly()
+        void GoesSlowly()
+        void Written(uint64_t index)
+        optional[uint64_t] End(cbool owes_quick, cbool lost)
+
+    vector[uint64_t] Told "Told"(CLineOrder& order, const vector[uint64_t]& indexes)
 
 
 cdef extern from "fast_path.hpp" namespace "marble" nogil:
@@ -50,6 +73,7 @@ cdef extern from "fast_path.hpp" namespace "marble" nogil:
     cdef cppclass CStamps "marble::Stamps":
         cbool IsNext(uint64_t session, uint64_t sequence, uint64_t applied)
         cbool IsFirst(uint64_t session, uint64_t sequence, uint64_t applied)
+        cbool Lasts(uint64_t used_us, uint64_t now_us)
 
     cdef cppclass CLastWrites "marble::LastWrites":
         uint64_t Before(uint64_t index, const vector[uint32_t]& slots)
@@ -221,6 +245,9 @@ cdef class FastPathLeader(_Log):
     def is_first(self, uint64_t session, uint64_t sequence, uint64_t applied):
         return self.core.get().stamps.IsFirst(session, sequence, applied)
 
+    def lasts(self, uint64_t used_us, uint64_t now_us):
+        return self.core.get().stamps.Lasts(used_us, now_us)
+
     def last_write(self, uint64_t index, vector[uint32_t] slots):
         return self.core.get().last_writes.Before(index, slots)
 
@@ -350,3 +377,35 @@ cdef class FastPathFollower(_Log):
     @property
     def commit_index(self):
         return self.core.get().commit()
+
+
+@cython.final
+cdef class LineOrder:
+    cdef CLineOrder core
+
+    @property
+    def takes(self):
+        return self.core.Takes()
+
+    @property
+    def may_go_quickly(self):
+        return self.core.MayGoQuickly()
+
+    def refuse(self):
+        self.core.Refuse()
+
+    def went_quickly(self):
+        self.core.WentQuickly()
+
+    def goes_slowly(self):
+        self.core.GoesSlowly()
+
+    def written(self, uint64_t index):
+        self.core.Written(index)
+
+    def tell(self, vector[uint64_t] quick):
+        return Told(self.core, quick)
+
+    def end(self, cbool owes_quick, cbool lost):
+        cdef optional[uint64_t] end = self.core.End(owes_quick, lost)
+        return end.value() if end.has_value() else None

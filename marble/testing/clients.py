@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -84,6 +84,8 @@ class Workload:
     refused: int = 0
     lost: int = 0
     next_value: int = 1
+    sessions: dict[int, dict[int, list[int]]] = field(default_factory=dict)
+    """Those of each client, or of all that share theirs."""
 
 
 class Client:
@@ -115,7 +117,7 @@ class Client:
         self._exact = context.loop.chance(context.plan.load.exact)
         self._seen: dict[tuple[int, int], tuple[int | None, int]] = {}
         """What the client knows last of keys, and of which index."""
-        self._sessions: dict[int, list[int]] = {}
+        self._sessions = workload.sessions.setdefault(number if context.plan.sessions is None else number % 2, {})
         """Group -> its session there, and the last number used in it."""
 
     def start(self) -> None:
@@ -173,7 +175,7 @@ class Client:
     def _stamp(self, operation: Operation) -> None:
         session = self._sessions.get(operation.group)
         if session is not None:
-            session[1] += 1
+            session[1] += self._context.plan.sequence_step
             operation.stamp = (session[0], session[1])
 
     def _ask(self, operation: Operation) -> None:

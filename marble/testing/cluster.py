@@ -11,15 +11,20 @@ After each event the invariants that it may have broken are checked: see `marble
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
+from unittest.mock import patch
 
 from marble.errors import MarbleError
+from marble.lsm import write_runs
+from marble.model import sessions
 from marble.model.features import LATEST_LEVEL
+from marble.replica.futures import promise
 from marble.testing.backups import Backups
 from marble.testing.bulk import Bulk
 from marble.testing.changes import READERS, ChangeReader, ChangesWitness
-from marble.testing.clients import Client, Workload
+from marble.testing.clients import OPEN_SESSION, Client, Workload
 from marble.testing.context import SimulationContext
 from marble.testing.history import History, check
 from marble.testing.leases import LeaseTraffic, LeaseWitness
@@ -32,9 +37,10 @@ from marble.testing.node import SimulatedNode
 from marble.testing.operator import Operator
 from marble.testing.payments import PAYMENTS, simulate_payments
 from marble.testing.placement import PLACEMENT, simulate_placement
-from marble.testing.plan import Plan, TableFiles, plan_for
+from marble.testing.plan import Plan, SessionLimits, TableFiles, plan_for
 from marble.testing.report import Report
 from marble.testing.stock import StockTraffic
+from marble.testing.write_lines import LineWriter
 from marble.transport.wire.codec import Envelope
 from marble.types import Members, Role
 
@@ -91,6 +97,10 @@ class Simulation:
         self.bulk = Bulk(self.context, self.nodes, seed)
         self.leases = LeaseTraffic(self.context, self.nodes)
         self.stock = StockTraffic(self.context, self.nodes)
+        self.lines = [
+            LineWriter(self.context, plan.load.keys + number, self.nodes, self.workload)
+            for number in range(plan.load.lines)
+        ]
         self.backups = Backups(self.context)
         self.readers = [
             ChangeReader(self.context, self.nodes, group, witness, f"reader {number} of group {group}, seed {seed}")
@@ -103,7 +113,7 @@ class Simulation:
 
     def _plan_faults(self) -> None:
         plan = self.plan
-        tables = plan.tables or TableFiles()
+        tables, limits = plan.tables or TableFiles(), plan.sessions or SessionLimits(crowds=0, jumps=0)
         faults: Sequence[tuple[float, Callable[[], None]]] = (
             (plan.network.cuts, lambda: self.network.cut(list(self.nodes), self._leaders(), plan.company)),
             (plan.network.lags, lambda: self.network.lag(list(self.nodes), self._leaders())),
@@ -112,6 +122,8 @@ class Simulation:
             (plan.operations.transfers, self._transfer),
             (plan.operations.wipes * plan.nodes, self._at_some_node(self.operator.wipe)),
             (plan.clocks.astray, self._lead_astray),
+            (limits.jumps, self._jump_together),
+            (limits.crowds, lambda: self._crowd(self.loop.between(1, 2 * limits.sessions))),
             *(
                 (rate, self._at_some_node(action))
                 for rate, action in (
@@ -203,6 +215,26 @@ class Simulation:
         year_us = 365 * 24 * 3600 * SECOND
         self.nodes[1].clock.jump(self.loop.between(-year_us, year_us))
 
+    def _jump_together(self, by_us: int = 0) -> None:
+        if not by_us:
+            self.context.injected["jumps of all clocks"] += 1
+            by_us = self.loop.between(1, 2 * sessions.SESSION_TTL_US)
+            if self.loop.chance(0.5):
+                soon_us = self.loop.random.choice((SECOND // 50, SECOND // 2))
+                self.loop.after(self.loop.between(0, soon_us), self._jump_together, -by_us)
+        self.loop.note(0, "all clocks jump by {} s", by_us // SECOND)
+        for node in self.nodes.values():
+            node.clock.jump(by_us)
+
+    def _crowd(self, count: int) -> None:
+        for core in list(self.context.cores[0].values()):
+            if core.role is Role.LEADER:
+                self.nodes[core.id].propose(0, OPEN_SESSION, promise())
+        if count > 1:
+            self.loop.after(self.loop.between(0, 8000), self._crowd, count - 1)
+        else:
+            self.context.injected["crowds of sessions"] += 1
+
     def _fail_sync(self, node: SimulatedNode) -> None:
         self.context.injected["failed disk operations"] += 1
         node.files.fail_at = node.files.operations + self.loop.between(1, 3)
@@ -254,10 +286,11 @@ class Simulation:
             A property does not hold. The error's notes say how to repeat it, and end with the transcript.
         """
         try:
-            while self.loop.steps < steps:
-                self.loop.step()
-            self.heal()
-            return self.check()
+            with _limited(self.plan.sessions):
+                while self.loop.steps < steps:
+                    self.loop.step()
+                self.heal()
+                return self.check()
         except (MarbleError, AssertionError, LookupError, TypeError, ValueError) as error:
             error.add_note(f"plan {self.plan.name}, seed {self.seed}, step {self.loop.steps}")
             error.add_note("\n".join(self.loop.transcript()))
@@ -321,6 +354,8 @@ class Simulation:
             client.finished for client in self.clients
         ):
             return False
+        if any(line.waiting for line in self.lines):
+            return False
         return all(self._agree(group, ledger) for group, ledger in self.context.ledgers.items())
 
     def _agree(self, group: int, ledger: Ledger) -> bool:
@@ -356,6 +391,8 @@ class Simulation:
             self._check_replicas(group)
         for node in self.nodes.values():
             self.stock.look(node)
+        for line in self.lines:
+            line.check()
         verdict = check(self.workload.history, explored_max=HISTORY_STATES_MAX)
         if verdict.answer is Answer.VIOLATED:
             raise Violation(str(verdict))
@@ -384,6 +421,19 @@ class Simulation:
         for node, rows in pictures.items():
             if rows != pictures[first]:
                 raise Violation(f"group {group}: nodes {first} and {node} hold different rows")
+
+
+@contextlib.contextmanager
+def _limited(limits: SessionLimits | None) -> Iterator[None]:
+    """For the whole process. They are no options of a node: replicas with different ones would not agree."""
+    if limits is None:
+        yield
+        return
+    with (
+        patch.multiple(sessions, SESSIONS_MAX=limits.sessions, SESSION_ANSWERS_MAX=limits.answers),
+        patch.multiple(write_runs, SESSION_ANSWERS_MAX=limits.answers),
+    ):
+        yield
 
 
 def _rows(view: Any) -> list[dict[str, int]]:

@@ -101,6 +101,8 @@ class SimulatedReplicator:
     breaks
         Whether a stream to a peer has broken since it was last asked. Nothing else tells that something was lost: a peer may have taken an
         append to its core, whose answer goes another way.
+    promised
+        Is given index and term of the entries of sessions that are answered when they are committed.
     last_question
         Numbers its questions. Real streams end with a node's life; here what an earlier one has asked may be answered yet.
     follower_reads
@@ -119,6 +121,7 @@ class SimulatedReplicator:
         look: Callable[[], None],
         chance: Callable[[float], bool],
         breaks: Callable[[], bool],
+        promised: Callable[[tuple[int, int]], None] = lambda entry: None,
         last_question: int = 0,
         follower_reads: bool = False,
     ) -> None:
@@ -132,10 +135,11 @@ class SimulatedReplicator:
         self._look = look
         self._chance = chance
         self._breaks = breaks
+        self._promised = promised
         self._last_question = last_question
         self._follower_reads = follower_reads
         self._kernel: FastPathLeader | FastPathFollower | None = None
-        self._held = self._heard = self._heard_lately = self._asleep = False
+        self._held = self._heard = self._heard_lately = self._asleep = self._accepts = False
         self._peers: set[int] = set()
         self._time_us = self._other = 0
         """And the last entry that may have changed what is known of tables."""
@@ -251,7 +255,7 @@ class SimulatedReplicator:
         return kernel.take_new(), kernel.persisted_index, kernel.commit_index, matches, lost, heard, False
 
     def accept(self, accepts: bool, time_us: int) -> None:
-        self._time_us = time_us
+        self._accepts, self._time_us = accepts, time_us
 
     def rest(self, asleep: bool) -> None:
         self._asleep = asleep
@@ -280,27 +284,30 @@ class SimulatedReplicator:
         to take it.
         """
         check(not self._held, "a borrower acts while somebody holds it")
-        if not isinstance(self._kernel, FastPathLeader) or self._other > known_at:
+        if not isinstance(self._kernel, FastPathLeader) or self._other > known_at or not self._accepts:
             return False
         writes = self._unapplied if until_applied else self._writes
         index = self._kernel.append(proposal, self._time_us, not until_applied, slots)
         writes[index] = future
         if not until_applied:
             self._certain[index] = proposal
+            if proposal.session:
+                self._promised((index, self._kernel.term))
         self._changed()  # The witness compares what peers say with the leader's core.
         self.send()
         self._after(self.sync)
         return True
 
-    def is_new(self, proposal: Proposal, first: bool, known_at: int, applied: int) -> bool:
-        """Whether `proposal` is known to be no repeat. Odd sessions write in lines; others say whether it is a `first` attempt.
+    def is_new(self, proposal: Proposal, first: bool | None, used_us: int, known_at: int, applied: int) -> bool:
+        """Whether `proposal` is known to be no repeat, and to find its session. `first`: whether it is a first attempt. None: it comes in a
+        line, as whose writes those of odd sessions are judged, too.
 
-        `applied`: the highest number of its session when entry `known_at` had been applied.
+        `used_us`, `applied`: the last use and the highest number of its session when entry `known_at` had been applied.
         """
         kernel = self._kernel
-        if not isinstance(kernel, FastPathLeader) or self._other > known_at:
+        if not isinstance(kernel, FastPathLeader) or self._other > known_at or not kernel.lasts(used_us, self._time_us):
             return False
-        if proposal.session % 2:
+        if first is None or proposal.session % 2:
             return kernel.is_next(proposal.session, proposal.sequence, applied)
         return first and kernel.is_first(proposal.session, proposal.sequence, applied)
 

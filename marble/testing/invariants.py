@@ -398,13 +398,37 @@ def membership_changes_one_at_a_time(ledger: Ledger, raft: Raft, index: int, ter
 def exactly_once(
     ledger: Ledger, first: int, sessions: Sequence[int], sequences: Sequence[int], results: Sequence[Result]
 ) -> None:
-    """If a command with a session's serial number was executed, it is not executed again (Raft §8, thesis §6.3)."""
+    """If a command with a session's serial number was executed, it is not executed again (Raft §8, thesis §6.3): a repeat gets the first
+    result, or hears that its session has expired."""
     for index, (session, sequence, result) in enumerate(zip(sessions, sequences, results, strict=True), first):
-        if not (session and sequence) or result.index or result.error_code == SessionExpiredError.code:
+        if not (session and sequence) or result.error_code == SessionExpiredError.code:
+            continue
+        if result.index:
+            original = ledger.executed.get((session, sequence))
+            if original != result.index or ledger.applied[result.index][2:] != (result.value, result.error_code):
+                raise Violation(f"entry {index} repeats entry {original} and gave {result}")
             continue
         known = ledger.executed.setdefault((session, sequence), index)
         if known != index:
             raise Violation(f"write {sequence} of session {session} was executed at {known} and at {index}")
+
+
+def lines_keep_their_order(ledger: Ledger, first: int, sessions: Sequence[int], sequences: Sequence[int]) -> None:
+    """A write of a line takes effect behind the one before it, or not at all: else that one could not be sent again."""
+    for index, (session, sequence) in enumerate(zip(sessions, sequences, strict=True), first):
+        step = ledger.lines.get(session, sequence)
+        if sequence > step and ledger.executed.get((session, sequence)) == index:
+            hold(
+                ledger.executed.get((session, sequence - step), index) < index,
+                f"write {sequence} of the line of session {session} was executed at {index}, and the one before it not yet",
+            )
+
+
+def certain_takes_effect(ledger: Ledger, first: int, terms: Sequence[int], results: Sequence[Result]) -> None:
+    """What is answered when it is committed takes effect there, also if its leader does not live to apply it."""
+    for index, (term, result) in enumerate(zip(terms, results, strict=True), first):
+        if (index, term) in ledger.certain and (result.index or result.error_code is not None):
+            raise Violation(f"entry {index} was taken for certain, and gave {result}")
 
 
 def read_is_current(ledger: Ledger, node: int, began: int | None, index: int) -> None:

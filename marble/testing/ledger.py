@@ -155,6 +155,10 @@ class Ledger:
     expected_logs: dict[int, ExpectedLog] = field(default_factory=dict)
     """Node -> its disk."""
     founders: Members = field(default_factory=Members, kw_only=True)
+    certain: set[tuple[int, int]] = field(default_factory=set, kw_only=True)
+    """Index and term of the entries of sessions that are answered when they are committed."""
+    lines: dict[int, int] = field(default_factory=dict, kw_only=True)
+    """Session that writes in lines -> the step between its numbers."""
     seen: dict[int, LastSeen] = field(default_factory=dict)
     reads_answered: int = 0
     last_leader: tuple[int, int] = (0, NO_NODE)

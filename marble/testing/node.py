@@ -94,10 +94,15 @@ class SimulatedNode:
         return {} if self._process is None else self._process.replicas
 
     @property
-    def log(self) -> ObservedLog:
-        """That of its process, which must run."""
+    def process(self) -> SimulatedProcess:
+        """It must run."""
         assert self._process is not None
-        return self._process.log
+        return self._process
+
+    @property
+    def log(self) -> ObservedLog:
+        """That of its process."""
+        return self.process.log
 
     # -- its life ----------------------------------------------------------------------------------------------------
 

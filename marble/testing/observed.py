@@ -159,6 +159,8 @@ class ObservedMachine(TableMachine):
             members, _ = decode_members(entry_batch.payload(entries, index - first))
             self._ledger.note_membership(index, members)
         invariants.exactly_once(self._ledger, first, columns[2], columns[3], results)
+        invariants.lines_keep_their_order(self._ledger, first, columns[2], columns[3])
+        invariants.certain_takes_effect(self._ledger, first, columns[0], results)
         kinds, tables, times = (entries.column(name).to_pylist() for name in ("kind", "table", "time_us"))
         if self.model is not None:
             for row in range(self.model.index + 1 - first, len(results)):

@@ -177,7 +177,7 @@ class PlacedProcess:
             for index in indexes:
                 pending.add_writes(index, term, [borrower.claim(index)], node.monotonic())
 
-        return lambda raft: Lending(group, raft, self.log, borrower, 4096, left=left)
+        return lambda raft: Lending(group, raft, self.log, borrower, 4096, lambda: True, left)
 
     def _look(self, group: int) -> None:
         if group in self.groups:  # It may have ended since.

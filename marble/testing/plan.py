@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, Final
 
 from marble.errors import UsageError
+from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.replica.catch_up import TURN_COST_MAX
 
 MILLISECOND: Final = 1000
@@ -121,6 +122,20 @@ class Load:
     """Chance that a request, or its answer, gets lost between client and node."""
     stray: float = 0.3
     """Chance that a client asks any node rather than the one that it takes for the leader."""
+    lines: int = 0
+    """Further clients, which do not wait: see `marble.testing.write_lines`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SessionLimits:
+    """In place of those of `marble.model.sessions`. Clients share two sessions, as threads do, and so their numbers pass each other."""
+
+    sessions: int = 24
+    answers: int = 4
+    crowds: float = 0.6
+    """Others open up to twice as many sessions as there may be, within a moment."""
+    jumps: float = 1.5
+    """The hour stays, and all wall clocks jump ahead together by up to two. Half the time they are soon set back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +210,9 @@ class Plan:
     clock_beats: bool = False
     """All nodes tell each other their clocks, and not only followers their leaders. One has it."""
     all_calls: bool = False
-    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. Two have it."""
+    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. Few have it."""
+    sessions: SessionLimits | None = None
+    """None: no session meets a limit."""
     at_leaders: float = 0.5
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0
@@ -205,6 +222,11 @@ class Plan:
     """Within so many election timeouts of the end of all faults each group commits something anew, and all its members apply it.
     0: that is not demanded.
     """
+
+    @property
+    def sequence_step(self) -> int:
+        """Between the numbers in a session. Kernels count on how far apart those are that it still knows, also where it keeps few."""
+        return 1 if self.sessions is None else SESSION_ANSWERS_MAX // self.sessions.answers
 
     def healed(self) -> Plan:
         """The same cluster and clients without any fault."""
@@ -217,7 +239,7 @@ class Plan:
             clocks=ClockFaults(drift=self.clocks.drift, jumps=0, pauses=0),
             process=ProcessFaults(crashes=0, kills=0, blackouts=0, elections=0),
             operations=Operations(transfers=0),
-            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0),
+            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, lines=0),
             tables=None if self.tables is None else replace(self.tables, load=0, flips=0, losses=0, read_errors=0),
         )
 
@@ -381,6 +403,16 @@ PLANS: Final[dict[str, Plan]] = {
             name="merges",
             load=Load(clients=2, leases=0.0),
             tables=TableFiles(load=40.0, keys=20, retention=8, meters=True),
+        ),
+        # Writes come in lines, which are refused or lost in their middle and go on elsewhere.
+        replace(_CALLS, name="lines", load=Load(2, 30_000, 500_000, stray=0.1, lines=3), tables=None),
+        # Sessions forget results, make room for others and end with time, while repeats are on their way.
+        replace(
+            _CALLS,
+            name="sessions",
+            load=Load(6, 30_000, 500_000, reads=0.1, leases=0.0, exact=1.0, stray=0.1, lines=4),
+            tables=TableFiles(load=2.0),
+            sessions=SessionLimits(),
         ),
         # Files that are damaged or gone, at one node at a time: found before they are believed, and fetched from a peer that has them.
         replace(

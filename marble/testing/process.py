@@ -151,6 +151,7 @@ class SimulatedProcess:
                 lambda: self._look(group),
                 self._loop.chance,
                 lambda: self._loop.chance(self._context.plan.network.breaks),
+                ledger.certain.add,
                 self._life << 32,
                 plan.follower_reads,
             )
@@ -172,7 +173,9 @@ class SimulatedProcess:
             pace=None if plan.tables is None else lambda nbytes: self.tables.meanwhile(self.replicas[group]),
             lending=None
             if borrower is None
-            else Lending(group, raft, self._log, borrower, 4096, left=partial(self._take_over, group)),
+            else Lending(
+                group, raft, self._log, borrower, 4096, partial(self._accepts, group), partial(self._take_over, group)
+            ),
             level_of=self._context.levels.get,
         )
         self._groups.add(driver)
@@ -249,10 +252,31 @@ class SimulatedProcess:
                 if all_calls:
                     self._context.injected[f"{'certain ' if certain else ''}calls of kind {proposal.kind.name}"] += 1
                 return
-        self.replicas[group].offers.append((proposal, future))
+        self.offer(group, [(proposal, future)])
+
+    def offer(self, group: int, offers: Sequence[tuple[Proposal, Future[Committed]]]) -> None:
+        """Take writes for the core, which is given them together."""
+        self.replicas[group].offers.extend(offers)
         self._pump_soon()
 
-    def _is_certain(self, group: int, proposal: Proposal, first: bool) -> bool:
+    def take_in_line(self, group: int, proposal: Proposal, future: Future[Committed]) -> bool:
+        """Have a borrower take a write of a line, if it can be answered when it is committed."""
+        self._groups.settle()
+        if group not in self._borrowers or not self._is_certain(group, proposal, None):
+            return False
+        return self._borrowers[group].write(proposal, future, slots=self._slots(group, proposal))
+
+    def after(self, delay_us: int, action: Callable[[], None]) -> None:
+        """Let `action` happen then, if this process still runs."""
+        self._loop.after(delay_us, self._if_alive, self._life, action)
+
+    def _accepts(self, group: int) -> bool:
+        """As `PendingRequests.accepts_writes`: too few entries wait to be applied to use up the room that sessions have."""
+        limits, replica = self._context.plan.sessions, self.replicas[group]
+        waiting = replica.raft.last_index - replica.raft.applied_index
+        return limits is None or (replica.machine.sessions_are_roomy and waiting <= limits.sessions // 2)
+
+    def _is_certain(self, group: int, proposal: Proposal, first: bool | None) -> bool:
         """Whether nothing can keep it from taking effect, once it is committed."""
         machine = self.replicas[group].machine
         if not cannot_fail(proposal, machine.catalog):
@@ -261,10 +285,10 @@ class SimulatedProcess:
             self._context.injected["merges that nothing can refuse"] += 1
         if not proposal.session:
             return True
-        if machine.session_used_us(proposal.session) is None:
+        if (used_us := machine.session_used_us(proposal.session)) is None:
             return False
         known = machine.applied_index, machine.last_sequence(proposal.session)
-        return self._borrowers[group].is_new(proposal, first, *known)
+        return self._borrowers[group].is_new(proposal, first, used_us, *known)
 
     def _slots(self, group: int, proposal: Proposal) -> list[int]:
         """All that it changes, if that is known and anybody asks."""

@@ -1,6 +1,7 @@
 """Run the simulator on marble with one planted bug: ``python -P hunt.py NAME``. Ends with 0 if the bug was noticed, else with 1.
 
 The bug is put into the module's source while it is imported; nothing on disk changes, and nothing else in the process is different.
+One in a ``header`` is put into a copy, from which the module is compiled.
 """
 
 from __future__ import annotations
@@ -8,7 +9,11 @@ from __future__ import annotations
 import importlib.abc
 import importlib.machinery
 import importlib.util
+import shutil
+import subprocess
 import sys
+import sysconfig
+import tempfile
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +21,7 @@ from types import ModuleType
 from typing import Any
 
 CATALOGUE = Path(__file__).with_name("mutants.toml")
+ROOT = Path(__file__).resolve().parents[2]
 STEPS = 5000
 SEEDS = 60
 
@@ -25,11 +31,45 @@ def mutants() -> dict[str, dict[str, Any]]:
     return {mutant["name"]: mutant for mutant in tomllib.loads(CATALOGUE.read_text())["mutant"]}
 
 
+def header_of(mutant: dict[str, Any], root: Path = ROOT) -> Path:
+    """The C++ file that has the place of the bug. It lies beside its module."""
+    return root.joinpath(*mutant["module"].split(".")).with_name(mutant["header"])
+
+
+def planted(mutant: dict[str, Any], path: Path) -> str:
+    """What `path` says with the bug."""
+    source = path.read_text()
+    if source.count(mutant["find"]) != 1:
+        raise SystemExit(f"{mutant['name']}: its place does not stand exactly once in {path}")
+    return source.replace(mutant["find"], mutant["replace"])
+
+
+def compiled(mutant: dict[str, Any], folder: Path) -> Path:
+    """An extension with the bug, made in `folder`."""
+    import numpy as np
+    import pyarrow as pa
+
+    header, built = header_of(mutant, folder), folder / "mutant.so"
+    shutil.copytree(header_of(mutant).parent, header.parent)
+    header.write_text(planted(mutant, header))
+    source = header.with_name(mutant["module"].rpartition(".")[2] + ".cpp")
+    cython = [sys.executable, "-m", "cython", "--cplus", "-3", "--module-name", mutant["module"]]
+    subprocess.run([*cython, header_of(mutant).with_name(source.stem + ".pyx"), "-o", source], check=True, cwd=ROOT)
+    libraries = pa.get_library_dirs()[0]
+    command = ["g++", "-std=c++20", "-w", "-shared", "-fPIC", "-fvisibility=hidden", str(source), "-o", str(built)]
+    command += [f"-I{each}" for each in (pa.get_include(), np.get_include(), sysconfig.get_paths()["include"])]
+    command += [f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
+    command += [f"-l:lib{name}.so.{pa.cpp_build_info.so_version}" for name in ("arrow", "arrow_python")]
+    subprocess.run(command, check=True)
+    return built
+
+
 class Planter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Imports one module with its bug."""
 
-    def __init__(self, mutant: dict[str, Any]) -> None:
+    def __init__(self, mutant: dict[str, Any], extension: Path | None) -> None:
         self._mutant = mutant
+        self._extension = extension
         self._path = ""
 
     def find_spec(
@@ -37,6 +77,8 @@ class Planter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     ) -> importlib.machinery.ModuleSpec | None:
         if name != self._mutant["module"]:
             return None
+        if self._extension is not None:
+            return importlib.util.spec_from_file_location(name, self._extension)
         for finder in sys.meta_path:
             spec = None if finder is self else finder.find_spec(name, path, target)
             if spec is not None and spec.origin:
@@ -45,12 +87,7 @@ class Planter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        source = Path(self._path).read_text()
-        if source.count(self._mutant["find"]) != 1:
-            raise SystemExit(f"{self._mutant['name']}: its place does not stand exactly once in {module.__name__}")
-        exec(
-            compile(source.replace(self._mutant["find"], self._mutant["replace"]), self._path, "exec"), module.__dict__
-        )
+        exec(compile(planted(self._mutant, Path(self._path)), self._path, "exec"), module.__dict__)
 
 
 def play(mutant: dict[str, Any], seed: int) -> None:
@@ -74,6 +111,7 @@ def hunt(mutant: dict[str, Any]) -> int:
 
 if __name__ == "__main__":
     chosen = mutants()[sys.argv[1]]
-    sys.meta_path.insert(0, Planter(chosen))
-    if not hunt(chosen):
-        sys.exit(f"{chosen['name']} ({chosen['why']}) survived {chosen.get('seeds', SEEDS)} histories")
+    with tempfile.TemporaryDirectory() as scratch:
+        sys.meta_path.insert(0, Planter(chosen, compiled(chosen, Path(scratch)) if "header" in chosen else None))
+        if not hunt(chosen):
+            sys.exit(f"{chosen['name']} ({chosen['why']}) survived {chosen.get('seeds', SEEDS)} histories")

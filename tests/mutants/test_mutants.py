@@ -9,12 +9,14 @@ import importlib.util
 import os
 import random
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from mutants.hunt import mutants, play
+from machine import machine_lacks
+from mutants.hunt import header_of, mutants, play
 
 HUNT = Path(__file__).with_name("hunt.py")
 ALL = os.environ.get("MARBLE_TEST_MUTANTS") == "all"
@@ -30,6 +32,8 @@ def test_a_planted_bug_is_noticed(place: int) -> None:
     order = NAMES if ALL else random.Random(f"{FRESH_SEED} {place}").sample(NAMES, 1) * PLACES
     name = order[place]
     print(f"{name}: repeat with MARBLE_TEST_SEED={FRESH_SEED}")
+    if "header" in mutants()[name] and not (shutil.which("g++") and importlib.util.find_spec("Cython")):
+        machine_lacks("a bug in C++ needs g++ and Cython")
     done = subprocess.run(
         [sys.executable, "-P", str(HUNT), name], capture_output=True, text=True, timeout=280, check=False
     )
@@ -50,4 +54,5 @@ def test_its_place_stands_exactly_once(name: str) -> None:
     spec = importlib.util.find_spec(mutant["module"])
     assert spec is not None
     assert spec.origin is not None
-    assert Path(spec.origin).read_text().count(mutant["find"]) == 1
+    path = header_of(mutant) if "header" in mutant else Path(spec.origin)
+    assert path.read_text().count(mutant["find"]) == 1

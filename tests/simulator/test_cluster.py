@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from marble.model import sessions
 from marble.testing.cluster import Simulation, simulate
 from marble.testing.plan import PLANS, SWARM, SWARM_FILES, plan_for
 from marble.testing.report import Report
@@ -76,6 +77,17 @@ def test_merges_are_answered_at_their_commit_beside_those_that_are_refused() -> 
     injected = simulate("merges", 1, STEPS).injected
     assert injected["merges that nothing can refuse"] > 0
     assert injected["sums that did not fit"] > 0
+
+
+def test_lines_go_both_ways_and_are_refused_in_their_middle() -> None:
+    injected = simulate("lines", 1, 5000).injected
+    assert {"quick writes of lines", "slow writes of lines", "lines refused", "writes behind a refusal"} <= {*injected}
+
+
+def test_sessions_end_while_writes_are_answered_at_their_commit() -> None:
+    injected = simulate("sessions", 1, 5000).injected
+    assert {"sessions expired", "jumps of all clocks", "crowds of sessions", "quick writes of lines"} <= {*injected}
+    assert sessions.SESSION_ANSWERS_MAX == 4096, "what runs next in this process has the real limits"
 
 
 def test_a_refused_write_keeps_no_files() -> None:
