@@ -7,7 +7,7 @@ leaf the name under which it crosses the wire, so that a remote call raises the 
 from __future__ import annotations
 
 import re
-from typing import Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final, Self, cast
 
 LIMITS: Final = {
     "calls_max": "calls and streams that a node serves at once: a setting",
@@ -67,7 +67,7 @@ class UnavailableError(MarbleError):
     def __new__(cls, *args: object) -> Self:
         # As OSError does by a number. Earlier versions know no other code, and pass on nothing but the message.
         is_limit = cls is UnavailableError and args and _NAMED_LIMIT.search(str(args[0]))
-        return super().__new__(LimitError if is_limit else cls, *args)  # type: ignore[arg-type]
+        return cast(Self, super().__new__(LimitError if is_limit else cls, *args))
 
 
 class LimitError(UnavailableError):

@@ -18,7 +18,7 @@ from marble._core.entry_batch cimport Proposal, ProposalData
 from marble._core.plain_table cimport PlainTable
 from marble.logstore.frame_appender cimport FrameAppender
 
-from marble.errors import InvariantError, SessionExpiredError, UnavailableError
+from marble.errors import InvariantError, UnavailableError
 
 
 cdef extern from "arrow/python/pyarrow.h" namespace "arrow::py":
@@ -260,7 +260,7 @@ cdef class Replicator:
         for index in self.core.get().TakeCertain(first, last):
             result = results[index - first]
             # Whether a stamp is new is a client's word.
-            if result.error_code is not None and not result.index and result.error_code != SessionExpiredError.code:
+            if result.error_code is not None and not result.index:
                 raise InvariantError(f"entry {index} was acknowledged, and then refused: {result.message}")
         for index in self.core.get().Unapplied(first, last):
             result = results[index - first]

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from marble.database.window import undecided
-from marble.errors import MarbleError, NotLeaderError, UnavailableError
+from marble.errors import LimitError, MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
@@ -121,13 +121,15 @@ class OrderedWrites:
             return not self._under_way and self._thread is None
 
     def write(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
-        """Send `batch`; the future ends with its index, or an error. Raises UnavailableError if there is no room in time."""
+        """Send `batch`; the future ends with its index, or an error. Raises LimitError if there is no room in time."""
         future: Future[int] = LazyFuture()
         deadline = until(self._timeout_s)
         if self._waiting and not is_calling_back():
             with self._state:
                 if not self._state.wait_for(self._has_room, left_s(self._timeout_s)):
-                    raise UnavailableError("too many writes wait to be sent: nothing was written; retry later")
+                    raise LimitError.of(
+                        "writes_in_flight", "too many writes wait to be sent: nothing was written; retry later"
+                    )
         with self._order:
             self._count = number = self._count + 1
             try:

@@ -7,10 +7,11 @@ from collections.abc import Callable
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, Cluster, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, rows
 from server.test_clocks import connect, set_clock
 
 from marble.errors import SessionExpiredError
+from marble.model import sessions
 from marble.server.plain_writes import PlainWrites
 from marble.transport.wire import acks
 from marble.transport.wire.acks import Stamp
@@ -48,6 +49,20 @@ def test_a_line_is_not_opened_for_a_session_that_its_next_entry_ends(make_cluste
         assert table.count_rows() == 2
         table.write(rows(2, 3))
         assert table.count_rows() == 3
+
+
+def test_a_node_stops_that_has_acknowledged_a_write_whose_session_had_ended(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(1)
+    with connect(cluster) as db:
+        table = db.create_table("t", SCHEMA, ["id"])
+        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+        assert table.count_rows() == 1
+        monkeypatch.setattr(sessions, "SESSION_TTL_US", 0)  # The planted bug: the fast path counts on an hour.
+        table.write(rows(1, 2))
+        assert cluster.servers[1].wait(WAIT_S)
+    assert "was acknowledged, and then refused: session" in str(cluster.servers[1].failure)
 
 
 def test_a_stream_is_not_taken_over_as_if_its_session_had_just_been_used(
