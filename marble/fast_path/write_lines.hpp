@@ -196,7 +196,7 @@ class WriteLines {
       // What comes next is taken quickly again, if the group is awake.
       line->table = std::move(anew.table);
       line->client.term = line->table.term;
-      line->client.sequence = std::max(line->client.sequence, slow[i].place.sequence);
+      line->client.sequence = std::max({line->client.sequence, slow[i].place.sequence, line->table.sequence});
       line->client.last_us = std::max(line->client.last_us, anew.used_us);
     }
     bell_->Ring();
