@@ -150,6 +150,8 @@ class Replicator final : public GroupEnd {
   // Whether clients' writes may be taken without Python for now, and what time it is for them.
   void Accept(bool accepts, uint64_t time_us) {
     accepts_ = accepts;
+    // Sessions may have to make room meanwhile, which no kind of entry tells: clients are to look at theirs anew.
+    if (!accepts && leader_) held_ = leader_->last();
     ahead_us_ = static_cast<int64_t>(time_us) - SteadyUs();
   }
   // Whether the group sleeps. Then no tick looks, so the engine is to hear of the next entry; and of thousands of groups none may keep any.
@@ -1053,7 +1055,7 @@ class Replicator final : public GroupEnd {
   std::map<uint64_t, Unanswered> unapplied_;          // those of them that came as calls, by index
   std::deque<uint64_t> certain_;                      // entries that are answered before, until they are applied
   uint64_t other_ = 0;                                // the last entry that changed tables or sessions, as far as is known
-  uint64_t held_ = 0;                                 // the last one that may hold rows, or let them go
+  uint64_t held_ = 0;                                 // the last one that may hold rows, let them go, or push sessions out
   std::atomic<uint64_t> answered_ = 0;
   bool accepts_ = false, asleep_ = false;
   int64_t ahead_us_ = 0;  // of the log's time before `SteadyUs`

@@ -1,0 +1,78 @@
+"""A line of writes that was idle for a while does not count on what it knew of its session before."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from time import monotonic
+
+import pyarrow as pa
+import pyarrow.flight as fl
+import pytest
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.test_calls import CALL
+from server.test_clocks import connect
+from server.test_raw_calls import answer_to
+
+from marble.client.leader_client import open_session
+from marble.errors import ConditionError
+from marble.lsm import payload
+from marble.model import sessions
+from marble.transport.wire.acks import Stamp
+from marble.transport.wire.tables import CALLS
+from marble.types import EntryKind
+
+
+@contextlib.contextmanager
+def line(client: fl.FlightClient, table: int, session: int) -> Iterator[Callable[[int, pa.RecordBatch], int]]:
+    """Writes rows under a number, and gives the index that is answered."""
+    writer, reader = client.do_exchange(fl.FlightDescriptor.for_path(*CALLS), fl.FlightCallOptions(timeout=WAIT_S))
+    writer.begin(pa.schema([]))
+    reader.read_chunk()
+
+    def write(sequence: int, batch: pa.RecordBatch) -> int:
+        body = bytes(payload.encode_rows(batch))
+        head = CALL.pack(1, session, sequence, 0, table, EntryKind.WRITE, len(body), sequence == 1)
+        writer.write_metadata(head + body)
+        return answer_to(1, reader)[0]
+
+    with contextlib.closing(writer):
+        yield write
+
+
+def test_late_writes_that_another_leader_has_made_are_repeats(make_cluster: Callable[..., Cluster]) -> None:
+    """They were held up on their way. Taken for new, they would be sent to who follows the table, behind later changes."""
+    cluster = make_cluster(3, **PATIENT)
+    first, second = cluster.leader(), cluster.follower()
+    table = cluster.servers[first].database.create_table("t", SCHEMA, ["id"])
+    session = open_session(cluster.client(first), monotonic() + WAIT_S)
+    with line(cluster.client(first), table.info.id, session) as write:
+        write(1, rows(1, 2))
+        cluster.servers[first].transfer_leadership(second)
+        stamps = [Stamp(session, 2), Stamp(session, 3)]
+        acks = cluster.put(second, ["t"], [rows(2, 3), rows(3, 4)], stamps)
+        cluster.servers[second].transfer_leadership(first)
+        cluster.await_fast_path(lambda: table.write(rows(3, 4, "later")))
+        assert [write(2, rows(2, 3)), write(3, rows(3, 4))] == [ack.index for ack in acks]
+
+
+def test_a_write_takes_effect_after_its_session_had_to_make_room(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Room comes back without an entry that ends a session: what is kept of failed conditions shrinks."""
+    monkeypatch.setattr(sessions, "ANSWERS_MAX", 1000)
+    cluster = make_cluster(1, **PATIENT)
+    server = cluster.servers[1]
+    with connect(cluster) as db, connect(cluster) as other:
+        table = db.create_table("t", SCHEMA, ["id"])
+        cluster.await_fast_path(lambda: table.write(rows(0, 1, "x" * 450)))
+        busy = other.table("t")
+        for _ in range(sessions.CONDITIONS_TOLD_MAX):
+            with pytest.raises(ConditionError):
+                busy.write(rows(0, 1), if_absent=True)
+        assert server.backend.machine.session_count == 1
+        for key in range(2, 2 + sessions.CONDITIONS_TOLD_MAX):
+            busy.write(rows(key, key + 1), if_absent=True)
+        table.write(rows(1, 2))
+        eventually(lambda: server.failure or server.backend.machine.read("t").get_row(("id", "name"), (1,)), "the row")
+        assert server.failure is None
