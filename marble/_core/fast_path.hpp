@@ -178,8 +178,8 @@ class FastPathLeader {
     last_writes.Note(last_ + 1, slots);
     stamps.Note(entry.session, entry.sequence, certain, time_us);
     if (!certain) uncertain_.push_back(last_ + 1);
-    fresh_.push_back(std::move(entry));
     time_us_ = std::max(time_us_, time_us);
+    fresh_.push_back({std::move(entry), time_us_});
     return ++last_;
   }
   // What was taken in since the last cut becomes part of the log.
@@ -187,12 +187,13 @@ class FastPathLeader {
     for (size_t at = 0; at < fresh_.size();) {
       std::vector<const ProposalData*> entries;
       EntryRun run{log.last() + 1, log.last() + 1, 0, nullptr};
-      while (at < fresh_.size() && (entries.empty() || run.bytes + fresh_[at].size() <= message_bytes_max_)) {
-        run.bytes += fresh_[at].size();
-        entries.push_back(&fresh_[at++]);
-      }
+      const uint64_t until_us = fresh_[at].time_us + kTogetherUs;
+      do {
+        run.bytes += fresh_[at].entry.size();
+        entries.push_back(&fresh_[at++].entry);
+      } while (at < fresh_.size() && run.bytes + fresh_[at].entry.size() <= message_bytes_max_ && fresh_[at].time_us <= until_us);
       run.end += entries.size();
-      ARROW_ASSIGN_OR_RAISE(run.rows, BuildEntries(group_, run.first, term_, time_us_, entries));
+      ARROW_ASSIGN_OR_RAISE(run.rows, BuildEntries(group_, run.first, term_, fresh_[at - 1].time_us, entries));
       log.Append(std::move(run));
     }
     fresh_.clear();
@@ -375,7 +376,13 @@ class FastPathLeader {
   const int voters_;
   const int64_t message_bytes_max_;
   uint64_t time_us_ = 0;
-  std::vector<ProposalData> fresh_;
+  struct Fresh {
+    ProposalData entry;
+    uint64_t time_us;
+  };
+  // Entries of a run have the time of its last one. By a much later time than its own an entry could find its session ended.
+  static constexpr uint64_t kTogetherUs = 60'000'000;
+  std::vector<Fresh> fresh_;
   std::deque<uint64_t> uncertain_;  // entries that are not committed, and may come to nothing
   std::vector<uint32_t> touched_;
   std::vector<Peer> peers_;

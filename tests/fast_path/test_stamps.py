@@ -41,3 +41,12 @@ def test_a_first_attempt_is_not_new_when_its_session_may_have_forgotten_such_num
     leader = leader_with(SESSION_ANSWERS_MAX, certain=True)
     assert leader.is_first(SESSION, SESSION_ANSWERS_MAX - 1000, 0)
     assert not leader.is_first(SESSION, SESSION_ANSWERS_MAX // 2, 0)
+
+
+def test_an_entry_does_not_get_the_time_of_one_that_came_hours_later() -> None:
+    """A machine may be suspended between two entries that become part of the log together. By then the first one's session has ended."""
+    leader, hour_us = FastPathLeader(0, 1, 10, 10, 3, 1 << 20, 0), 3_600_000_000
+    for time_us in (5, 7, 2 * hour_us, 6, 2 * hour_us + 1, 4 * hour_us):
+        leader.append(Proposal(EntryKind.NOOP), time_us)
+    times = [each for run in leader.take_new() for each in run["time_us"].to_pylist()]
+    assert times == [7, 7, *[2 * hour_us + 1] * 3, 4 * hour_us]
