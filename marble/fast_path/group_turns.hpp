@@ -171,7 +171,6 @@ inline std::vector<Replicator*> ReplicatorsOf(const std::vector<GroupEnd*>& grou
   return found;
 }
 inline void SyncAll(const std::vector<GroupEnd*>& groups) { GroupTurns::Sync(ReplicatorsOf(groups)); }
-inline void AskAll(const std::vector<GroupEnd*>& groups) { GroupTurns::Ask(ReplicatorsOf(groups)); }
 inline void GoOn(const std::vector<GroupEnd*>& groups) { GroupTurns::GoOn(ReplicatorsOf(groups)); }
 
 }  // namespace marble

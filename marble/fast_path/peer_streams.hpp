@@ -12,14 +12,12 @@
 #include <map>
 #include <memory>
 #include <mutex>
-#include <optional>
 #include <set>
 #include <utility>
 #include <vector>
 
 #include "arrivals.hpp"
 #include "arrow/flight/client.h"
-#include "bell.hpp"
 #include "callers_syncs.hpp"
 #include "flight_objects.hpp"
 #include "frame.hpp"
@@ -192,15 +190,14 @@ class GroupEnd {
   virtual bool Follows(uint64_t term) const = 0;
   // `node` asks for its own reads, and is told on `back` how far to read. False: this node does not lead in that term.
   virtual bool TakeQuestion(uint64_t node, const WireMessage& message, const std::shared_ptr<AnswerStream>& back) = 0;
-  // What `node` says to a question of this one. `AskAll` follows.
+  // What `node` says to a question of this one.
   virtual void TakeWord(uint64_t node, const WireMessage& message) = 0;
 
  protected:
   ~GroupEnd() = default;
 };
 
-// These groups have heard answers, or words: each sends what may go now. They stand in group_turns.hpp.
-void AskAll(const std::vector<GroupEnd*>& groups);
+// These groups have heard answers: sends what may go now. It stands in group_turns.hpp.
 void GoOn(const std::vector<GroupEnd*>& groups);
 
 // What Python is asked for; each takes Python's lock. `self` is whoever answers.
@@ -288,16 +285,13 @@ class PeerStreams {
   // False: the stream is to end.
   bool TakeAnswers(uint32_t node, std::vector<Chunk> packets) {
     const Route route{cluster_, node, node_};
-    std::vector<GroupEnd*> answered, confirmed;
+    std::vector<GroupEnd*> answered;
     std::vector<Chunk*> others;
-    bool unsound = false;
-    // A client gets what all groups have for it in one message.
-    std::optional<Bell::Later> later(std::in_place);
     for (Chunk& chunk : packets) {
       OnePacket packet;
       if (ReadPacket(*chunk.app_metadata, route, kConfirmResponse, &packet)) {
-        if ((unsound = !IsSound(packet, nullptr))) break;
-        if (GroupEnd* end = Find(packet.message.group)) confirmed.emplace_back(end)->TakeWord(node, packet.message);
+        if (!IsSound(packet, nullptr)) return false;
+        if (GroupEnd* end = Find(packet.message.group)) end->TakeWord(node, packet.message);
         continue;
       }
       const bool sound = ReadPacket(*chunk.app_metadata, route, kAppendEntriesResponse, &packet) && IsSound(packet, nullptr);
@@ -308,10 +302,8 @@ class PeerStreams {
         others.push_back(&chunk);
       }
     }
-    later.reset();
-    if (!confirmed.empty()) AskAll(confirmed);
     if (!answered.empty()) GoOn(answered);
-    return !unsound && ForEngine(node, others);
+    return ForEngine(node, others);
   }
 
   void TakeAppends(uint64_t sender, StreamReader* reader, const std::shared_ptr<AnswerStream>& writer) {

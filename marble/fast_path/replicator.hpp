@@ -281,6 +281,7 @@ class Replicator final : public GroupEnd {
   bool Sync() { return SyncFor(nullptr); }
 
   bool TakeAnswer(uint64_t sender, const WireMessage& message) override {
+    const Bell::Later later;
     const std::lock_guard lock(mutex_);
     if (!leader_ || leader_->term() != message.term || !leader_->Answered(sender, message.log_index, message.context != 0)) return false;
     CountMessages(sender, 0, 1);
@@ -439,11 +440,15 @@ class Replicator final : public GroupEnd {
     return follower_ ? follower_->read_index() : read.index;
   }
   void TakeWord(uint64_t node, const WireMessage& message) override {
-    const std::lock_guard lock(mutex_);
-    const bool yes = (message.flags & kReject) == 0;
-    const bool leads = leader_ && leader_->term() == message.term, follows = follower_ && follower_->term() == message.term;
-    if (leads && leader_->TakeWord(node, message.context, yes)) TellReaders();
-    if (follows && follower_->TakeWord(node, message.context, yes ? message.commit : 0)) TellReaders();
+    {
+      const Bell::Later later;
+      const std::lock_guard lock(mutex_);
+      const bool yes = (message.flags & kReject) == 0;
+      const bool leads = leader_ && leader_->term() == message.term, follows = follower_ && follower_->term() == message.term;
+      if (leads && leader_->TakeWord(node, message.context, yes)) TellReaders();
+      if (follows && follower_->TakeWord(node, message.context, yes ? message.commit : 0)) TellReaders();
+    }
+    Ask();
   }
   bool TakeQuestion(uint64_t node, const WireMessage& message, const std::shared_ptr<AnswerStream>& back) override {
     {
