@@ -178,8 +178,7 @@ class FastPathLeader {
     last_writes.Note(last_ + 1, slots);
     stamps.Note(entry.session, entry.sequence, certain, time_us);
     if (!certain) uncertain_.push_back(last_ + 1);
-    time_us_ = std::max(time_us_, time_us);
-    fresh_.push_back({std::move(entry), time_us_});
+    fresh_.push_back({std::move(entry), stamps.time_us()});
     return ++last_;
   }
   // What was taken in since the last cut becomes part of the log.
@@ -375,7 +374,6 @@ class FastPathLeader {
   uint64_t last_, commit_;
   const int voters_;
   const int64_t message_bytes_max_;
-  uint64_t time_us_ = 0;
   struct Fresh {
     ProposalData entry;
     uint64_t time_us;

@@ -35,6 +35,8 @@ class Stamps {
   // Whether a session that was there when it was looked at, and was used at `used_us` or later, is there for an entry of `now_us`. Sessions end by the
   // highest time of any entry, to which clocks that were set back have yet to come.
   bool Lasts(uint64_t used_us, uint64_t now_us) const { return std::max(now_us, time_us_) < used_us + kIdleUs; }
+  // The highest of any entry.
+  uint64_t time_us() const { return time_us_; }
 
  private:
   // Far below the hour after which a session that is not used ends.
