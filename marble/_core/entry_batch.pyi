@@ -133,7 +133,7 @@ def admit(batch: pa.RecordBatch, bytes_max: int, snapshot: bool = False) -> pa.R
 def pack(batch: pa.RecordBatch, front: bytes) -> pa.Buffer:
     """The bytes `front` and, behind them, the entries of `batch`, as a peer sends a few small ones."""
 
-def unpack(packed: bytes, rows: int, bytes_max: int) -> pa.RecordBatch:
+def unpack(packed: bytes | pa.Buffer, rows: int, bytes_max: int) -> pa.RecordBatch:
     """So many entries, which a peer has packed. Raises as `admit`."""
 
 def group_of(batch: pa.RecordBatch) -> int:

@@ -30,6 +30,8 @@ from marble._core.entry_columns cimport Entries, OwnedEntries
 from marble._core.gil cimport release_gil, take_gil
 from marble._core.plain_table cimport CPlainTable, PlainTable
 
+from pyarrow import py_buffer
+
 from marble._core.term_index import EntrySpan
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.model.schema import ENTRY_SCHEMA as _ENTRY_SCHEMA
@@ -113,7 +115,7 @@ cdef extern from "entry_batch.hpp" namespace "marble" nogil:
 
 cdef extern from "packed_entries.hpp" namespace "marble" nogil:
     CResult[shared_ptr[CBuffer]] PackEntries(const void* front, int64_t front_bytes, const Entries& entries)
-    CResult[shared_ptr[OwnedEntries]] UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows, int64_t bytes_max)
+    CResult[shared_ptr[OwnedEntries]] UnpackEntries(shared_ptr[CBuffer] space, int64_t rows, int64_t bytes_max)
 
 
 cdef extern from "arrow/util/byte_size.h" namespace "arrow::util" nogil:
@@ -382,10 +384,9 @@ def pack(batch, const uint8_t[::1] front not None):
     return wrap_buffer(result.ValueOrDie())
 
 
-def unpack(const uint8_t[::1] packed not None, int64_t rows, int64_t bytes_max):
+def unpack(packed not None, int64_t rows, int64_t bytes_max):
     """So many entries, which a peer has packed; checked like those that `admit` takes."""
-    cdef const uint8_t* at = &packed[0] if packed.shape[0] else NULL
-    cdef CResult[shared_ptr[OwnedEntries]] result = UnpackEntries(at, packed.shape[0], rows, bytes_max)
+    cdef CResult[shared_ptr[OwnedEntries]] result = UnpackEntries(buffer_of(py_buffer(packed)), rows, bytes_max)
     raise_unless_ok(result.status(), ProtocolError)
     return wrap_batch(result.ValueOrDie().get().Batch())
 

@@ -68,18 +68,19 @@ class FastPathLog {
   Result<std::vector<EntryRun>> TakeNew() {
     std::vector<EntryRun> taken;
     for (uint64_t first = told_ + 1; first <= last_; first = taken.back().end) {
-      ARROW_ASSIGN_OR_RAISE(taken.emplace_back(), Read(first, kToldTogetherMax, persisted_));
+      ARROW_ASSIGN_OR_RAISE(taken.emplace_back(), Read(first, kToldTogetherMax, persisted_, kCopiedBytesMax));
     }
     told_ = last_;
     return taken;
   }
-  // Entries from `first` on, as one: a run, and those behind it up to entry `last`, as far as all have `bytes_max` bytes.
-  Result<EntryRun> Read(uint64_t first, int64_t bytes_max, uint64_t last) const {
+  // Entries from `first` on, as one: a run, and those behind it up to entry `last`, as far as all have `bytes_max` bytes, and none more than `each_max`.
+  Result<EntryRun> Read(uint64_t first, int64_t bytes_max, uint64_t last, int64_t each_max = INT64_MAX) const {
     auto run = At(first);
     if (run == runs_.end()) return Status::Invalid("entry ", first, " is not kept");
     EntryRun found = *run;
     std::vector<Entries> parts = {*run->rows};
-    while (++run != runs_.end() && run->end <= last + 1 && found.bytes + run->bytes <= bytes_max) {
+    if (found.bytes > each_max) return found;
+    while (++run != runs_.end() && run->end <= last + 1 && run->bytes <= each_max && found.bytes + run->bytes <= bytes_max) {
       parts.push_back(*run->rows);
       found.bytes += run->bytes;
       found.end = run->end;
@@ -111,8 +112,8 @@ class FastPathLog {
  private:
   // A frame of the log has at most 64 MiB, and its rows take space, too.
   static constexpr int64_t kWriteBytesMax = 16 << 20;
-  // Copying more than this takes longer than looking at it.
-  static constexpr int64_t kToldTogetherMax = 256 << 10;
+  static constexpr int64_t kCopiedBytesMax = 128 << 10;  // Copying a longer run takes more time than looking at it.
+  static constexpr int64_t kToldTogetherMax = 2 << 20;
 
   std::deque<EntryRun>::const_iterator At(uint64_t first) const {
     return std::partition_point(runs_.begin(), runs_.end(), [first](const EntryRun& run) { return run.end <= first; });

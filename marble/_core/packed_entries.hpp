@@ -24,16 +24,19 @@ inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t fr
   return packed;
 }
 
-// So many entries, which a peer has packed into these bytes, under the conditions of `Admit`.
-inline Result<EntriesRef> UnpackEntries(const uint8_t* packed, int64_t bytes, int64_t rows, int64_t bytes_max) {
+// So many entries, which a peer has packed into `space`, under the conditions of `Admit`. Large ones stay there if it lies aligned.
+inline Result<EntriesRef> UnpackEntries(std::shared_ptr<Buffer> space, int64_t rows, int64_t bytes_max) {
+  const int64_t bytes = space->size();
   if (bytes > bytes_max) return Status::Invalid("entries of ", bytes, " bytes where ", bytes_max, " are allowed");
   // Each takes more than a byte, so that the places of no more than these are worked out.
   if (rows < 1 || rows > bytes) return Status::Invalid(rows, " entries in ", bytes, " bytes");
   const EntryPlaces places(rows);
   const int64_t payload_bytes = bytes - places.end();
   if (payload_bytes < 0) return Status::Invalid(rows, " entries in ", bytes, " bytes");
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> space, arrow::AllocateBuffer(bytes));
-  std::memcpy(space->mutable_data(), packed, static_cast<size_t>(bytes));
+  constexpr int64_t kSharedBytesMin = 16 << 10;  // Fewer could keep many times as much of their message alive.
+  if (bytes < kSharedBytesMin || space->address() % kPayloadAlignment != 0) {
+    ARROW_ASSIGN_OR_RAISE(space, space->CopySlice(0, bytes));
+  }
   const auto* offsets = reinterpret_cast<const int32_t*>(space->data() + places.starts[kPayloadColumn]);
   if (offsets[0] != 0 || offsets[rows] != payload_bytes || !std::is_sorted(offsets, offsets + rows + 1)) {
     return Status::Invalid("payloads that do not follow each other");

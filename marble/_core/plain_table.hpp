@@ -17,6 +17,7 @@
 #include "expiry.hpp"
 #include "partition.hpp"
 #include "row_rules.hpp"
+#include "valid_rows.hpp"
 
 namespace marble {
 
@@ -91,7 +92,7 @@ struct PlainTable {
 
   // Whether `rows`, which have this schema, are right.
   bool Holds(const arrow::RecordBatch& rows) const {
-    if (rows.num_rows() == 0 || !rows.ValidateFull().ok()) return false;
+    if (rows.num_rows() == 0 || !IsValid(rows)) return false;
     for (const int column : key) {
       if (BreaksKey(*rows.column_data(column))) return false;
     }
@@ -103,7 +104,7 @@ struct PlainTable {
   }
   // Whether the first columns of `rows` are keys that are right.
   bool HoldsKeys(const arrow::RecordBatch& rows) const {
-    if (rows.num_rows() == 0 || !rows.ValidateFull().ok()) return false;
+    if (rows.num_rows() == 0 || !IsValid(rows)) return false;
     std::vector<int> places;
     for (int i = 0; i < static_cast<int>(key.size()); ++i) {
       if (BreaksKey(*rows.column_data(i))) return false;

@@ -397,8 +397,7 @@ class PeerStreams {
       auto batch = Admit(*chunk.data, EntrySchema(), entry_bytes_max_, /*snapshot=*/false);
       return batch.ok() ? std::make_shared<OwnedEntries>(*std::move(batch)) : nullptr;
     }
-    const auto& all = *chunk.app_metadata;
-    return UnpackEntries(all.data() + kPacketBytes, all.size() - kPacketBytes, packet.header.rows, entry_bytes_max_).ValueOr(nullptr);
+    return UnpackEntries(arrow::SliceBuffer(chunk.app_metadata, kPacketBytes), packet.header.rows, entry_bytes_max_).ValueOr(nullptr);
   }
   // `chunk` as the codec knows it: with its `rows` apart, if they were packed.
   static Chunk* Unpacked(Chunk* chunk, const EntriesRef& rows) {

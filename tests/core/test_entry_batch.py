@@ -440,6 +440,18 @@ def test_packed_entries_come_out_as_they_went_in(payloads: list[bytes], front: b
     assert entry_batch.payload(found, 0).address % 64 == 0
 
 
+@pytest.mark.parametrize(("nbytes", "front", "shared"), [(32 << 10, 64, True), (32 << 10, 8, False), (64, 64, False)])
+def test_packed_entries_are_copied_unless_large_and_aligned(nbytes: int, front: int, shared: bool) -> None:
+    batch = entry_batch.build(1, 5, 2, [Proposal(EntryKind.WRITE, 7, pa.py_buffer(bytes(nbytes)))], 9)
+    packed = entry_batch.pack(batch, bytes(front))
+    found = entry_batch.unpack(packed.slice(front), 1, 1 << 20)
+    payload = entry_batch.payload(found, 0)
+    assert (packed.address < payload.address < packed.address + packed.size) == shared
+    assert payload.address % 64 == 0
+    del packed
+    assert found.equals(batch)
+
+
 def test_unpack_refuses_what_a_peer_may_not_send() -> None:
     batch = entries()
     packed = entry_batch.pack(batch, b"").to_pybytes()

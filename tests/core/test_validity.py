@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 import pytest
 from nested_columns import some_column, some_field, values_of
 
-from marble._core.plain_table import bytes_of_buffers
+from marble._core.plain_table import PlainTable, bytes_of_buffers
 from marble._core.validity import fault_of, mended
 from marble.errors import UsageError
 
@@ -46,6 +46,34 @@ def test_a_sound_batch_has_none(rows: int) -> None:
 def test_what_is_no_batch_is_refused() -> None:
     with pytest.raises(UsageError, match=r"expected a pyarrow\.RecordBatch, got Table"):
         fault_of(pa.table({"a": [1]}))  # type: ignore[arg-type]
+
+
+def damaged_rows(rng: Random, rows: int) -> pa.RecordBatch:
+    """A key and a flat column, of which a few bytes may have been changed since Arrow looked at it."""
+    texts = pa.array([rng.choice(["", "a", "word", "ä"]) for _ in range(rows)])
+    zeros = [pa.array([0] * rows, kind) for kind in (pa.int8(), pa.float64(), pa.timestamp("s"), pa.decimal128(1))]
+    times = [pa.array([0] * rows, kind) for kind in (pa.time32("s"), pa.date64())]
+    given = rng.choice([texts, texts, texts, texts.cast(pa.binary()), *zeros, *times])
+    buffers = [pa.allocate_buffer(each.size) for each in given.buffers()[1:]]
+    views = [np.frombuffer(each, np.uint8) for each in buffers]
+    for view, each in zip(views, given.buffers()[1:], strict=True):
+        view[:] = np.frombuffer(each, np.uint8)
+    batch = pa.record_batch({"id": range(rows), "a": pa.Array.from_buffers(given.type, rows, [None, *buffers], 0)})
+    for view in rng.choices(views, k=rng.randrange(3)):
+        if len(view):
+            view[rng.randrange(len(view))] = rng.choice([0, 1, 2, 5, 127, 128, 255])
+    return batch
+
+
+def test_a_small_write_is_taken_if_and_only_if_pyarrow_finds_it_valid() -> None:
+    print(f"repeat with MARBLE_TEST_SEED={SEED}")
+    rng, found = Random(SEED), set()
+    for _ in range(3000):
+        rows = damaged_rows(rng, rng.choice([1, 2, 5]))
+        valid = not fault_of(rows)
+        assert PlainTable(1, rows.schema, [0]).takes(rows) == valid, rows["a"].buffers()
+        found.add(valid)
+    assert found == {False, True}
 
 
 def test_a_mended_slice_has_its_rows_and_no_others() -> None:

@@ -45,3 +45,12 @@ def test_what_is_taken_back_is_given_again(seed: int, voters: int) -> None:
     last = leader.last_index
     write(has_space=True)
     assert on_disk == list(range(1, last + 1))
+
+
+def test_the_core_gets_small_entries_together_and_large_ones_as_they_are() -> None:
+    leader = FastPathLeader(0, 1, 0, 0, 1, 1 << 20)
+    for kib in (1, 100, 100, 100, 200, 1, 1):
+        leader.append(Proposal(EntryKind.COMMAND, 0, pa.py_buffer(bytes(kib << 10))), 5)
+        assert leader.next_write()
+        leader.persisted(leader.last_index)
+    assert [run["index"].to_pylist() for run in leader.take_new()] == [[1, 2, 3, 4], [5], [6, 7]]

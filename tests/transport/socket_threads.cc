@@ -63,7 +63,7 @@ void Play(int round) {
   std::thread sender([&] {
     for (int i = 0; i < kMessages; ++i) {
       std::string text(i * 331 % 50'000 + 3, static_cast<char>('a' + i % 26)), head = "<", end = ">";
-      if (!call.Send({{head.data(), head.size()}, {text.data(), text.size()}, {end.data(), end.size()}})) return;
+      if (!call.Send({{head.data(), head.size()}, {text.data(), text.size()}, {end.data(), end.size()}}, head.size())) return;
     }
     call.FinishSending();
   });

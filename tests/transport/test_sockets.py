@@ -262,6 +262,18 @@ def test_silent_strangers_keep_nobody_out(node: Node) -> None:
         each.close()
 
 
+def test_metadata_of_any_length_comes_whole_and_ends_aligned(node: Node) -> None:
+    with PLAIN.client(f"127.0.0.1:{node.port}") as client:
+        writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
+        for nbytes in (1, 127, 128, 129, 16383, 16384, 70_001, LIMIT - 100):
+            said = os.urandom(nbytes)
+            writer.write_metadata(said)
+            answer = reader.read_chunk().app_metadata
+            assert answer.to_pybytes() == said
+            assert (answer.address + nbytes) % 64 == 0
+        writer.close()
+
+
 @pytest.mark.parametrize("node", ["tcp", "auto", "ucx", "off"], indirect=True)
 def test_a_message_has_a_largest_size(node: Node) -> None:
     with pytest.raises(STREAM_ERRORS) as refused:

@@ -42,8 +42,7 @@ class SocketStream final : public fl::internal::ClientDataStream {
   }
 
   arrow::Result<bool> WriteData(const fl::FlightPayload& payload) override {
-    ARROW_ASSIGN_OR_RAISE(const auto message, FlightParts::Of(payload));
-    return call_->Send(message.parts);
+    return SendFlightData(payload, [this](std::vector<iovec> parts, size_t front) { return call_->Send(std::move(parts), front); });
   }
   arrow::Status WritesDone() override {
     call_->FinishSending();

@@ -49,9 +49,11 @@ class Fields {
   bool sound_ = true;
 };
 
+enum class FlightField : uint64_t { kDescriptor = 1, kHeader = 2, kMetadata = 3, kBody = 1000 };
+
 // False: `message` cannot be read.
 inline bool ReadFlightData(std::shared_ptr<arrow::Buffer> message, fl::internal::FlightData* data) {
-  enum Field : uint64_t { kDescriptor = 1, kHeader = 2, kMetadata = 3, kBody = 1000 };
+  using enum FlightField;
   Fields fields(std::move(message));
   uint64_t number = 0;
   std::shared_ptr<arrow::Buffer> value;
@@ -60,10 +62,11 @@ inline bool ReadFlightData(std::shared_ptr<arrow::Buffer> message, fl::internal:
   data->metadata = data->app_metadata = nullptr;
   data->body = std::make_shared<arrow::Buffer>(nullptr, 0);
   while (fields.Next(&number, &value)) {
-    if (number == kHeader) data->metadata = value;
-    if (number == kMetadata) data->app_metadata = value;
-    if (number == kBody) data->body = value;
-    if (number == kDescriptor) {
+    const FlightField field{number};
+    if (field == kHeader) data->metadata = value;
+    if (field == kMetadata) data->app_metadata = value;
+    if (field == kBody) data->body = value;
+    if (field == kDescriptor) {
       auto descriptor = fl::FlightDescriptor::Deserialize(std::string_view(*value));
       if (!descriptor.ok()) return false;
       data->descriptor = std::make_unique<fl::FlightDescriptor>(std::move(*descriptor));
@@ -72,18 +75,26 @@ inline bool ReadFlightData(std::shared_ptr<arrow::Buffer> message, fl::internal:
   return fields.sound();
 }
 
-// What stands for `payload` on the wire: its head, and then the buffers of its body.
-struct FlightParts {
-  arrow::BufferVector buffers;
-  std::vector<iovec> parts;
-
-  static arrow::Result<FlightParts> Of(const fl::FlightPayload& payload) {
-    ARROW_RETURN_NOT_OK(payload.Validate());
-    FlightParts made;
-    ARROW_ASSIGN_OR_RAISE(made.buffers, payload.SerializeToBuffers());
-    for (const auto& buffer : made.buffers) made.parts.push_back({const_cast<uint8_t*>(buffer->data()), static_cast<size_t>(buffer->size())});
-    return made;
+// Hands what stands for `payload` on the wire to `send`, which takes parts and a front as `MessageLink::Send` does.
+template <typename Send>
+arrow::Result<bool> SendFlightData(const fl::FlightPayload& payload, Send send) {
+  ARROW_RETURN_NOT_OK(payload.Validate());
+  const auto part = [](const arrow::Buffer& buffer) { return iovec{const_cast<uint8_t*>(buffer.data()), static_cast<size_t>(buffer.size())}; };
+  const auto& metadata = payload.app_metadata;
+  // Calls and packed entries are metadata alone, which Arrow would copy. They end with their payloads, so the end is to lie aligned.
+  if (payload.descriptor == nullptr && payload.ipc_message.type == arrow::ipc::MessageType::NONE && metadata != nullptr && metadata->size() > 0) {
+    uint8_t head[11] = {static_cast<uint8_t>(FlightField::kMetadata) << 3 | 2};
+    size_t length = 1;
+    auto left = static_cast<uint64_t>(metadata->size());
+    for (; left >= 128; left >>= 7) head[length++] = static_cast<uint8_t>(left | 128);
+    head[length++] = static_cast<uint8_t>(left);
+    return send({{head, length}, part(*metadata)}, length + static_cast<size_t>(metadata->size()));
   }
-};
+  ARROW_ASSIGN_OR_RAISE(const auto buffers, payload.SerializeToBuffers());
+  std::vector<iovec> parts;
+  for (const auto& buffer : buffers) parts.push_back(part(*buffer));
+  const size_t front = parts.size() > 1 ? parts[0].iov_len : 0;
+  return send(std::move(parts), front);
+}
 
 }  // namespace marble

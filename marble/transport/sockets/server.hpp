@@ -61,9 +61,7 @@ class SocketStream final : public fl::internal::ServerDataStream {
     return !ended_;
   }
   arrow::Result<bool> WriteData(const fl::FlightPayload& payload) override {
-    ARROW_ASSIGN_OR_RAISE(auto message, FlightParts::Of(payload));
-    const size_t front = message.parts.size() > 1 ? message.parts[0].iov_len : 0;
-    return link_->Send(MessageLink::kMessage, std::move(message.parts), front);
+    return SendFlightData(payload, [this](std::vector<iovec> parts, size_t front) { return link_->Send(MessageLink::kMessage, std::move(parts), front); });
   }
   arrow::Status WritesDone() override { return arrow::Status::OK(); }
 

@@ -39,12 +39,12 @@ class SocketCall {
 
   explicit SocketCall(std::shared_ptr<MessageLink> link) : link_(std::move(link)) {}
 
-  // Sends one message, which consists of `parts`. False: the call has ended.
-  bool Send(const std::vector<iovec>& parts) {
+  // Sends one message, as `MessageLink::Send`. False: the call has ended.
+  bool Send(std::vector<iovec> parts, size_t front) {
     if (IsElsewhere()) return false;
     TakeIn();
     if (over_) return false;
-    return link_->Send(MessageLink::kMessage, parts, parts.size() > 1 ? parts[0].iov_len : 0);
+    return link_->Send(MessageLink::kMessage, std::move(parts), front);
   }
   void FinishSending() {
     if (!IsElsewhere() && !finished_.exchange(true) && !over_) link_->Send(MessageLink::kEnd, "");

@@ -32,10 +32,12 @@ class SocketReader {
 
   // As recv, but no signal ends it.
   ssize_t Read(void* to, size_t bytes) {
+    const auto begun = Clock::now();
     while (true) {
-      late_ = end_ != kNever && !AwaitInput();
+      late_ = (end_ != kNever || usual_wait_ > kSoon) && !AwaitInput();
       if (late_) return -1;
       const ssize_t read = recv(socket_, to, bytes, 0);
+      if (read > 0) usual_wait_ += (std::min(Clock::now() - begun, 8 * kSoon) - usual_wait_) / 4;
       if (read >= 0 || errno != EINTR) return read;
     }
   }
@@ -43,6 +45,10 @@ class SocketReader {
   const char* WhyNot(ssize_t read) const { return read == 0 ? "Connection reset by the other end" : late_ ? "Deadline Exceeded" : std::strerror(errno); }
 
  private:
+  // A Unix socket also wakes who waits in `recv` when the other end reads. That keeps his processor awake for an answer that comes so soon, and is
+  // a waste before a later one.
+  static constexpr Clock::duration kSoon = std::chrono::microseconds(250);
+
   bool AwaitInput() {
     while (!looked_last_) {
       const int64_t left = std::chrono::ceil<std::chrono::milliseconds>(end_ - Clock::now()).count();
@@ -56,6 +62,7 @@ class SocketReader {
 
   const int socket_;
   Clock::time_point end_ = kNever;
+  Clock::duration usual_wait_{};
   bool looked_last_ = false, late_ = false;
 };
 
