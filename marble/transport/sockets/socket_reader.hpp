@@ -37,7 +37,7 @@ class SocketReader {
       late_ = (end_ != kNever || usual_wait_ > kSoon) && !AwaitInput();
       if (late_) return -1;
       const ssize_t read = recv(socket_, to, bytes, 0);
-      if (read > 0) usual_wait_ += (std::min(Clock::now() - begun, 8 * kSoon) - usual_wait_) / 4;
+      if (read > 0) usual_wait_ += (std::min(Clock::now() - begun, 5 * kSoon) - usual_wait_) / 4;
       if (read >= 0 || errno != EINTR) return read;
     }
   }
@@ -47,7 +47,7 @@ class SocketReader {
  private:
   // A Unix socket also wakes who waits in `recv` when the other end reads. That keeps his processor awake for an answer that comes so soon, and is
   // a waste before a later one.
-  static constexpr Clock::duration kSoon = std::chrono::microseconds(250);
+  static constexpr Clock::duration kSoon = std::chrono::microseconds(400);
 
   bool AwaitInput() {
     while (!looked_last_) {
