@@ -121,7 +121,7 @@ class CalledChanges {
     client.bell = bell_;
     client.term = opened.table.term;
     client.sequence = std::max(client.sequence, opened.table.sequence);
-    client.last_us = std::max(client.last_us, opened.used_us);
+    client.last_us = opened.used_us;  // Another leader may have discarded the entries that used it later.
     return &(tables_[place] = opened.table);
   }
 
