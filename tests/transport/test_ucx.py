@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import shutil
 import signal
 import socket
@@ -102,6 +103,9 @@ if sys.argv[2] == "gives up":
     print("its memory is used anew", flush=True)
     sys.stdin.read()
     os._exit(0)
+if sys.argv[2] == "leaves":
+    reader.cancel()
+    sys.stdin.read()
 if sys.argv[2] == "waits":
     try:
         reader.read_chunk()
@@ -320,6 +324,23 @@ def test_who_waits_sleeps_unless_a_setting_says_otherwise_and_then_no_longer(way
         look.wait(1.0)
         # Nor does it look again and again between short sleeps. The timers of gRPC and the allocator make 20 a second.
         assert (turns() - before) / (time.monotonic() - since) < 100
+
+
+@pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
+def test_who_spins_hears_that_the_other_end_has_left(ways: str) -> None:
+    """Only the socket says so, and a node whose peers send heartbeats may never stop spinning."""
+    if "posix" in ways:
+        need_recent_ucx()
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(start(UCX_TLS=ways, SPIN_US=str(FOR_GOOD_US)))
+        stack.callback(server.kill)
+        endpoint = f"127.0.0.1:{said(server)}"
+        for does in ("waits", "leaves"):
+            caller = stack.enter_context(start(endpoint, does, UCX_TLS=ways))
+            stack.callback(caller.kill)
+            assert said(caller).startswith("ucx")
+        assert select.select([server.stdout], [], [], DEADLINE_S / 4)[0]
+        assert said(server) == "over"
 
 
 def test_ends_that_share_no_way_stay_on_their_socket() -> None:

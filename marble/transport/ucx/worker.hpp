@@ -250,6 +250,7 @@ class UcxWorker {
   // Turns of the thread in which UCX does nothing and will not let it sleep: after so many it naps in each, and after so many more UCX is stuck.
   static constexpr unsigned kSpins = 100, kNaps = 250;
   static constexpr std::chrono::milliseconds kNap{1};
+  static constexpr std::chrono::milliseconds kLook{10};  // how late a thread that does not sleep notices the end of a socket
   static constexpr size_t kDescriptors = 64;  // UCX takes some for each interface
 
   // Has `mutex_`, for others than the thread, which would seldom let anybody in while much comes.
@@ -396,6 +397,7 @@ class UcxWorker {
   }
 
   void Run() {
+    Clock::time_point next_look{};
     for (unsigned in_vain = 0;;) {
       bool sleeps = false;
       {
@@ -407,21 +409,23 @@ class UcxWorker {
         }
         const unsigned steps = Progress();
         for (const Peer* peer : std::exchange(failed_, {})) GiveUp(peer);
-        if (steps == 0 && spinning_ > 0) spun_.wait_for(lock, std::chrono::microseconds(spin_us));
+        if (steps == 0 && spinning_ > 0) spun_.wait_for(lock, std::min<Clock::duration>(std::chrono::microseconds(spin_us), kLook));
         const bool arms = steps == 0 && spinning_ == 0;
         sleeps = arms && ucx_.ucp_worker_arm(worker_) == Ucx::kOk;
         in_vain = sleeps || std::exchange(has_stepped_, false) ? 0 : in_vain + arms;
       }
-      if (sleeps || in_vain > kSpins) {
-        Sleep(sleeps);
+      if (!sleeps && in_vain > kSpins) std::this_thread::sleep_for(kNap);
+      // Others may keep it awake for good, by spinning or sending.
+      if (sleeps || Clock::now() >= next_look) {
+        LookAtSockets(sleeps);
+        next_look = Clock::now() + kLook;
       } else if (wanted_ > 0) {
         sched_yield();
       }
     }
   }
-  // Unless UCX is `armed`, its descriptor says nothing.
-  void Sleep(bool armed) {
-    if (!armed) std::this_thread::sleep_for(kNap);
+  // Ends the lines whose sockets have ended. It sleeps first if UCX is `armed`: else its descriptor says nothing.
+  void LookAtSockets(bool armed) {
     epoll_event events[16];
     const int count = epoll_wait(waits_, events, std::size(events), armed ? -1 : 0);
     const std::lock_guard lock(mutex_);
