@@ -344,7 +344,10 @@ class Replicator final : public GroupEnd {
   // Notes in it up to where nothing has happened to its tables. False: that is not known here.
   bool Reach(Follower* follower) {
     const std::lock_guard lock(mutex_);
-    if (leader_ && !follower->called) follower->since = std::max(follower->since, leader_->recent.last());
+    if (leader_ && !follower->called) {
+      follower->since = std::max(follower->since, leader_->recent.last());
+      answered_ = std::max<uint64_t>(answered_, leader_->recent.last());
+    }
     return leader_.has_value();
   }
 
@@ -360,7 +363,9 @@ class Replicator final : public GroupEnd {
   // False: others are to answer it. Else `bell` is rung when it waits no more, unless it never did, or `EndReads` comes before.
   bool BeginRead(Bell* bell, Read* read) {
     const std::lock_guard lock(mutex_);
-    return leader_ && AddRead(bell, read);
+    if (!leader_ || !AddRead(bell, read)) return false;
+    answered_ = std::max<uint64_t>(answered_, read->index);
+    return true;
   }
   // The entry that must be applied for a read with these slots to find all up to entry `index`.
   uint64_t LastWrite(uint64_t index, const LastWrites::Slots& slots) {
@@ -474,7 +479,8 @@ class Replicator final : public GroupEnd {
     watched_us_ = SteadyUs();
   }
 
-  // Up to where writes were answered that may not have been applied here.
+  // Up to where clients were told of entries that may not have been applied here: by answers to writes and reads, or as followers. They may come back
+  // with such an index, and a sole voter asks nobody what is committed.
   uint64_t answered() const { return answered_; }
 
   // Whether the leader is to tell this node of what is committed even when it has no entries to send. Who watches does so again and again, so

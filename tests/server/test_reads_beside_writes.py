@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -16,6 +18,7 @@ from server.test_calls import connect
 
 import marble
 from marble.database import Database
+from marble.model.changes import ChangesRequest
 from marble.node import engine
 from marble.node.local import LocalBackend
 
@@ -126,3 +129,33 @@ def test_a_write_of_another_row_lets_rows_expire(place: Place) -> None:
             index = table.write({"id": 1, "at": None})
             assert table.get(0) is None
             assert backend.machine.applied_index >= index
+
+
+@pytest.mark.parametrize("told_by", ["scan", "position"])
+def test_a_sole_voter_knows_every_index_that_it_has_told(make_cluster: Callable[..., Cluster], told_by: str) -> None:
+    """It asks nobody what is committed, and the entry may be one whose own caller has no answer yet."""
+    cluster = make_cluster(1, **PATIENT)
+    backend, keys = cluster.servers[1].backend, itertools.count()
+    with connect(cluster) as db, connect(cluster) as others, ThreadPoolExecutor(1) as thread:
+        table, other = db.create_table("t", SCHEMA, ["id"]), others.create_table("other", SCHEMA, ["id"])
+
+        def scanned() -> int:
+            scan = table.scan(limit=1)
+            scan.to_table()
+            return scan.index
+
+        def is_told_early() -> bool:
+            since = scanned()
+            with contextlib.closing(db._backend.changes(ChangesRequest((table.info,), since))) as changes:
+                call = changes._wait(since, [table.info])
+            with contextlib.closing(call), applying_on_demand(backend, WAIT_S) as asked:
+                tell = scanned if told_by == "scan" else lambda: call.take(0.01)[0]
+                last = backend.machine.applied_index
+                thread.submit(other.write, {"id": next(keys), "name": ""}, if_absent=True)
+                with contextlib.suppress(AssertionError):
+                    eventually(lambda: tell() > last, "a later index", 5)
+                index, is_early = tell(), not asked.is_set()
+                table.changes(index).close()
+            return is_early and index > last
+
+        eventually(is_told_early, "an index that is told before it is applied")
