@@ -45,7 +45,7 @@ class FollowedTables {
     std::vector<uint32_t> tables;
     uint64_t since = 0;
     std::memcpy(&since, payload.data(), sizeof(since));
-    for (int64_t at = sizeof(since); at < payload.size(); at += sizeof(uint32_t)) {
+    for (size_t at = sizeof(since); at + sizeof(uint32_t) <= static_cast<size_t>(payload.size()); at += sizeof(uint32_t)) {
       uint32_t table = 0;
       std::memcpy(&table, payload.data() + at, sizeof(table));
       if (table != 0) tables.push_back(table);

@@ -178,7 +178,7 @@ class _Tables(_Lines, CallReads):
         self, group: int, tables: Sequence[int]
     ) -> tuple[Replicator, int, list[int], bool, int, bool] | None:
         machine, replicator = self._backend.shared_machine(group), self._node.replicator(group)
-        if replicator is None or not self._node.requests(group).leading_term:
+        if replicator is None or not tables or not self._node.requests(group).leading_term:
             return None
         known_at = machine.applied_index
         infos = [machine.table(table) for table in tables]

@@ -431,3 +431,9 @@ def test_a_call_that_ended_is_forgotten(shared: Cluster, db: Database, table: st
         assert time.monotonic() - begun < WAIT_S / 2
         with pytest.raises((StopIteration, MarbleError)):
             next(follower.changes)
+
+
+def test_a_call_that_names_no_table_is_refused(shared: Cluster, db: Database, caplog: pytest.LogCaptureFixture) -> None:
+    stream = db._backend._call_streams.at(shared.config.endpoints[shared.leader()])
+    assert stream.follow(0, [], 0, 0).take(WAIT_S) == (0, [], False)
+    assert "failed in a stream of calls" not in caplog.text
