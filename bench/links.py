@@ -19,6 +19,7 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from importlib.util import find_spec
@@ -72,11 +73,11 @@ class Echo(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hi
                 writer.write_metadata(chunk.app_metadata)
 
 
-def serve(endpoint: str, link: Link, spin_us: int) -> None:
+def serve(endpoint: str, link: Link, spin_us: int, wait: Callable[[], object]) -> None:
     limits = ServerLimits(1 << 30, sockets=link.sockets, ucx=link.ucx, ucx_spin_us=spin_us)
     with Echo(limits.location(endpoint, tls=False)) as server:
         print(server.port, flush=True)
-        sys.stdin.read()
+        wait()
 
 
 def measured(ask: Callable[[], object], send: Callable[[], object], finish: Callable[[], object]) -> Figures:
@@ -180,11 +181,11 @@ def ask_perftest(transports: str, port: int) -> Figures | None:
 def run_link(link: Link, spin_us: int) -> tuple[str, Figures]:
     """Both ends of a link, in processes of their own, since UCX reads its settings once."""
     environment = os.environ | ({"UCX_TLS": link.transports} if link.transports else {})
-    command = [sys.executable, __file__, "--spin-us", str(spin_us)]
+    command = [sys.executable, __file__, "--child", "--spin-us", str(spin_us)]
     there = [*command, "--serve", "127.0.0.1:0", "--sockets", link.sockets, "--ucx", link.ucx]
     with subprocess.Popen(there, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
-        here = [*command, "--json", "--to", f"127.0.0.1:{int(server.stdout.readline())}"]
+        here = [*command, "--to", f"127.0.0.1:{int(server.stdout.readline())}"]
         done = subprocess.run(here, env=environment, stdout=subprocess.PIPE, text=True, check=True)
         server.kill()
     way, figures = json.loads(done.stdout)
@@ -209,15 +210,17 @@ def main() -> None:
     parser.add_argument("--sockets", default="auto", help="of who serves, as in [cluster.transport]")
     parser.add_argument("--ucx", default="auto", help="the same")
     parser.add_argument("--spin-us", type=int, default=0, help="ucx_spin_us, of this end")
-    parser.add_argument("--json", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     asked = parser.parse_args()
     if asked.serve:
-        serve(asked.serve, Link(asked.sockets, asked.ucx), asked.spin_us)
+        # A child ends with its parent's pipe. Under nohup or a batch system there is no input from the start.
+        wait = sys.stdin.read if asked.child else threading.Event().wait
+        serve(asked.serve, Link(asked.sockets, asked.ucx), asked.spin_us, wait)
         return
     if asked.to:
         _client.spin_ucx(asked.spin_us)
         way, figures = ask_marble(asked.to)
-        print(json.dumps([way, figures])) if asked.json else show(way, [figures])
+        print(json.dumps([way, figures])) if asked.child else show(way, [figures])
         return
     seen: dict[str, list[Figures]] = {}
     for number in range(asked.rounds):

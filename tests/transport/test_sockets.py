@@ -318,3 +318,18 @@ def test_a_node_stops_while_a_forked_child_lives(node: Node) -> None:
     os.waitpid(child, 0)
     assert not hangs
     node.start()
+
+
+def test_the_other_end_of_the_benchmark_serves_without_a_terminal() -> None:
+    """As under nohup or a batch system, which is how programs get onto machines with RDMA."""
+    program = Path(__file__).resolve().parents[2] / "bench" / "links.py"
+    command = [sys.executable, "-P", str(program), "--serve", "127.0.0.1:0"]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout is not None
+            endpoint = f"127.0.0.1:{int(server.stdout.readline())}"
+            with pytest.raises(subprocess.TimeoutExpired):
+                server.wait(1.0)
+            assert echo(endpoint, b"x") == b"x"
+        finally:
+            server.kill()
