@@ -7,7 +7,7 @@
 //  1. `Send` returns when UCX needs the parts no more: where nobody answers, that is after the way was given up.
 //  2. Where UCX broke off, no call begins for `kPause`.
 //  3. No other process can stop it for long. All write into one queue of its shared memory, where nothing gets past a place that somebody has taken and
-//     not filled: then UCX's worker is replaced, and all calls break off.
+//     not filled: then UCX's worker is replaced, and all calls break off, unless other ways keep it busy.
 #pragma once
 
 #include <pthread.h>
