@@ -124,6 +124,13 @@ def test_an_answer_that_comes_very_late_renews_the_stream_of_entries(
     assert opened.value == before + 1
 
 
+def test_the_end_of_a_stream_does_not_hide_why_the_next_one_fails(pair: Pair) -> None:
+    pair.two.stop(5.0)
+    wait_until(lambda: not pair.one.connected(2))
+    pair.relay.stop()
+    wait_until(lambda: "nothing listens there" in pair.link.trouble)
+
+
 def test_the_kernel_ends_connections_of_streams_of_entries_sooner() -> None:
     """They carry no pings that would tell that TCP waits there. What is on other streams is pinged, or better late than lost."""
     waits: dict[Lane, float] = {}

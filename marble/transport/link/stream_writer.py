@@ -330,7 +330,8 @@ class StreamWriter:
 
     def _open(self) -> Stream:
         self._attempts += 1
-        self._broken_off = ""
+        # What has ended the last stream is not why this attempt fails.
+        self._broken_off, self._heard = "", None
         stream = self._connect(self._connect_s(self._attempts))
         with self._lock:
             self._stream = stream
@@ -338,7 +339,6 @@ class StreamWriter:
             if self._stopping.is_set():
                 # request_stop may have looked for a stream before there was one.
                 raise fl.FlightCancelledError("the link stops")
-            self._heard = None
             self._greeting_at = self._context.clock.monotonic()
             own = (ONLY if self._only else 0) | (0 if self._context.is_named(self.peer) else WAY_BACK)
             self.features = self._context.handshake.call(self.peer, self._lane, stream, own)
