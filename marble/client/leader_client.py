@@ -33,7 +33,7 @@ from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.uninterrupted import acquired
-from marble.transport.stream.limits import FIRST_ATTEMPT_S, SLOW_BYTES_PER_S
+from marble.transport.stream.limits import FIRST_ATTEMPT_S, HASTY_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp, sequence_start
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import (
@@ -55,9 +55,6 @@ BRIEF: Final = b'{"brief":true}'
 
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """How long one node may take to answer a call before the next one is asked: above a node's own deadlines, which give the better error."""
-
-HASTY_S: Final = 0.5
-"""That a try with less time has no answer says nothing of the node: the reason of the one before it is told."""
 
 TOLD_AFTER_S: Final = 2.0
 """After so long the log says what a call waits for: longer than most elections."""
@@ -89,7 +86,7 @@ class Backoff:
         now = time.monotonic()
         if now + wait_s >= self._deadline:
             was_cut_short = now + RETRY_WAIT_MIN_S >= self._deadline
-            if was_cut_short and self._before_last is not None and type(self._before_last) is type(why):
+            if was_cut_short and isinstance(self._before_last, type(why)):
                 raise self._before_last
             raise why
         if now + wait_s + HASTY_S > self._deadline:

@@ -20,6 +20,7 @@ from marble.client.leader_client import LONG_BYTES, Backoff, LeaderClient
 from marble.errors import (
     ConditionError,
     ForbiddenError,
+    LimitError,
     MarbleError,
     OutcomeUnknownError,
     SessionExpiredError,
@@ -187,13 +188,14 @@ def test_an_answer_that_a_proxy_lost_is_no_refusal(monkeypatch: pytest.MonkeyPat
     ("left_s", "last", "told"),
     [(0.1, UnavailableError, "full"), (5, UnavailableError, "silent"), (0.1, OutcomeUnknownError, "silent")],
 )
+@pytest.mark.parametrize("first", [UnavailableError, LimitError])
 def test_an_attempt_that_had_no_time_hides_no_reason(
-    monkeypatch: pytest.MonkeyPatch, left_s: float, last: type[Exception], told: str
+    monkeypatch: pytest.MonkeyPatch, first: type[MarbleError], left_s: float, last: type[Exception], told: str
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 10 - left_s)
     monkeypatch.setattr("marble.client.leader_client.time", clock)
     backoff = Backoff(10, threading.Event())
-    backoff.wait(UnavailableError("full"))
+    backoff.wait(first("full"))
     clock.monotonic = lambda: 10
     with pytest.raises(last, match=told):
         backoff.wait(last("silent"))

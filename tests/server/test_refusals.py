@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import random
 import socket
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -19,8 +20,10 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused
 
 import marble
 from marble.client.call_streams import CallStreams
+from marble.client.client import RemoteBackend
 from marble.errors import UsageError
 from marble.server import service as service_module
+from marble.transport.stream import limits
 from marble.transport.wire import calls
 from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import decode_ack
@@ -186,6 +189,26 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
         assert caught.value.limit == "streams"
         written.write_async(rows(1, 2)).result(WAIT_S)
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
+
+
+@pytest.mark.parametrize("pause_s", [1.6, 3])
+def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float
+) -> None:
+    locate = RemoteBackend._locate
+
+    def locate_slowly(self: RemoteBackend, deadline: float, failed: bool) -> flight.FlightClient:
+        if deadline < time.monotonic() + 0.45:
+            raise marble.UnavailableError("none answers")
+        return locate(self, deadline, failed)
+
+    monkeypatch.setattr(RemoteBackend, "_locate", locate_slowly)
+    monkeypatch.setattr(limits, "longer", lambda _: pause_s)
+    monkeypatch.setattr(CallStreams, "at", lambda *_: None)
+    with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
+        written = db.table(table)
+        with all_streams_taken(shared, shared.leader()), pytest.raises(marble.LimitError, match="streams open"):
+            written.write_async(rows(0, 1)).result(WAIT_S)
 
 
 @pytest.mark.parametrize("call", ["table", "scan", "write", "create"])

@@ -18,6 +18,9 @@ FIRST_ATTEMPT_S: Final = 2.0
 """How long who led a moment ago may take for what a stream begins with, or for a short call, before it is asked who leads now: it may have
 passed that on to a node that is gone."""
 
+HASTY_S: Final = 0.5
+"""That a try with less time has no answer says nothing of the node: the reason of the one before it is told."""
+
 SILENCE_MAX_S: Final = 8.0
 """A stream that owes answers and gives none for so long is given up, and what it had goes to whoever leads then."""
 

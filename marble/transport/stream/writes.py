@@ -131,6 +131,8 @@ class WriteStream:
         self._probed_s = self._doubted_s = 0.0
         self._cut: tuple[int, int] | None = None
         """The stamp of the write with which a proxy has cut off the last stream."""
+        self._refusal: UnavailableError | None = None
+        """Why the last stream did not take what is to go out again, if the node has said so."""
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
@@ -293,16 +295,19 @@ class WriteStream:
             if pause_s:
                 # Refused or broken: the leader is full, or there is none.
                 self._pipeline.pause(pause_s)
-            deadline = self._pipeline.first_deadline()
+            deadline, now = self._pipeline.first_deadline(), time.monotonic()
+            earlier, self._refusal = self._refusal if deadline < now + patience.HASTY_S else None, None
             try:
                 if self._pipeline.aborted:
                     raise UnavailableError("the connection is closed")
+                if earlier is not None and deadline <= now:
+                    raise earlier
                 # Who refuses again and again may lead no more, and pass everything on.
                 client = self._locate(deadline, failed or self._alone_s > patience.ALONE_MIN_S)
             except MarbleError as error:
                 failed = True
                 is_late = isinstance(error, UnavailableError) and not self._pipeline.aborted
-                self._fail_waiting(error, deadline if is_late else math.inf)
+                self._fail_waiting((earlier or error) if is_late else error, deadline if is_late else math.inf)
                 continue
             if refuser is not None:
                 self._note_refusal(has_moved=client != refuser)
@@ -318,7 +323,7 @@ class WriteStream:
                 if not mends and not is_of_stranger(told):
                     self._fail_waiting(told)
                 elif time.monotonic() >= deadline:
-                    self._fail_waiting(UnavailableError(f"no node took the write in time: {told}"), deadline)
+                    self._fail_waiting(UnavailableError(f"no node took the write in time: {earlier or told}"), deadline)
             else:
                 self._openings.leave(self._try_to_begin)
 
@@ -411,6 +416,8 @@ class WriteStream:
         if self._pipeline.aborted:
             kept = []
         self._pipeline.put_back(kept)
+        refusal = refusals.get(kept[0], lost if is_unread(why) else None) if kept else None
+        self._refusal = refusal if isinstance(refusal, UnavailableError) else None
         stays = set(kept)
         for message in (*again, *owed):
             if message not in stays:
