@@ -296,7 +296,8 @@ class WriteStream:
                 # Refused or broken: the leader is full, or there is none.
                 self._pipeline.pause(pause_s)
             deadline, now = self._pipeline.first_deadline(), time.monotonic()
-            earlier, self._refusal = self._refusal if deadline < now + patience.HASTY_S else None, None
+            earlier = self._refusal if deadline < now + patience.HASTY_S else None
+            self._refusal = None
             try:
                 if self._pipeline.aborted:
                     raise UnavailableError("the connection is closed")
