@@ -24,6 +24,7 @@ from marble.client.client import RemoteBackend
 from marble.errors import UsageError
 from marble.server import service as service_module
 from marble.transport.stream import limits
+from marble.transport.stream.writes import WriteStream
 from marble.transport.wire import calls
 from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import decode_ack
@@ -191,11 +192,20 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
 
 
-@pytest.mark.parametrize("pause_s", [1.6, 3])
+@pytest.mark.parametrize(("pause_s", "opening_s"), [(1.6, 0), (3, 0), (3, 0.3)])
 def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
-    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opening_s: float
 ) -> None:
-    locate = RemoteBackend._locate
+    """If the stream takes long to open, the refusal is there before anything is written."""
+    locate, open_stream = RemoteBackend._locate, WriteStream._open
+
+    def open_slowly(self: WriteStream, client: flight.FlightClient, *rest: Any) -> object:
+        def exchange(*asked: Any) -> object:
+            ends = client.do_exchange(*asked)
+            time.sleep(opening_s)
+            return ends
+
+        return open_stream(self, mock.Mock(wraps=client, do_exchange=exchange), *rest)
 
     def locate_slowly(self: RemoteBackend, deadline: float, failed: bool) -> flight.FlightClient:
         if deadline < time.monotonic() + 0.45:
@@ -203,6 +213,8 @@ def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
         return locate(self, deadline, failed)
 
     monkeypatch.setattr(RemoteBackend, "_locate", locate_slowly)
+    if opening_s:
+        monkeypatch.setattr(WriteStream, "_open", open_slowly)
     monkeypatch.setattr(limits, "longer", lambda _: pause_s)
     monkeypatch.setattr(CallStreams, "at", lambda *_: None)
     with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:

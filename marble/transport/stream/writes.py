@@ -39,6 +39,7 @@ from marble._core.plain_table import PlainTable
 from marble.errors import (
     ForbiddenError,
     InvariantError,
+    LimitError,
     MarbleError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -325,6 +326,8 @@ class WriteStream:
                     self._fail_waiting(told)
                 elif time.monotonic() >= deadline:
                     self._fail_waiting(UnavailableError(f"no node took the write in time: {earlier or told}"), deadline)
+                elif isinstance(told, LimitError):
+                    self._refusal = told
             else:
                 self._openings.leave(self._try_to_begin)
 
