@@ -192,9 +192,9 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
 
 
-@pytest.mark.parametrize(("pause_s", "opening_s"), [(1.6, 0), (3, 0), (3, 0.3)])
+@pytest.mark.parametrize(("pause_s", "opens_slowly"), [(1.6, False), (3, False), (3, True)])
 def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
-    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opening_s: float
+    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opens_slowly: bool
 ) -> None:
     """If the stream takes long to open, the refusal is there before anything is written."""
     locate, open_stream = RemoteBackend._locate, WriteStream._open
@@ -202,7 +202,8 @@ def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
     def open_slowly(self: WriteStream, client: flight.FlightClient, *rest: Any) -> object:
         def exchange(*asked: Any) -> object:
             ends = client.do_exchange(*asked)
-            time.sleep(opening_s)
+            with pytest.raises(flight.FlightUnavailableError):
+                ends[1].read_chunk()
             return ends
 
         return open_stream(self, mock.Mock(wraps=client, do_exchange=exchange), *rest)
@@ -213,7 +214,7 @@ def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
         return locate(self, deadline, failed)
 
     monkeypatch.setattr(RemoteBackend, "_locate", locate_slowly)
-    if opening_s:
+    if opens_slowly:
         monkeypatch.setattr(WriteStream, "_open", open_slowly)
     monkeypatch.setattr(limits, "longer", lambda _: pause_s)
     monkeypatch.setattr(CallStreams, "at", lambda *_: None)
