@@ -19,7 +19,7 @@ EXAMPLES = (
     ("guide/tables",),
     ("guide/partitions",),
     ("guide/sql",),
-    ("guide/cluster", "guide/operations", "guide/lost-nodes", "reference/flight"),
+    ("guide/cluster", "guide/operations", "guide/backups", "guide/lost-nodes", "reference/flight"),
     ("guide/security",),
     ("guide/embedding",),
     ("guide/workers",),
