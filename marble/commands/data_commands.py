@@ -19,6 +19,7 @@ from marble.commands.silence import telling_of_silence
 from marble.commands.terminal import standard_output
 from marble.errors import UsageError
 from marble.runtime import paths
+from marble.runtime.replacing import replacing
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -334,10 +335,9 @@ class _Position:
             return
         self.index = index
         if self._path is not None:
-            new = self._path.with_name(f".{self._path.name}.new")
             try:
-                new.write_text(json.dumps(index))
-                new.replace(self._path)
+                with replacing(self._path) as file:
+                    file.write(json.dumps(index).encode())
             except OSError as error:
                 raise UsageError(f"{self._path}: the position cannot be kept: {error.strerror}") from None
 

@@ -12,7 +12,6 @@ import itertools
 import json
 import math
 import os
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any, Final
@@ -26,6 +25,7 @@ from marble.database.values import is_binary, is_text
 from marble.errors import UsageError
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime import paths
+from marble.runtime.replacing import replacing
 
 FORMULA: Final = "^'*[=+\\-@\t\r＝＋－＠]"
 """Text that a spreadsheet takes for a formula. An apostrophe before it says that it is none; so that it can be taken away again, text
@@ -57,22 +57,13 @@ def write_file(path: Path, schema: pa.Schema, batches: Iterator[pa.RecordBatch],
         schema = pa.schema(map(pa.Field.with_name, schema, names, strict=True))
         batches = (batch.rename_columns(names) for batch in batches)
     rows = 0
-    with tempfile.NamedTemporaryFile("wb", dir=path.parent, prefix=f".{path.name[:100]}-", delete=False) as file:
-        try:
-            with begin(file, schema, plain) as write:
-                for batch in batches:
-                    write(batch)
-                    rows += batch.num_rows
-            file.flush()
-            os.fsync(file.fileno())
-            # As any new file would be, and not only for its owner, as temporary ones are.
-            mask = os.umask(0)
-            os.umask(mask)
-            os.fchmod(file.fileno(), 0o666 & ~mask)
-            os.replace(file.name, path)
-        except BaseException:
-            os.unlink(file.name)
-            raise
+    with replacing(path) as file:
+        with begin(file, schema, plain) as write:
+            for batch in batches:
+                write(batch)
+                rows += batch.num_rows
+        file.flush()
+        os.fsync(file.fileno())
     return rows
 
 

@@ -12,6 +12,7 @@ import fcntl
 import os
 import random
 import shutil
+import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -84,7 +85,7 @@ class Files(Protocol):
     """A directory tree. Paths are strings relative to the root that the implementation was made with."""
 
     def make_directory(self, path: str) -> None:
-        """Create `path` and its parents unless they exist, and sync the parents."""
+        """Create `path` and its parents unless they exist, and sync the parents. Other users lose access to it."""
         ...
 
     def list(self, path: str) -> Sequence[str]:
@@ -185,6 +186,8 @@ class SystemRandom:
         return self._random.randrange(start, stop)
 
 
+PRIVATE_FILE: Final = 0o600
+PRIVATE_DIRECTORY: Final = 0o700
 LOCK_RETRY_S: Final = 0.05
 _ZEROS: Final = memoryview(bytes(1024 * 1024))
 _DISK_IS_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -285,7 +288,7 @@ class _Holding:
 
 
 def _open(path: str | Path, flags: int) -> int:
-    return patiently(lambda: os.open(path, flags | os.O_CLOEXEC, 0o644))
+    return patiently(lambda: os.open(path, flags | os.O_CLOEXEC, PRIVATE_FILE))
 
 
 def _holder(inode: int) -> int:
@@ -322,13 +325,18 @@ class SystemFiles:
 
     def make_directory(self, path: str) -> None:
         missing = []
-        directory = self._path(path)
+        directory = wanted = self._path(path)
         while not paths.exists(directory):
             missing.append(directory)
             directory = directory.parent
         for directory in reversed(missing):
-            directory.mkdir(exist_ok=True)
+            directory.mkdir(PRIVATE_DIRECTORY if directory.is_relative_to(self._root) else 0o777, exist_ok=True)
             self._sync_directory(directory.parent)
+        # A root with contents may hold the user's own files. The rows are all in directories below it.
+        if (mode := wanted.stat().st_mode) & 0o077 and stat.S_ISDIR(mode) and (path or not self.list("")):
+            # A mount point may belong to another user. New files in it are private all the same.
+            with contextlib.suppress(OSError):
+                wanted.chmod(mode & ~0o077)
 
     def list(self, path: str) -> Sequence[str]:
         return sorted(patiently(lambda: os.listdir(self._path(path))))
@@ -490,7 +498,7 @@ class SystemFiles:
                 (self._path(path), os.O_RDWR | os.O_CREAT),
                 (self._root, os.O_RDONLY | os.O_DIRECTORY),
             ):
-                descriptor = os.open(place, flags | os.O_CLOEXEC, 0o644)
+                descriptor = os.open(place, flags | os.O_CLOEXEC, PRIVATE_FILE)
                 stack.callback(os.close, descriptor)
                 forks.hold(descriptor)
                 stack.callback(forks.release, descriptor)
