@@ -18,6 +18,7 @@ from marble.raft.core import Raft, RaftConfig
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.feature_gate import same_marble
+from marble.replica.identity import IDENTITY_FILE
 from marble.replica.lending import Lending
 from marble.replica.looking import is_backup
 from marble.replica.recovery import recover
@@ -143,11 +144,15 @@ def open_driver(
 
 
 def check_no_backup(files: Files, options: NodeOptions) -> None:
-    """Raise UsageError if a node with peers is to start on a backup."""
-    if len(options.endpoints) > 1 and is_backup(files):
+    """Raise UsageError if the node would write into a backup."""
+    if is_backup(files):
         raise UsageError(
-            f"{files.describe('')} is a backup, and lacks what node {options.node_id} has acknowledged since: make a new cluster of it "
-            "(`marble restore`), or, if the others run, replace the node by a new one with join = true"
+            f"{files.describe('')} is a backup, and node {options.node_id} would overwrite it: make a data directory of it with "
+            "`marble restore`, or, if the other nodes are running, replace this one by a new node with join = true"
+        )
+    if files.exists("backups") and files.exists("files") and not files.exists(IDENTITY_FILE):
+        raise UsageError(
+            f"{files.describe('')} is a repository of backups: make a data directory of it with `marble restore`"
         )
 
 

@@ -74,15 +74,25 @@ def test_the_next_node_gives_the_backup_when_one_goes(make_cluster: MakeCluster,
         assert database.table("t").count_rows() == 10
 
 
-def test_no_node_with_peers_starts_on_a_backup(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(2)
-    own, saved = cluster.directory / "2", cluster.directory / "saved"
-    cluster.stop_node(2)
+@pytest.mark.parametrize("node", [1, 2], ids=["alone", "with a peer"])
+def test_no_node_starts_on_a_backup(make_cluster: MakeCluster, node: int) -> None:
+    cluster = make_cluster(node)
+    own, saved = cluster.directory / str(node), cluster.directory / "saved"
+    cluster.stop_node(node)
     backup(own.rename(saved), own)
+    before = {path: path.read_bytes() for path in own.rglob("*") if path.is_file()}
     for _ in range(2):
         with pytest.raises(UsageError, match=r"is a backup, .*marble restore"):
-            cluster.start_node(2)
-    assert verify_directory(own).findings == []
+            cluster.start_node(node)
+    assert {path: path.read_bytes() for path in own.rglob("*") if path.is_file()} == before
+
+
+def test_no_database_is_made_inside_a_repository(tmp_path: Path) -> None:
+    marble.open(tmp_path / "db").close()
+    backup(tmp_path / "db", f"file://{tmp_path}/kept")
+    with pytest.raises(UsageError, match=r"is a repository.*marble restore"):
+        marble.open(tmp_path / "kept")
+    assert sorted(path.name for path in (tmp_path / "kept").iterdir()) == ["backups", "files"]
 
 
 def _found(database: object) -> object:
