@@ -25,6 +25,7 @@ from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
 from marble.replica.identity import IDENTITY_FILE, seal, unseal
+from marble.replica.lineage import Timeline
 from marble.replica.past import latest_snapshot_us
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.main_thread import interruptible
@@ -161,6 +162,10 @@ class Checkpoints:
             if name in self._kept:
                 raise
             return 0  # Who reads it will hear of that.
+
+    def timeline(self) -> Timeline:
+        """What this node knows about its timeline."""
+        return Timeline.of_directory(self._files)
 
     def drop(self, name: str) -> None:
         """The checkpoint is needed no longer. Idempotent."""

@@ -38,6 +38,8 @@ from marble.types import NODE_ID_MAX
 IDENTITY_FILE: Final = "identity.json"
 INCARNATIONS_FILE: Final = "acquaintances.json"
 LOCK_FILE: Final = "LOCK"
+ORIGIN: Final = "origin"
+"""The member of a restored directory's identity that holds its `marble.replica.lineage.Origin`."""
 
 EMBEDDED: Final = "embedded"
 """The cluster of a database that `marble.open` opens: of node 1 alone."""
@@ -132,6 +134,7 @@ def bind(
         bound = number = None
         if isinstance(found, dict):
             found.pop("checksum", None)
+            found.pop(ORIGIN, None)
             bound, number = found.pop("voters", None), found.pop("incarnation", None)
         if found != mine:
             if cluster_id == EMBEDDED and isinstance(found, dict) and found.get("cluster_id") not in (None, EMBEDDED):
@@ -157,17 +160,20 @@ def make_identity(
     voters: Sequence[int],
     random: Random | None = None,
     restored: bytes = b"",
+    origin: Mapping[str, Any] | None = None,
 ) -> Identity:
     """Bind a directory that has no identity, whatever else is in it, durably; parameters as those of `bind`.
 
-    `restored` names the state that it was restored to, if it was.
+    `restored` names the state that it was restored to, if it was, and `origin` says from where.
     """
     state = xxh3_64(restored) if restored and len(voters) > 1 else None
     incarnation = marked((random or SystemRandom()).randrange(1, 1 << 64), voters, state)
     if state is not None:
         _replace(files, INCARNATIONS_FILE, {"met": {}, "restored": list(voters)})
     identity = Identity(tuple(voters), incarnation)
-    mine = {"format": FORMAT_VERSION, "cluster_id": cluster_id, "node_id": node_id}
+    mine = {"format": FORMAT_VERSION, "cluster_id": cluster_id, "node_id": node_id} | (
+        {ORIGIN: origin} if origin else {}
+    )
     _replace(files, IDENTITY_FILE, {**mine, "voters": list(voters), "incarnation": _format(identity.incarnation)})
     return identity
 

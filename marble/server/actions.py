@@ -102,6 +102,8 @@ ACTIONS: Final = {
     "definitions that it has had}.",
     "transact_if": 'Body: the payload of a CONDITIONAL (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "transaction": 'Body: the payload of a TRANSACTION (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
+    "timeline": 'Which history this node belongs to, confirmed by a majority. No body; answers {"directories": {node: incarnation}, '
+    '"origin"}, the restore that began it, or null.',
     "transfer_leadership": 'Body {"to"}: let that voter lead; answers {} when it does.',
 }
 """Name and description of each action. All answers are JSON, if nothing else is said."""

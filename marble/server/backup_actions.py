@@ -52,6 +52,7 @@ class BackupActions:
             "read_backup": self._read_backup,
             "end_backup": self._end_backup,
             "note_backup": self._note_backup,
+            "timeline": self._timeline,
             "begin_restore": lambda context, body: self._restore(context, body, "begin_restore", restoring.begin),
             "restore_rows": self._restore_rows,
             "end_restore": lambda context, body: self._restore(context, body, "end_restore", restoring.end),
@@ -129,6 +130,11 @@ class BackupActions:
         asked = json_values.decode_object(body, "note_backup", acks.STAMP_BYTES_MAX, ("made_us",))
         self._node.checkpoints.note_backup(json_values.check_number(asked["made_us"], "made_us"))
         return b"{}"
+
+    def _timeline(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        # A node that restarted empty at a member's address must not answer for the cluster.
+        self._confirm()
+        return json_values.encode_json(self._node.checkpoints.timeline().encode())
 
     def _restore(
         self,
