@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
 import signal
 import socket
@@ -43,7 +44,10 @@ class Echo(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hi
         self.endpoint, self._offer = f"127.0.0.1:{self.port}", offer
 
     def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
-        yield b"".join(struct.pack("<I", len(text)) + text.encode() for pair in self._offer.items() for text in pair)
+        offer = {"client": context.peer(), "uid": str(os.geteuid())} | self._offer
+        if "unix" in offer and context.peer().encode() not in action.body.to_pybytes().split():
+            offer = {}  # As a node does, so that the client asks again once it knows its end of the connection.
+        yield b"".join(struct.pack("<I", len(text)) + text.encode() for pair in offer.items() for text in pair)
 
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
         for chunk in reader:
@@ -215,6 +219,23 @@ def test_a_quick_stream_does_not_hide_a_slow_one_that_began_before_it() -> None:
         assert (way, why.split(",")[0]) == ("grpc", f"1 of 2 streams: its port {closed}")
         slow.cancel()
         assert slowest_way([node.endpoint]) == ("tcp", "its Unix socket did not answer when the stream began")
+
+
+@pytest.mark.parametrize(("uid", "way"), [(os.geteuid(), "unix"), (os.geteuid() + 1, "grpc")])
+def test_a_unix_socket_is_used_only_if_the_user_of_the_node_owns_it(uid: int, way: str) -> None:
+    def greet(connection: socket.socket) -> bytes:
+        if not connection.recv(4096):
+            return b""
+        connection.sendall(struct.pack("<IBBH", 64, 2, 0, 0) + b"k" * 64)
+        return connection.recv(4096)
+
+    name = f"marble-test-{os.getpid()}-{uid}"
+    with program_at(f"\0{name}".encode(), greet) as (_, call):
+        with Echo("grpc://127.0.0.1:0", unix=name, uid=str(uid), name="n", key="k" * 64) as node:
+            with contextlib.suppress(*STREAM_ERRORS):  # Nothing serves the call on that socket.
+                carrier(node.endpoint, Credentials(token=lambda: TOKEN))
+        assert PLAIN.way_to(node.endpoint)[0] == way
+        assert (TOKEN.encode() in call.result()) == (way == "unix")
 
 
 def test_a_slow_answer_to_the_question_leaves_the_greeting_its_time() -> None:

@@ -8,6 +8,7 @@
 
 #include <cerrno>
 #include <chrono>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -24,15 +25,19 @@ namespace marble {
 
 namespace fl = arrow::flight;
 
-// This process's ends of connections to `port` of whatever host: gRPC does not say which one is a client's. Nothing: there is no descriptor to look with.
-inline std::optional<std::string> OwnEnds(const std::string& port) {
-  std::string ends;
+// This process's ends of connections to `port` of any host, since gRPC does not say which one a client uses. The value tells whether the
+// connection stays on this machine. Nothing: there is no descriptor to look with.
+inline std::optional<std::map<std::string, bool>> OwnEnds(const std::string& port) {
+  std::map<std::string, bool> ends;
   DIR* open = opendir("/proc/self/fd");
   if (open == nullptr) return errno == EMFILE || errno == ENFILE ? std::nullopt : std::optional(ends);
   for (const dirent* each = readdir(open); each != nullptr; each = readdir(open)) {
     const int descriptor = std::atoi(each->d_name);
-    if (!NameOfPeer(descriptor).ends_with(":" + port)) continue;
-    ends += (ends.empty() ? "" : " ") + NameOfOwn(descriptor);
+    const std::string peer = NameOfPeer(descriptor);
+    if (!peer.ends_with(":" + port)) continue;
+    const std::string own = NameOfOwn(descriptor);
+    // Connections to different hosts may share their own end.
+    ends.try_emplace(own, true).first->second &= IsLocal(own, peer);
   }
   closedir(open);
   return ends;
@@ -57,20 +62,24 @@ inline arrow::Result<std::optional<SocketOffer>> Unanswered(const arrow::Status&
 inline arrow::Result<std::optional<SocketOffer>> AskForSockets(fl::internal::ClientTransport* client, const fl::FlightCallOptions& options,
                                                                const std::string& port, bool tls) {
   SocketOffer offer;
-  std::string named;
+  std::map<std::string, bool> named;
   // The first question may be what makes the connection.
   for (int i = 0; i < 2 && offer.empty(); ++i) {
     const auto ends = OwnEnds(port);
     if (!ends) return std::nullopt;  // Without them the node would take this for a call through a proxy.
     if (i > 0 && *ends == named) break;
     named = *ends;
+    std::string body;
+    for (const auto& [end, is_local] : named) body += (body.empty() ? "" : " ") + end;
     std::unique_ptr<fl::ResultStream> results;
-    const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(named)}, &results);
+    const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(body)}, &results);
     const auto next = asked.ok() ? results->Next() : arrow::Result<std::unique_ptr<fl::Result>>(asked);
     if (!next.ok()) return Unanswered(next.status());
     if (*next == nullptr || (*next)->body == nullptr) return SocketOffer::None("the node is of an earlier version");
     offer = SocketOffer::Decode(std::string_view(*(*next)->body));
   }
+  // The name of a remote node's Unix socket is free here, so any local program could listen under it.
+  if (const auto end = named.find(offer.client); end == named.end() || !end->second) offer.unix_name.clear();
   if (offer.empty() || !tls) return offer;
   if (!offer.tls) return SocketOffer::None("its plain sockets are not encrypted: a proxy ends TLS before it");
   return OpenSsl::Get() == nullptr ? SocketOffer::None("TLS is on, and this program finds no OpenSSL") : offer;

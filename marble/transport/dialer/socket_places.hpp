@@ -5,6 +5,7 @@
 //  1. A call that finds no plain socket goes over gRPC, and loses no more time than an attempt to connect may take, beside the question.
 //  2. Who does not answer in time is not called over gRPC either: it is busy or stands still, and a stream that waited for it there would stay.
 //  3. Only who reaches a node directly is told of its sockets (`Gate::DoAction`): what stands in between was put there to be passed.
+//  4. A Unix socket is used only if the node is on this machine (`AskForSockets`) and the node's user owns it.
 #pragma once
 
 #include <fcntl.h>
@@ -155,7 +156,7 @@ class SocketPlaces {
     bool is_here = false;
     for (const bool local : {true, false}) {
       if ((local ? offer.unix_name : offer.port).empty()) continue;
-      const int made = local ? ConnectLocally(offer.unix_name, &is_here) : marble::Connect(place.host, offer.port, connect_time, hear_end);
+      const int made = local ? ConnectLocally(offer, &is_here) : marble::Connect(place.host, offer.port, connect_time, hear_end);
       if (made < 0) continue;
       auto socket = std::make_shared<MessageSocket>(made, INT32_MAX);
       if (!local) SilentSockets::Get().Watch(socket, std::chrono::milliseconds(place.unacknowledged_ms));
@@ -198,8 +199,9 @@ class SocketPlaces {
       *link = std::move(lifted);
     }
   }
-  // `is_here`: whether this machine has that socket.
-  static int ConnectLocally(const std::string& name, bool* is_here) {
+  // Connects to the node's Unix socket, or returns -1. `is_here`: whether it exists, so that a later attempt may succeed.
+  static int ConnectLocally(const SocketOffer& offer, bool* is_here) {
+    const std::string& name = offer.unix_name;
     sockaddr_un address{};
     address.sun_family = AF_UNIX;
     name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
@@ -208,13 +210,18 @@ class SocketPlaces {
     const int made = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
     if (made < 0) return -1;
     const bool connected = connect(made, reinterpret_cast<const sockaddr*>(&address), size) == 0;
-    *is_here = connected || errno == EAGAIN;
-    if (!connected) {
+    *is_here = connected ? IsOwnedBy(made, offer.uid) : errno == EAGAIN;
+    if (!connected || !*is_here) {
       close(made);
       return -1;
     }
     fcntl(made, F_SETFL, fcntl(made, F_GETFL) & ~O_NONBLOCK);
     return made;
+  }
+  static bool IsOwnedBy(int socket, const std::string& uid) {
+    ucred owner{};
+    socklen_t size = sizeof(owner);
+    return getsockopt(socket, SOL_SOCKET, SO_PEERCRED, &owner, &size) == 0 && std::to_string(owner.uid) == uid;
   }
   // At least a moment: no time would mean for ever.
   static std::chrono::milliseconds Left(Clock::time_point end) {

@@ -124,6 +124,7 @@ class Gate final : public fl::FlightServerBase {
       offer.why = "a proxy or a translated address stands in between";
     } else {
       offer = state_->sockets->OfferTo(context.peer_identity());
+      offer.client = context.peer();
     }
     *result = std::make_unique<fl::SimpleResultStream>(std::vector<fl::Result>{fl::Result(arrow::Buffer::FromString(offer.Encode()))});
     return Status::OK();

@@ -7,6 +7,7 @@
 
 #include <cstring>
 #include <string>
+#include <string_view>
 
 namespace marble {
 
@@ -38,6 +39,14 @@ inline std::string NameOfOwn(int socket) {
   sockaddr_storage address{};
   socklen_t size = sizeof(address);
   return getsockname(socket, reinterpret_cast<sockaddr*>(&address), &size) == 0 ? NameOf(address) : "";
+}
+
+// Whether an end, as `NameOf` has it, is a loopback address.
+inline bool IsLoopback(std::string_view end) { return end.starts_with("ipv4:127.") || end.starts_with("ipv6:%5B::1%5D"); }
+
+// Whether a TCP connection with these two ends stays within this machine's network namespace.
+inline bool IsLocal(std::string_view own, std::string_view peer) {
+  return IsLoopback(peer) || own.substr(0, own.rfind(':')) == peer.substr(0, peer.rfind(':'));
 }
 
 }  // namespace marble

@@ -21,6 +21,8 @@ struct SocketOffer {
   static constexpr std::string_view kUcx = "ucx";
 
   std::string unix_name, port, name, key;
+  std::string uid;     // the user that owns the Unix socket
+  std::string client;  // the client's end of the connection that it asked on
   bool tls = false;
   std::string why;  // there is none
   std::string ucx;  // "on", "auto": for who has RDMA, too; or empty,
@@ -33,7 +35,8 @@ struct SocketOffer {
   }
   bool empty() const { return name.empty(); }
   std::string Encode() const {
-    return Joined({"unix", unix_name, "tcp", port, "name", name, "key", key, "tls", tls ? "1" : "", "why", why, "ucx", ucx, "no_ucx", no_ucx});
+    return Joined({"unix", unix_name, "tcp", port, "name", name, "key", key, "tls", tls ? "1" : "", "why", why, "ucx", ucx, "no_ucx", no_ucx,
+                   "uid", uid, "client", client});
   }
   // What it does not know is left out.
   static SocketOffer Decode(std::string_view encoded) {
@@ -48,6 +51,8 @@ struct SocketOffer {
       if (texts[i] == "why") offer.why = texts[i + 1];
       if (texts[i] == "ucx") offer.ucx = texts[i + 1];
       if (texts[i] == "no_ucx") offer.no_ucx = texts[i + 1];
+      if (texts[i] == "uid") offer.uid = texts[i + 1];
+      if (texts[i] == "client") offer.client = texts[i + 1];
     }
     return offer;
   }

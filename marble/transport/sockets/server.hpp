@@ -131,7 +131,8 @@ class SocketServer {
   };
 
   SocketServer(Limits limits, SocketContext::Factories factories, Handler handler, Lift lift)
-      : factories_(std::move(factories)), handler_(std::move(handler)), state_(new State{limits, factories_, handler_, std::move(lift)}) {}
+      : factories_(std::move(factories)), handler_(std::move(handler)),
+        state_(std::unique_ptr<State>(new State{limits, factories_, handler_, std::move(lift)})) {}
   ~SocketServer() {
     Close();
     Shutdown(std::chrono::system_clock::now());
@@ -144,6 +145,7 @@ class SocketServer {
     offer.ucx = state_->lift.ucx;
     offer.no_ucx = state_->lift.no_ucx;
     offer.unix_name = "marble-" + RandomWord();
+    offer.uid = std::to_string(geteuid());
     if (offer.tls && OpenSsl::Get() == nullptr) return arrow::Status::NotImplemented("TLS is on, and the node finds no OpenSSL");
     if (pipe2(state_->closing, O_CLOEXEC) != 0) return arrow::Status::IOError("the node has no more descriptors");
     const int local = locally ? ListenLocally(offer.unix_name) : -1;

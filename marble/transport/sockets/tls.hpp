@@ -49,6 +49,7 @@ struct OpenSsl {
   int (*SSL_session_reused)(const void* ssl);
   int (*SSL_read)(void* ssl, void* to, int bytes);
   int (*SSL_write)(void* ssl, const void* from, int bytes);
+  int (*SSL_key_update)(void* ssl, int type);
   int (*SSL_has_pending)(const void* ssl);
   int (*SSL_get_error)(const void* ssl, int result);
   unsigned long (*ERR_peek_error)();
@@ -93,7 +94,7 @@ struct OpenSsl {
       MARBLE_FIND(SSL_has_pending), MARBLE_FIND(SSL_get_error), MARBLE_FIND(ERR_peek_error), MARBLE_FIND(ERR_clear_error);
       MARBLE_FIND(BIO_meth_new), MARBLE_FIND(BIO_meth_set_read), MARBLE_FIND(BIO_meth_set_write), MARBLE_FIND(BIO_meth_set_ctrl);
       MARBLE_FIND(BIO_new), MARBLE_FIND(BIO_set_init), MARBLE_FIND(BIO_set_data), MARBLE_FIND(BIO_get_data);
-      MARBLE_FIND(BIO_set_flags), MARBLE_FIND(BIO_clear_flags);
+      MARBLE_FIND(BIO_set_flags), MARBLE_FIND(BIO_clear_flags), MARBLE_FIND(SSL_key_update);
 #undef MARBLE_FIND
       if (whole) return made;
       delete made;
@@ -186,6 +187,9 @@ class TlsSession {
  private:
   static constexpr size_t kInBytes = 128 << 10, kRecordMax = 16 << 10;
   static constexpr size_t kOutBytes = 64 << 10;  // So much leaves at a time: the other end opens it while the next is sealed.
+  // AES-GCM is safe for 2^24.5 records under one key (RFC 8446, 5.5). A new key costs microseconds, so stay far below: 1 GiB at most.
+  static constexpr size_t kRecordsPerKey = 1 << 16;
+  static constexpr int kOwnKeyOnly = 0;  // of SSL_key_update: each end renews the key that it sends with
   static constexpr ssize_t kWantsMore = -2;
   static constexpr int kMinVersion = 123, kTls13 = 0x0304;  // of SSL_CTX_ctrl
   static constexpr int kWantRead = 2, kClosed = 6;          // of SSL_get_error
@@ -266,9 +270,18 @@ class TlsSession {
   bool Seal(const char* from, size_t bytes) {
     for (size_t at = 0; at < bytes; at += kOutBytes) {
       const auto some = static_cast<int>(std::min(bytes - at, kOutBytes));
-      if (Try([&] { return lib_->SSL_write(ssl_, from + at, some); }) != some || !Flush(kOutBytes)) return false;
+      const auto write = [&] { return CountRecords(some) ? lib_->SSL_write(ssl_, from + at, some) : -1; };
+      if (Try(write) != some || !Flush(kOutBytes)) return false;
     }
     return true;
+  }
+  // Counts the records of the next write, which begins with a KeyUpdate if the key would seal too many. Called with `mutex_` held.
+  bool CountRecords(int bytes) {
+    const size_t records = (static_cast<size_t>(bytes) + kRecordMax - 1) / kRecordMax;
+    sealed_ += records;
+    if (sealed_ <= kRecordsPerKey) return true;
+    sealed_ = records;
+    return lib_->SSL_key_update(ssl_, kOwnKeyOnly) == 1;
   }
   // Sends what is sealed, if it is more than `least`.
   bool Flush(size_t least) {
@@ -290,6 +303,7 @@ class TlsSession {
   std::string joined_, leaving_;  // the writer's
   std::mutex mutex_;              // guards all that follows
   void* ssl_ = nullptr;
+  size_t sealed_ = 0;  // records under the current key
   const std::unique_ptr<char[]> in_;  // records that have come, from `begin_` to `end_`; what was never used takes no memory
   size_t begin_ = 0, end_ = 0;
   std::string out_;  // records that are to leave

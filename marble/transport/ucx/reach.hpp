@@ -5,10 +5,16 @@
 #include <string_view>
 #include <system_error>
 
+#include "../sockets/addresses.hpp"
+
 namespace marble {
 
 // kLoopback: shared memory, and TCP within this machine.
 enum class UcxReach { kLoopback, kAll, kRdma };
+
+// The value of UCX_TLS. It leaves out `srd` (AWS's EFA), which both "all" and "ib" include: that has no wake-up events, so a thread that
+// sleeps on UCX's descriptor would miss its messages.
+inline const char* TransportsFor(UcxReach reach) { return reach == UcxReach::kRdma ? "rc,ud,dc" : "^srd"; }
 
 // Whether this machine has a device for RDMA.
 inline bool HasRdma() {
@@ -25,7 +31,7 @@ inline UcxReach ReachAt(std::string_view host) {
 }
 // For a client whose socket leads to `peer`, as `NameOf` has it.
 inline UcxReach ReachTo(std::string_view peer) {
-  return peer == "unix:" || peer.starts_with("ipv4:127.") || peer.starts_with("ipv6:%5B::1%5D") ? UcxReach::kLoopback : UcxReach::kAll;
+  return peer == "unix:" || IsLoopback(peer) ? UcxReach::kLoopback : UcxReach::kAll;
 }
 
 }  // namespace marble

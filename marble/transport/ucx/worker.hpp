@@ -312,7 +312,11 @@ class UcxWorker {
     if (status != Ucx::kOk) return status;
     unsigned major = 0, minor = 0, release = 0;
     ucx_.ucp_get_version(&major, &minor, &release);
-    if (rdma && getenv("UCX_TLS") == nullptr) ucx_.ucp_config_modify(config, "TLS", "ib");
+    if (getenv("UCX_TLS") == nullptr) {
+      ucx_.ucp_config_modify(config, "TLS", TransportsFor(reach));
+      // It would warn of each transport in that list that this machine lacks.
+      ucx_.ucp_config_modify(config, "WARN_INVALID_CONFIG", "n");
+    }
     if (reach == UcxReach::kLoopback && getenv("UCX_NET_DEVICES") == nullptr) ucx_.ucp_config_modify(config, "NET_DEVICES", "lo");
     // Shared memory is used only if UCX may notice there that the other end has gone.
     if (!rdma && minor >= kShmVersion) ucx_.ucp_config_modify(config, "POSIX_ERROR_HANDLING", "y");
