@@ -66,6 +66,9 @@ class RaftClusterConfig:
         Ask whether an election can be won before starting it, so that a node that was cut off does not disturb the others.
     enable_ssl
         Encrypt all connections, of nodes and of clients. Each node then needs ``[node.tls]``.
+    trusted_network
+        Let nodes listen beyond loopback without TLS and authentication. Set it only if everything that can reach them may read and
+        drop all data.
     lease_reads
         Let a leader answer linearizable reads alone while a majority has confirmed it recently. Safe only while every node's
         monotonic clock is within 1 % of real time.
@@ -118,6 +121,7 @@ class RaftClusterConfig:
     changes_age_max_s: int = 0
     replicas: int = REPLICAS
     range_bytes_max: int = RANGE_BYTES_MAX
+    trusted_network: bool = False
     endpoints: Mapping[int, str] = field(init=False, repr=False, compare=False)
     """Node id to canonical ``host:port``, in ascending id; read only."""
 
@@ -174,13 +178,13 @@ class RaftClusterConfig:
             raise UsageError(f"{name} {getattr(self, name)} must not be below {least} {getattr(self, least)}")
 
     def _check_switches(self) -> None:
-        for name in ("enable_pre_vote", "enable_ssl", "lease_reads"):
+        for name in ("enable_pre_vote", "enable_ssl", "lease_reads", "trusted_network"):
             check_bool(name, getattr(self, name))
 
     def check_security(self, security: SecurityConfig) -> None:
         """Raise UsageError if a node with `security` cannot take part in this cluster."""
         if self.enable_ssl and security.tls is None:
-            raise UsageError("[cluster] enable_ssl = true needs [node.tls]: certificate, key and ca (try marble certs)")
+            raise UsageError("[cluster] enable_ssl = true needs [node.tls]: certificate, key and ca (try marble init)")
         if security.tls is not None and not self.enable_ssl:
             raise UsageError("[node.tls] is given, but not [cluster] enable_ssl = true: all nodes encrypt, or none")
 

@@ -24,8 +24,8 @@ class HttpConfig:
     Parameters
     ----------
     endpoint
-        ``host:port`` to listen on; port 0 takes any free one. This port is not encrypted: use a loopback address, a trusted network
-        or a proxy.
+        ``host:port`` to listen on; port 0 takes any free one. A node with ``[node.tls]`` also answers HTTPS there. Beyond loopback
+        the port needs TLS and client authentication, or ``trusted_network``.
     pages
         URLs of the other nodes' pages by node id, for links: the table ``[node.http.pages]``.
 

@@ -39,7 +39,7 @@ class TlsConfig:
         Require a certificate of `ca` or `client_ca` from every node and client (mutual TLS).
     peer_names
         Patterns (``*`` is any text) for the first alternative name, or else the common name, of a node's certificate. Needs
-        `client_certificates`. Empty: the secret tells who is a node; without a secret, every holder of a certificate of `ca` is one.
+        `client_certificates`. Empty: the secret identifies nodes; without a secret, every certificate of `ca` counts as a node's.
     reload_s
         How often the files are checked for changes, in seconds.
     """
@@ -86,7 +86,7 @@ class TokensConfig:
 
 @dataclass(frozen=True, slots=True)
 class SecurityConfig:
-    """All of it. Without anything a node takes everybody, and belongs inside a trusted network.
+    """The security of a node. Without any, it accepts every caller, and listens only on loopback or in a ``trusted_network``.
 
     Parameters
     ----------

@@ -23,7 +23,7 @@ from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
 from marble._core.sstable import BlockCache
 from marble.config import HttpConfig
-from marble.config.values import check_int, check_seconds, check_written_out
+from marble.config.values import check_bool, check_int, check_seconds, check_written_out
 from marble.database import Backend, Database, check_scan
 from marble.database.backend import Begun
 from marble.database.partitions import Partitions
@@ -742,6 +742,7 @@ def open(  # noqa: A001
     changes_bytes_max: int | None = None,
     changes_age_max_s: float = 0,
     http: str | None = None,
+    trusted_network: bool = False,
     timeout_s: float = 0.0,
     memory_bytes_max: int | None = None,
     timeout: float | None = None,
@@ -770,6 +771,8 @@ def open(  # noqa: A001
     http
         ``host:port`` for health, metrics and a page in a browser, e.g. ``"127.0.0.1:0"`` for any free port; its URL is the
         ``page`` of `Database.status`. None: no such port.
+    trusted_network
+        Allow `http` to be an address beyond loopback. Everything that can reach it can then read all tables.
     timeout_s
         For how many seconds to wait while another process has the directory open. ``timeout`` is its former name.
     memory_bytes_max
@@ -790,9 +793,10 @@ def open(  # noqa: A001
         If the log is damaged: names the file and the offset.
     """
     timeout_s = timeout_s if timeout is None else timeout
+    check_bool("trusted_network", trusted_network)
     files = _files_at(path, check_seconds("timeout_s", timeout_s, OPEN_TIMEOUT_MAX_S))
     if is_backup(files):
-        return _open_backup(path, retention, http)
+        return _open_backup(path, retention, http, trusted_network)
     if memory_bytes_max is not None:
         check_int("memory_bytes_max", memory_bytes_max, MEMORY_BYTES_MIN, 2**50)
     memory = MemoryShares.of(memory_bytes_max, max_entry_size, LOG_CACHE_BYTES_MAX)
@@ -834,7 +838,7 @@ def open(  # noqa: A001
         node.start()
         watch = None
         if http is not None:
-            watch = Monitoring(node, options.node_id, path, http=HttpConfig(http))
+            watch = Monitoring(node, options.node_id, path, http=HttpConfig(http), trusted_network=trusted_network)
             stack.callback(watch.stop)
             watch.start()
         backend = LocalBackend(node, machine, own, watch=watch)
@@ -847,10 +851,12 @@ def open(  # noqa: A001
     return Database(backend, os.fspath(path))
 
 
-def _open_backup(path: str | os.PathLike[str], retention: int, http: str | None) -> Database:
+def _open_backup(path: str | os.PathLike[str], retention: int, http: str | None, trusted_network: bool) -> Database:
     """A backup as a database that cannot be written; it stays as it is."""
     with contextlib.ExitStack() as stack:
-        database = open(stack.enter_context(looked_into(path)), retention=retention, http=http)
+        database = open(
+            stack.enter_context(looked_into(path)), retention=retention, http=http, trusted_network=trusted_network
+        )
         backend = database._backend
         assert isinstance(backend, LocalBackend)
         backend.only_read = (

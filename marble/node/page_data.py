@@ -5,7 +5,6 @@ Rule 1: whoever asks sees the tables that their token may read. Everything becom
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol, cast, runtime_checkable
@@ -18,15 +17,14 @@ from marble.database.partitions import Partitions, bytes_there
 from marble.database.shown_values import as_python
 from marble.database.single_rows import Part
 from marble.database.values import is_number
-from marble.errors import UnauthenticatedError, UsageError
+from marble.errors import UsageError
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.sql.engine import Limits
 from marble.sql.limited import limited_query
-from marble.transport.security.files import Security, bearer_token
-from marble.transport.security.tokens import ANYONE, Access, Principal
+from marble.transport.security.tokens import Access, Principal
 
 ROWS_SHOWN: Final = 100
 
@@ -61,8 +59,6 @@ class PageData:
         The node's tables.
     partitions
         Gives the way to partitions for who brings this ``Authorization`` header.
-    security
-        Whose tokens count now; None: there are none.
     limits
         What a query may take. None: there are no queries.
     """
@@ -71,19 +67,18 @@ class PageData:
         self,
         backend: ViewedTables,
         partitions: Callable[[str | None], AbstractContextManager[Partitions]],
-        security: Callable[[], Security] | None = None,
         limits: Limits | None = None,
     ) -> None:
         self._backend = backend
         self._partitions = partitions
-        self._security = security
         self._limits = limits and Limits(
             min(QUERY_TIMEOUT_S, limits.timeout_s), limits.memory_bytes, limits.result_bytes
         )
 
-    def answer(self, path: str, asked: Mapping[str, str], authorization: str | None) -> dict[str, Any]:
-        """What there is at `path`, for JSON. Raises UnauthenticatedError without a token that counts."""
-        caller = self._caller(authorization)
+    def answer(
+        self, path: str, asked: Mapping[str, str], caller: Principal, authorization: str | None
+    ) -> dict[str, Any]:
+        """What `caller` may see at `path`, for JSON. Its header `authorization` goes along to other nodes."""
         # Also while the cluster has no leader.
         tables = [info for info in self._backend.machine.tables() if caller.may(Access.READ, info.name)]
         if path == "/api/tables":
@@ -102,15 +97,6 @@ class PageData:
             if path == "/api/partitions":
                 return {"partitions": _places(partitions, info)}
             return _as_text(partitions.scan(info, ScanRequest(limit=ROWS_SHOWN, consistency="local")).read_all())
-
-    def _caller(self, authorization: str | None) -> Principal:
-        tokens = None if self._security is None else self._security().tokens
-        if tokens is None:
-            return ANYONE
-        found = tokens.find(bearer_token(authorization or "") or "", datetime.datetime.now(datetime.UTC))
-        if found is None:
-            raise UnauthenticatedError("send a token: Authorization: Bearer ...")
-        return found
 
     def _described(self, info: TableInfo) -> dict[str, Any]:
         columns = [{"name": field.name, "type": str(field.type)} for field in info.schema]

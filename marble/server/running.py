@@ -43,7 +43,6 @@ from marble.transport.security.credentials import TokenFile
 from marble.transport.security.files import BEARER, TOKEN_HEADER
 from marble.transport.security.reloading import WatchedSecurity
 from marble.types import Change
-from marble.web.authority import informed_by_token, token_authority
 from marble.web.monitoring import Monitoring
 
 STOP_GRACE_S: Final = 1.0
@@ -99,8 +98,9 @@ def _monitor(
         data_dir,
         flight,
         http=http,
-        authorize=token_authority(watched.current, node.metrics),
-        informed=informed_by_token(watched.current),
+        security=watched.current,
+        trusted_network=flight.exposure.trusted_network,
+        flight_port=flight.exposure,
         certificates=lambda: watched.validity,
     )
 
@@ -176,6 +176,7 @@ class RunningServer:
                 ),
                 metrics=metrics,
                 security=watched,
+                trusted_network=config.trusted_network,
             )
             stack.callback(flight.stop, STOP_GRACE_S)
             files = SystemFiles(data_dir)
@@ -199,7 +200,7 @@ class RunningServer:
             viewers = stack.enter_context(CallerPartitions(backend, watched.relay_credentials, VIEW_TIMEOUT_S))
             groups = GroupServices(backend, monitoring, watched.relay_credentials, sql, callers)
             watched.rights_lost = groups.end_streams
-            monitoring.show(PageData(backend, viewers.of, watched.current, limits))
+            monitoring.show(PageData(backend, viewers.of, limits))
 
             node.start()
             if node.fast_path is not None:

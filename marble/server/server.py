@@ -79,7 +79,8 @@ def create_raft_server(
         `node_id` that no node of the cluster has ever had, starts without members, and waits for `RaftServer.add_node` on
         another one.
     security
-        Certificates, tokens and the cluster's secret. None: whoever reaches the port may do anything.
+        Certificates, tokens and the cluster's secret. None: every caller may do anything, so the node listens beyond loopback only
+        if the cluster's config has ``trusted_network=True``.
     http
         ``host:port`` for health, metrics and a page in a browser; port 0 takes any free one. None: no such port.
     sql
@@ -220,7 +221,8 @@ class RaftServer:
         Raises
         ------
         UsageError
-            If `initialize` is missing, the server was started before, or the directory belongs to another node.
+            If `initialize` is missing, the server was started before, the directory belongs to another node, or other machines could
+            reach a port that is not secured.
         UnavailableError
             If the directory or the port is in use.
         CorruptionError

@@ -12,11 +12,15 @@ from typing import Final
 
 from marble._core.checksum import xxh3_64
 from marble._core.packing import ReceivedMessage
-from marble.config import format_endpoint, parse_node_endpoint
+from marble.config import SecurityConfig, format_endpoint, parse_node_endpoint
+from marble.config.values import check_bool
 from marble.errors import UsageError
+from marble.runtime.metrics import Metrics
 from marble.transport.link.messaging import SEND_TIMEOUT_S, MetricsCollector, OnMessages, Peer, Sendable
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
+from marble.transport.security.exposure import Callers
+from marble.transport.security.reloading import WatchedSecurity
 from marble.types import NODE_ID_MAX
 
 CLUSTER_ID: Final = "default"
@@ -30,7 +34,17 @@ class ArrowFlightTransport:
     said at `marble.transport.link.messaging.Messaging`. A transport that was given to a server is started and stopped by it.
     """
 
-    def __init__(self, endpoint: str, cluster_id: str, node_id: int, options: TransportOptions) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        cluster_id: str,
+        node_id: int,
+        options: TransportOptions,
+        security: SecurityConfig | None = None,
+        trusted_network: bool = False,
+    ) -> None:
+        self._security = security
+        self._trusted_network = trusted_network
         self._endpoint = endpoint
         self._cluster_id = cluster_id
         self._node_id = node_id
@@ -52,6 +66,11 @@ class ArrowFlightTransport:
 
     def attach(self, flight: FlightTransport) -> None:
         """Be the face of `flight`, which a server has started."""
+        if self._security is not None:
+            raise UsageError("a server does not use the security of its transport: pass it to create_raft_server")
+        self._use(flight)
+
+    def _use(self, flight: FlightTransport) -> None:
         if self._flight is not None:
             raise UsageError(f"the transport at {self.endpoint} is in use already")
         self._flight = flight
@@ -68,13 +87,23 @@ class ArrowFlightTransport:
         Raises
         ------
         UsageError
-            It was started before.
+            It was started before, or other machines could reach it and it has neither `security` nor `trusted_network`.
         UnavailableError
             The endpoint cannot be listened on.
         """
-        flight = FlightTransport(self._endpoint, self._cluster_id, self._node_id, options=self._options)
+        metrics = Metrics()
+        flight = FlightTransport(
+            self._endpoint,
+            self._cluster_id,
+            self._node_id,
+            options=self._options,
+            metrics=metrics,
+            security=WatchedSecurity(self._security or SecurityConfig(), self._node_id, metrics),
+            callers=Callers.PEERS,
+            trusted_network=self._trusted_network,
+        )
         try:
-            self.attach(flight)
+            self._use(flight)
             flight.start(on_messages=on_messages)
         except BaseException:
             flight.stop(0.0)
@@ -149,6 +178,8 @@ def create_arrow_flight_transport(
     cluster_id: str = CLUSTER_ID,
     node_id: int | None = None,
     options: TransportOptions | None = None,
+    security: SecurityConfig | None = None,
+    trusted_network: bool = False,
 ) -> ArrowFlightTransport:
     """Name the place where a node will listen: give it to `create_raft_server`, or start it and send messages of your own.
 
@@ -162,12 +193,17 @@ def create_arrow_flight_transport(
         1 to 2**32 - 1, another one for each node. None: a number made from `endpoint`. A server says it itself.
     options
         Limits. A server says them itself.
+    security
+        Certificates and the secret of a transport without a server. It needs both to listen beyond loopback.
+    trusted_network
+        Listen beyond loopback without them. A server takes this from its cluster's config.
 
     Raises
     ------
     UsageError
         If `endpoint` is not of that form.
     """
+    check_bool("trusted_network", trusted_network)
     place = format_endpoint(*parse_node_endpoint(endpoint, free_port=True))
     number = node_id if node_id is not None else int(xxh3_64(place.encode())) % NODE_ID_MAX + 1
-    return ArrowFlightTransport(place, cluster_id, number, options or TransportOptions())
+    return ArrowFlightTransport(place, cluster_id, number, options or TransportOptions(), security, trusted_network)

@@ -31,6 +31,7 @@ import json
 import logging
 import math
 import socket
+import ssl
 import threading
 import time
 import urllib.parse
@@ -39,10 +40,13 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from marble.config import HttpConfig, format_endpoint, parse_endpoint
-from marble.errors import MarbleError, UnauthenticatedError, UnavailableError, UsageError
+from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.runtime import descriptors, forks
 from marble.runtime.ports import said_of
+from marble.transport.security.files import Security
+from marble.transport.security.tokens import Access, Principal
 from marble.web import prometheus
+from marble.web.authority import HttpAccess
 from marble.web.health import as_json, is_live, is_ready
 from marble.web.host import name_build
 from marble.web.observer import Observer
@@ -51,8 +55,10 @@ from marble.web.sampling import columns, peers
 
 logger = logging.getLogger("marble.server")
 
-Authorize = Callable[[str | None], bool]
-"""Whether a request with this ``Authorization`` header may read metrics and the status."""
+HEALTH_PATHS: Final = ("/healthz", "/readyz")
+
+TLS_HANDSHAKE: Final = b"\x16"
+"""The first byte that a TLS client sends. HTTP and HTTPS share the port, so that health probes need no certificates."""
 
 DATA_PATHS: Final = ("/api/tables", "/api/rows", "/api/partitions", "/api/query")
 
@@ -66,8 +72,10 @@ FIELDS_MAX: Final = 4
 class Data(Protocol):
     """Knows the tables."""
 
-    def answer(self, path: str, asked: Mapping[str, str], authorization: str | None) -> dict[str, Any]:
-        """What there is at one of `DATA_PATHS`. Raises UnauthenticatedError for who may not know."""
+    def answer(
+        self, path: str, asked: Mapping[str, str], caller: Principal, authorization: str | None
+    ) -> dict[str, Any]:
+        """What `caller` may see at one of `DATA_PATHS`."""
         ...
 
 
@@ -112,17 +120,17 @@ class HttpServer:
         Who looks at the node.
     config
         Where to listen, and links to the others' pages.
-    authorize
-        Who may read metrics and the status; everybody if None. Health is told to all.
+    security
+        Returns the node's current certificates and tokens; see `HttpAccess`.
     limits
         What strangers can have.
-    informed
-        Who may know what all tables are called; everybody if None.
+    trusted_network
+        Whether the port may listen beyond loopback without TLS and authentication.
 
     Raises
     ------
     UsageError
-        If the endpoint is malformed or names an address that this machine does not have.
+        If the endpoint is malformed, names an address that this machine does not have, or must not be opened with this security.
     UnavailableError
         If the port is in use.
     """
@@ -131,18 +139,19 @@ class HttpServer:
         self,
         observer: Observer,
         config: HttpConfig,
-        authorize: Authorize | None = None,
+        security: Callable[[], Security] = Security,
         limits: HttpLimits | None = None,
-        informed: Authorize | None = None,
+        *,
+        trusted_network: bool = False,
     ) -> None:
         host, port = parse_endpoint(config.endpoint, free_port=True)
         try:
-            self._listener = _Listener(
-                (host, port), observer, config.pages, authorize, limits or HttpLimits(), informed
-            )
+            access = HttpAccess(config.endpoint, security, observer.metrics, trusted_network=trusted_network)
+            self._listener = _Listener((host, port), observer, config.pages, access, limits or HttpLimits())
         except OSError as error:
             kind = UsageError if isinstance(error, socket.gaierror) or "assign" in str(error) else UnavailableError
             raise kind(f"cannot listen on {config.endpoint} for HTTP: {said_of(error)}") from None
+        self.exposure: Final = access.exposure
         self.endpoint: Final = format_endpoint(host, self._listener.server_address[1])
         """``host:port``, with the port that was taken."""
         self._thread = threading.Thread(
@@ -157,8 +166,9 @@ class HttpServer:
     def url(self) -> str:
         """Of the page."""
         host, port = parse_endpoint(self.endpoint)
+        scheme = "https" if self._listener.access.needs_tls else "http"
         # Who listens everywhere is found at home, too.
-        return f"http://{format_endpoint({'0.0.0.0': '127.0.0.1', '::': '::1'}.get(host, host), port)}/"
+        return f"{scheme}://{format_endpoint({'0.0.0.0': '127.0.0.1', '::': '::1'}.get(host, host), port)}/"
 
     def start(self) -> None:
         """Answer, on threads of its own."""
@@ -184,20 +194,17 @@ class _Listener(http.server.HTTPServer):
         place: tuple[str, int],
         observer: Observer,
         pages: Mapping[int, str],
-        authorize: Authorize | None,
+        access: HttpAccess,
         limits: HttpLimits,
-        informed: Authorize | None,
     ) -> None:
         self.observer = observer
         self.pages = pages
-        self.authorize = authorize
-        self.informed = informed
+        self.access = access
         self.limits = limits
         self.data: Data | None = None
         self.static = _load_static()
         found = socket.getaddrinfo(*place, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         self.address_family, address = found[0][0], found[0][4]
-        self.loopback = ipaddress.ip_address(str(address[0]).partition("%")[0]).is_loopback
         self._lock = threading.Lock()
         self._open: dict[socket.socket, tuple[threading.Thread, float]] = {}
         self._refused = observer.metrics.counter("http_refused")
@@ -239,7 +246,13 @@ class _Listener(http.server.HTTPServer):
     def _serve(self, request: Any, client_address: Any) -> None:
         try:
             request.settimeout(self.limits.request_s_max)
-            self.finish_request(request, client_address)
+            context = self.access.tls_context()
+            if context is not None and request.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE:
+                # Wrapping detaches a socket, and `_cut` still needs `request`.
+                with request.dup() as copy, context.wrap_socket(copy, server_side=True) as encrypted:
+                    self.finish_request(encrypted, client_address)
+            else:
+                self.finish_request(request, client_address)
         except OSError, ValueError:
             # The caller has gone, or was too slow: nobody is left to be told.
             logger.debug("a connection from %s ended early", client_address)
@@ -345,6 +358,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             status, kind, body = self._answer(url.path, url.query)
         except UnauthenticatedError as error:
             status, kind, body = _failure(401, str(error))
+        except ForbiddenError as error:
+            status, kind, body = _failure(403, str(error))
         except UsageError as error:
             status, kind, body = _failure(501 if "marbledb[server]" in str(error) else 400, str(error))
         except MarbleError as error:
@@ -359,32 +374,39 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _answer(self, path: str, query: str) -> tuple[int, str, bytes]:
         if not self._is_for_us():
             return _failure(421, "this port answers for localhost and addresses only")
-        if path in self.server.static:
-            body, kind = self.server.static[path]
-            return 200, kind, body
-        observer, informed = self.server.observer, self.server.informed
-        names = informed is None or informed(self.headers.get("Authorization"))
-        if path in ("/healthz", "/readyz"):
-            checks = observer.health()
+        observer = self.server.observer
+        if path in HEALTH_PATHS:
+            checks, names = observer.health(), False
+            with contextlib.suppress(UnauthenticatedError, ForbiddenError):
+                names = self._caller().may(Access.READ, None)
             good = is_live(checks) if path == "/healthz" else is_ready(checks)
             return (200 if good else 503), JSON_TYPE, _json(as_json(checks, names))
+        if path in self.server.static:
+            self._check_encrypted()  # The page asks for a token.
+            body, kind = self.server.static[path]
+            return 200, kind, body
         if path in DATA_PATHS and self.server.data is not None:
-            return (
-                200,
-                JSON_TYPE,
-                _json(self.server.data.answer(path, _asked(query), self.headers.get("Authorization"))),
-            )
+            answer = self.server.data.answer(path, _asked(query), self._caller(), self.headers.get("Authorization"))
+            return 200, JSON_TYPE, _json(answer)
         if path not in ("/metrics", "/api/status"):
             return _failure(404, "there is /, /healthz, /readyz, /metrics and /api/status")
-        authorize = self.server.authorize
-        if authorize is not None and not authorize(self.headers.get("Authorization")):
-            return _failure(401, "send a token: Authorization: Bearer ...")
+        names = self._caller().may(Access.READ, None)
         if path == "/metrics":
             return 200, prometheus.CONTENT_TYPE, prometheus.text(observer).encode()
         return 200, JSON_TYPE, _json(picture(observer, _after(query), self.server.pages, names))
 
+    def _check_encrypted(self) -> None:
+        if self.server.access.needs_tls and not isinstance(self.connection, ssl.SSLSocket):
+            raise ForbiddenError("without TLS this port serves only /healthz and /readyz: use https://")
+
+    def _caller(self) -> Principal:
+        """The authenticated client. Raises UnauthenticatedError or ForbiddenError."""
+        self._check_encrypted()
+        certificate = self.connection.getpeercert() if isinstance(self.connection, ssl.SSLSocket) else None
+        return self.server.access.principal(self.headers.get("Authorization"), certificate)
+
     def _is_for_us(self) -> bool:
-        if not self.server.loopback:
+        if not self.server.access.exposure.loopback:
             return True
         host = self.headers.get("Host")
         if host is None:

@@ -5,15 +5,18 @@ Rule 1: whoever embeds a node holds a `Monitoring`, not its parts. Without a con
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from marble.config import HttpConfig
+from marble.transport.security.exposure import Exposure
+from marble.transport.security.files import Security
 from marble.transport.security.validity import Validity
 from marble.web import prometheus
 from marble.web.health import Check
-from marble.web.http import Authorize, Data, HttpServer, picture
+from marble.web.http import Data, HttpServer, picture
 from marble.web.observer import ObservedNode, ObservedTransport, Observer
 
 
@@ -26,10 +29,10 @@ class Monitoring:
         As of `marble.web.observer.Observer`.
     http
         The port, which is taken at once; None: no port.
-    authorize
-        Who may read metrics and the status there; everybody if None.
-    informed
-        Who is told there what all tables are called; everybody if None.
+    security, trusted_network
+        As for `HttpServer`.
+    flight_port
+        How far the node's Flight port is exposed, if it has one.
 
     Raises
     ------
@@ -45,13 +48,19 @@ class Monitoring:
         links: ObservedTransport | None = None,
         *,
         http: HttpConfig | None = None,
-        authorize: Authorize | None = None,
-        informed: Authorize | None = None,
+        security: Callable[[], Security] = Security,
+        trusted_network: bool = False,
+        flight_port: Exposure | None = None,
         certificates: Callable[[], Mapping[str, Validity]] = dict,
     ) -> None:
         self._observer = Observer(node, node_id, directory, links, certificates=certificates)
         self._pages = {} if http is None else dict(http.pages)
-        self._server = None if http is None else HttpServer(self._observer, http, authorize, informed=informed)
+        self._server = (
+            None if http is None else HttpServer(self._observer, http, security, trusted_network=trusted_network)
+        )
+        self._ports = [] if flight_port is None else [flight_port]
+        if self._server is not None and not self._server.exposure.loopback:
+            self._ports.append(self._server.exposure)
 
     def start(self) -> None:
         """Look at the node, which must have been started, and answer."""
@@ -85,4 +94,5 @@ class Monitoring:
 
     def picture(self, after: float = -1.0, names: bool = True) -> dict[str, Any]:
         """What the page shows, as values for JSON; of the history what is later than `after` (``uptime_s``)."""
-        return picture(self._observer, after, self._pages, names)
+        open_ports = [dataclasses.asdict(port) for port in self._ports if port.missing]
+        return picture(self._observer, after, self._pages, names) | {"open_ports": open_ports}

@@ -20,8 +20,9 @@ from marble.errors import ProtocolError, UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
 from marble.transport.link.message_codec import PIECE_BYTES_MAX, MessageCodec
 from marble.transport.link.reassembly import Assemblies
+from marble.transport.security.files import Security
 from marble.transport.security.proof import CalleeProof, CallerProof, Secret
-from marble.transport.security.tokens import parse_tokens
+from marble.transport.security.tokens import TokenFile, parse_tokens
 from marble.transport.wire.compression import unwrap
 from marble.transport.wire.parts import PART_BYTES, Kind, Notice, PartsCodec
 from marble.web.http import HttpServer, _Handler
@@ -217,7 +218,7 @@ class _Nobody:
 
 @cache
 def _http() -> Any:
-    return HttpServer(_Nobody(), HttpConfig("127.0.0.1:0"), lambda header: False)._listener
+    return HttpServer(_Nobody(), HttpConfig("127.0.0.1:0"), lambda: Security(tokens=TokenFile()))._listener
 
 
 def _parse_request(data: bytes) -> None:

@@ -42,6 +42,7 @@ data_dir = "{directory}"
 listen = "{listen}"
 [cluster]
 cluster_id = "faults"
+trusted_network = true
 node_endpoints = {endpoints}
 election_timeout_ms = {election}
 heartbeat_interval_ms = {heartbeat}

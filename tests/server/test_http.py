@@ -32,7 +32,6 @@ from marble.server.server import create_raft_server
 from marble.transport.security.files import Security
 from marble.transport.security.tokens import parse_tokens
 from marble.web import prometheus
-from marble.web.authority import token_authority
 from marble.web.http import HttpLimits, HttpServer
 from marble.web.observer import Observer
 
@@ -58,7 +57,7 @@ class StillNode:
 
 
 class NoTables:
-    def answer(self, path: str, asked: Mapping[str, str], authorization: str | None) -> dict[str, Any]:
+    def answer(self, path: str, asked: Mapping[str, str], caller: object, authorization: str | None) -> dict[str, Any]:
         return {}
 
 
@@ -181,8 +180,12 @@ def test_an_error_of_ours_is_an_answer(port: Port, monkeypatch: pytest.MonkeyPat
     assert (status, "its log says why" in json.loads(body)["error"]) == (500, True)
 
 
+TOKEN = "0123456789abcdef0123"
+GUARDED = Security(tokens=parse_tokens(f'[tokens.scraper]\ntoken = "{TOKEN}"\naccess = "read"\n'))
+
+
 def test_who_has_no_token_gets_health_and_no_more(tmp_path: Path) -> None:
-    port = Port(tmp_path, authorize=lambda header: header == "Bearer right")
+    port = Port(tmp_path, security=lambda: GUARDED)
     try:
         assert port.ask("/healthz")[0] == 200
         assert port.ask("/")[0] == 200
@@ -190,33 +193,33 @@ def test_who_has_no_token_gets_health_and_no_more(tmp_path: Path) -> None:
             status, headers, _ = port.ask(path)
             assert (status, headers["WWW-Authenticate"]) == (401, 'Bearer realm="marble"')
             assert port.ask(path, Authorization="Bearer wrong")[0] == 401
-            assert port.ask(path, Authorization="Bearer right")[0] == 200
+            assert port.ask(path, Authorization=f"Bearer {TOKEN}")[0] == 200
     finally:
         port.server.stop()
 
 
-def test_the_tokens_are_those_of_the_flight_port() -> None:
-    metrics = Metrics()
-    now: list[Security] = [Security()]
-    may = token_authority(lambda: now[0], metrics)
-    assert may(None), "without tokens everybody may look"
-    now[0] = Security(tokens=parse_tokens('[tokens.scraper]\ntoken = "0123456789abcdef0123"\naccess = "read"\n'))
-    refused = metrics.counter("transport_unauthenticated")
-    assert may("Bearer 0123456789abcdef0123")
-    assert may("bearer  0123456789abcdef0123"), "a scheme is of any case"
-    assert not may(None)
-    assert refused.value == 0, "who brings nothing is asked, not counted"
-    for wrong in (
-        "Bearer 0123456789abcdef0124",
-        "0123456789abcdef0123",
-        "Basic 0123456789abcdef0123",
-        "Bearer ",
-        "Bearer \udc80",
-    ):
-        assert not may(wrong)
-    assert refused.value == 5
-    now[0] = Security(tokens=parse_tokens(""))
-    assert not may("Bearer 0123456789abcdef0123"), "a token that was taken back is of no use"
+def test_the_tokens_are_those_of_the_flight_port(tmp_path: Path) -> None:
+    now = [Security()]
+    port = Port(tmp_path, security=lambda: now[0])
+
+    def may(header: str) -> bool:
+        return {200: True, 401: False}[port.ask("/api/status", Authorization=header)[0]]
+
+    try:
+        assert port.ask("/api/status")[0] == 200, "without tokens everybody may look"
+        now[0] = GUARDED
+        refused = port.observer.metrics.counter("transport_unauthenticated")
+        assert may(f"Bearer {TOKEN}")
+        assert may(f"bearer  {TOKEN}"), "a scheme is of any case"
+        assert port.ask("/api/status")[0] == 401
+        assert refused.value == 0, "who brings nothing is asked, not counted"
+        for wrong in ("Bearer 0123456789abcdef0124", TOKEN, f"Basic {TOKEN}", "Bearer ", "Bearer \x80"):
+            assert not may(wrong)
+        assert refused.value == 5
+        now[0] = Security(tokens=parse_tokens(""))
+        assert not may(f"Bearer {TOKEN}"), "a token that was taken back is of no use"
+    finally:
+        port.server.stop()
 
 
 def test_who_sends_too_much_or_nonsense_is_refused(quick: Port) -> None:
@@ -299,7 +302,7 @@ def test_a_port_that_cannot_be_had(port: Port, tmp_path: Path) -> None:
     with pytest.raises(UnavailableError, match=r"cannot listen on 127.0.0.1:\d+ for HTTP"):
         Port(tmp_path, port.server.endpoint)
     with pytest.raises(UsageError, match=r"cannot listen on 203.0.113.1:0 for HTTP"):
-        Port(tmp_path, "203.0.113.1:0")
+        Port(tmp_path, "203.0.113.1:0", trusted_network=True)
 
 
 @pytest.mark.parametrize(

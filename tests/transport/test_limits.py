@@ -7,20 +7,22 @@ import queue
 import resource
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as fl
 import pyarrow.ipc as ipc
 import pytest
-from transport.pki import DEADLINE_S, QUICK, Node, ask, eventually, running
+from transport.pki import DEADLINE_S, QUICK, Files, Node, ask, eventually, running
 
+from marble.commands.demo.processes import find_free_ports
 from marble.config import SecurityConfig
 from marble.errors import UnavailableError, UsageError
 from marble.transport.port import limits
 from marble.transport.port.flight import FlightTransport
 from marble.transport.port.limits import SCHEMA_BYTES_MAX, ServerLimits
-from marble.transport.security.files import PLAIN
+from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.errors import from_flight_error
 
 SCHEMA = pa.schema([("a", pa.binary())])
@@ -176,6 +178,32 @@ def test_a_gate_that_was_not_tried_is_not_used(monkeypatch: pytest.MonkeyPatch) 
         0,
         [],
     )
-    with running(made := Takes()):
-        made.start()
-        assert ask(made.endpoint, PLAIN) == b"0"
+
+
+@pytest.mark.parametrize("trusted_network", [False, True])
+@pytest.mark.parametrize("cause", ["version", "layout"])
+def test_without_limits_a_node_serves_only_authenticated_callers(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cause: str, trusted_network: bool
+) -> None:
+    if cause == "version":
+        monkeypatch.setattr(limits, "TRIED", ("0.0.",))
+    else:
+        monkeypatch.setattr(limits._gate, "ask", lambda number: (0, -1, 0, 0))
+    endpoint, files = f"127.0.0.1:{find_free_ports(1)[0]}", Files(tmp_path)
+    with pytest.raises(
+        UsageError, match=r"without limits on their messages.*Install that pyarrow, or add .*node\.tokens"
+    ):
+        FlightTransport(endpoint, "c", 1, trusted_network=trusted_network)
+    token = "0123456789abcdef"
+    tokens = files.tokens(f'[tokens.a]\ntoken = "{token}"\naccess = "read"')
+    with running(made := Node(1, SecurityConfig(None, tokens, files.secret()), endpoint=endpoint).start()):
+        assert ask(made.endpoint, Credentials(token=lambda: token)) == b"you"
+
+
+def test_an_unauthenticated_stream_that_cannot_be_looked_at_is_refused(
+    node: Takes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits._gate, "ask", lambda number: (0, 1, -1, 0))
+    with pytest.raises(pa.ArrowException, match="without limits on their messages"):
+        put(node, pa.record_batch([[b"x"]], SCHEMA))
+    assert node.rows.empty()

@@ -89,7 +89,8 @@ def check_identity(collector: FindingCollector, probe: Probe, cluster_id: str | 
 
 
 def check_node(collector: FindingCollector, probe: Probe) -> None:
-    """What one node says of itself: its clock, and its components."""
+    """What one node says of itself: its security, its clock, and its components."""
+    _check_open_ports(collector, probe)
     status = probe.status or {}
     wall_us = status.get("wall_us")
     if isinstance(wall_us, int):
@@ -110,6 +111,22 @@ def check_node(collector: FindingCollector, probe: Probe) -> None:
             advice = _ADVICE.get(str(name), "look in its log")
             tell = collector.warn if name in _WARNINGS else collector.problem
             tell(f"health-{name}", f"{name}: {component.get('detail')}", advice)
+
+
+def _check_open_ports(collector: FindingCollector, probe: Probe) -> None:
+    ports = (probe.picture or {}).get("open_ports")
+    for port in ports if isinstance(ports, list) else ():
+        if not isinstance(port, Mapping) or not isinstance(port.get("missing"), list):
+            continue
+        words = f"it listens on {port.get('endpoint')} without {', '.join(map(str, port['missing']))}"
+        if port.get("loopback") is True:
+            collector.note("security", f"{words}; only this machine can connect")
+        else:
+            collector.warn(
+                "security",
+                f"{words}: it is open to the network, which its config declares trusted",
+                "secure the cluster (`marble init`, docs/guide/security.md), then remove trusted_network",
+            )
 
 
 def check_cluster(probes: Sequence[Probe]) -> list[Finding]:

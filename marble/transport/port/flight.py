@@ -44,6 +44,7 @@ from marble.transport.port import _shutdown
 from marble.transport.port.incoming_streams import FastPath, IncomingStreams, Receiver
 from marble.transport.port.listener import PortListener
 from marble.transport.port.port import FlightService
+from marble.transport.security.exposure import Callers
 from marble.transport.security.files import Credentials
 from marble.transport.security.reloading import WatchedSecurity
 from marble.transport.wire.codec import NO_PEER_OF, Codec, Envelope
@@ -98,11 +99,13 @@ class FlightTransport(Messaging):
         What opens streams to peers. None: Flight.
     security
         Certificates, tokens and the cluster's secret; watched from `start` to `stop`. None: whoever reaches the port comes in.
+    callers, trusted_network
+        As for `marble.transport.security.exposure.check_exposure`.
 
     Raises
     ------
     UsageError
-        `endpoint`, `cluster_id` or `node_id` is not one.
+        `endpoint`, `cluster_id` or `node_id` is not one, or `endpoint` must not be opened with this security.
     UnavailableError
         The endpoint cannot be listened on.
     """
@@ -120,6 +123,8 @@ class FlightTransport(Messaging):
         metrics: Metrics | None = None,
         carrier: Carrier | None = None,
         security: WatchedSecurity | None = None,
+        callers: Callers = Callers.ALL,
+        trusted_network: bool = False,
     ) -> None:
         super().__init__(options or TransportOptions(), metrics or Metrics())
         self.node_id = node_id
@@ -147,7 +152,10 @@ class FlightTransport(Messaging):
             clock=self._clock,
             metrics=self.metrics,
             node_id=node_id,
+            callers=callers,
+            trusted_network=trusted_network,
         )
+        self.exposure = self._listener.exposure
         place, strangers_max = advertised or self.endpoint, self.options.strangers_max
         self._handshake = Handshake(self._codec, place, strangers_max, self.metrics, lambda: current().secret)
         self._peers = Peers(node_id, self._make_link)

@@ -4,14 +4,13 @@
 and knows on which releases that was tried.
 
 Rule 1: on any other release, and wherever Arrow or gRPC are not laid out as known, the server is Arrow's own: messages of any size
-are taken, compressed batches are unpacked before they are measured, and the log says so once.
+are taken, and compressed batches are unpacked before they are measured. Such a server must authenticate its callers.
 Rule 2: who does not read what it asked for is dropped with its connection: gRPC lets nobody else cancel a call that waits in a write.
 """
 
 from __future__ import annotations
 
 import itertools
-import logging
 from typing import Final
 
 import pyarrow as pa
@@ -21,6 +20,9 @@ from marble.transport.port import _gate
 
 TRIED: Final = ("27.0.",)
 """Releases of pyarrow on which the gate was tried."""
+
+NO_LIMITS: Final = f"they need pyarrow {TRIED[-1]}x as PyPI builds it, and this {pa.__version__} is different"
+"""Why the limits do not hold, if they do not."""
 
 MESSAGE_MARGIN_BYTES: Final = 4 * 1024 * 1024
 """What a gRPC message holds beside the buffers of its batch: headers of columns, and ``app_metadata``."""
@@ -32,7 +34,6 @@ which is dropped. Arrow's objects for a schema of as many fields as fit take som
 MESSAGE_BYTES_MAX: Final = 2**31 - 1
 """gRPC counts in a C int."""
 
-_log = logging.getLogger("marble.transport")
 _numbers = itertools.count(1)
 _registered: list[bool] = []
 
@@ -105,6 +106,11 @@ class ServerLimits:
         return self._used and _gate.ask(self._number)[2] == 1
 
     @property
+    def missed_stream(self) -> bool:
+        """Whether the last stream that came in could not be looked at, because its reader has an unknown layout."""
+        return self._used and _gate.ask(self._number)[2] == -1
+
+    @property
     def refused(self) -> int:
         """Messages that were refused before they were unpacked."""
         return _gate.ask(self._number)[0] if self._used else 0
@@ -127,16 +133,6 @@ class ServerLimits:
     def slow(self, seconds: float) -> list[str]:
         """Who has kept this server waiting in a write for longer than `seconds`, as gRPC names them."""
         return _gate.slow(self._number, seconds) if self._used else []
-
-    def report(self, node_id: int) -> None:
-        """Say in the log if the limits do not hold."""
-        if not self.holds:
-            _log.warning(
-                "node %d limits neither the size of messages nor what they unpack to: that was tried with pyarrow %sx, this is %s",
-                node_id,
-                TRIED[-1],
-                pa.__version__,
-            )
 
     def close(self) -> None:
         """Forget the limits. Idempotent."""

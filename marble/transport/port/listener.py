@@ -22,7 +22,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble.errors import UnavailableError
+from marble.errors import UnavailableError, UsageError
 from marble.runtime import descriptors, threads
 from marble.runtime.env import Clock
 from marble.runtime.failures import attempt
@@ -42,9 +42,11 @@ from marble.transport.port.connections import (
     prefer_newest,
     share_port,
 )
-from marble.transport.port.limits import ServerLimits
+from marble.transport.port.limits import NO_LIMITS, ServerLimits
 from marble.transport.port.port import Port, PortOwner
+from marble.transport.security.exposure import Callers, check_exposure, check_without_limits
 from marble.transport.security.files import Security
+from marble.transport.wire.errors import to_flight_error
 
 DRAIN_S: Final = 6 * 3600.0
 """After this long a server that was replaced cancels what is still open there: no stream keeps an old certificate for ever.
@@ -80,7 +82,9 @@ class _Server:
         unpacked_bytes_max: int,
         shares_port: bool,
         limits: TransportOptions,
+        check_unlimited: Callable[[], None],
     ) -> None:
+        self._check_unlimited = check_unlimited
         self.server_limits = ServerLimits(
             unpacked_bytes_max,
             shares_port=shares_port,
@@ -96,7 +100,7 @@ class _Server:
         if security.tokens is not None and (tls is None or not tls.client_certificates):
             options["auth_handler"] = Greeting()
         try:
-            port = Port(location, owner, CallIdentityFactory(authenticator), options)
+            port = Port(location, owner, CallIdentityFactory(authenticator), options, self._check_stream)
         except BaseException:
             self.server_limits.close()
             raise
@@ -104,6 +108,14 @@ class _Server:
         self.number = int(port.port)
         keep_alive(self.number, self.server_limits.sockets[0])
         self.drain: threading.Thread | None = None
+
+    def _check_stream(self) -> None:
+        # The layout of a stream's reader shows only when one comes in.
+        if self.server_limits.missed_stream:
+            try:
+                self._check_unlimited()
+            except UsageError as error:
+                raise to_flight_error(error) from None
 
     def shut_down(self, grace_s: float) -> None:
         """Listen no more, wait for calls, cancel them at last, and give everything back."""
@@ -139,11 +151,13 @@ class PortListener:
         Limits; time; counts ``transport_messages_oversized`` and ``transport_slow_readers_dropped``.
     cluster_id, node_id
         Of this node.
+    callers, trusted_network
+        As for `check_exposure`.
 
     Raises
     ------
     UsageError
-        `endpoint` is not one, or gevent has replaced threads.
+        `endpoint` is not one, or must not be opened with this security; or gevent has replaced threads.
     UnavailableError
         It cannot be listened on.
     """
@@ -159,6 +173,8 @@ class PortListener:
         clock: Clock,
         metrics: Metrics,
         node_id: int,
+        callers: Callers,
+        trusted_network: bool,
     ) -> None:
         check_real("a node with a port")
         self._owner = owner
@@ -167,6 +183,7 @@ class PortListener:
         self._options = options
         self._clock = clock
         self._node_id = node_id
+        self._callers = callers
         self.host = host_of(endpoint)
         self._lock = threading.Lock()
         self._stopping = threading.Event()
@@ -183,18 +200,37 @@ class PortListener:
         descriptors.check_enough_for_grpc()
         threads.patiently(threads.check_enough_for_grpc)
         try:
+            self.exposure = check_exposure(endpoint, security(), callers, trusted_network=trusted_network)
             self._server = self._open(endpoint)
         except _ERRORS as error:
             why = why_not_bound(self.host, int(endpoint.rpartition(":")[2]))
             raise UnavailableError(f"cannot listen on {endpoint}: {why or error}") from None
+        if not self._server.server_limits.holds:
+            try:
+                self._check_unlimited()
+            except UsageError:
+                self._server.shut_down(0.0)
+                raise
+            _log.warning("node %d does not limit the messages of authenticated callers: %s", node_id, NO_LIMITS)
         self.port = self._server.number
         self._connections = Connections(self.port)
-        self._server.server_limits.report(node_id)
+
+    def _check_unlimited(self) -> None:
+        check_without_limits(self.exposure, self._security(), self._callers, NO_LIMITS)
 
     def _open(self, endpoint: str, *, shares_port: bool = False) -> _Server:
         security = self._security()
         limit = max(self._options.entry_bytes_max, self._options.message_bytes_max)
-        return _Server(endpoint, self._owner, self._authenticator, security, limit, shares_port, self._options)
+        return _Server(
+            endpoint,
+            self._owner,
+            self._authenticator,
+            security,
+            limit,
+            shares_port,
+            self._options,
+            self._check_unlimited,
+        )
 
     def watch(self) -> None:
         """Begin to drop those who do not read."""

@@ -5,7 +5,7 @@ Rule 1: nothing is decided here, and nothing is kept between calls.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -69,17 +69,26 @@ class Port(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hi
         Looks at every call before its handler.
     options
         More arguments of `pyarrow.flight.FlightServerBase`: certificates.
+    check_stream
+        Called before an incoming stream is read. Raises the Flight error that refuses it.
     """
 
     def __init__(
-        self, location: str, owner: PortOwner, admission: CallIdentityFactory, options: Mapping[str, Any]
+        self,
+        location: str,
+        owner: PortOwner,
+        admission: CallIdentityFactory,
+        options: Mapping[str, Any],
+        check_stream: Callable[[], None],
     ) -> None:
         self._owner = owner
+        self._check_stream = check_stream
         middleware = {CallIdentity.KEY: admission, calls.CallHeaders.KEY: calls.CallHeadersFactory()}
         forks.use_grpc()
         super().__init__(location, middleware=middleware, **options)
 
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
+        self._check_stream()
         if descriptor.command == RAFT_COMMAND:
             try:
                 check_node(context)
@@ -111,6 +120,7 @@ class Port(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no type hi
             return service.do_get(context, ticket)
 
     def do_put(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
+        self._check_stream()
         with self._owner.serve() as service:
             service.do_put(context, descriptor, reader, writer)
 

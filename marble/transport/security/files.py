@@ -151,6 +151,18 @@ class Tls:
             given |= {"verify_client": True, "root_certificates": self.ca + b"\n" + self.client_ca}
         return given
 
+    def server_context(self) -> ssl.SSLContext:
+        """The same for Python's `ssl`. It verifies a client's certificate, but leaves it to the caller to demand one."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        with _named(self.certificate) as certificate, _named(self.key) as key:
+            context.load_cert_chain(certificate, key)
+        if self.client_certificates:
+            with _named(self.ca + b"\n" + self.client_ca) as authorities:
+                context.load_verify_locations(authorities)
+            context.verify_mode = ssl.CERT_OPTIONAL
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        return context
+
 
 @dataclass(frozen=True, slots=True)
 class Security:
@@ -159,6 +171,11 @@ class Security:
     tls: Tls | None = None
     tokens: TokenFile | None = None
     secret: Secret | None = field(default=None, repr=False)
+
+    @property
+    def demands_certificates(self) -> bool:
+        """Whether every caller must show a certificate."""
+        return self.tls is not None and self.tls.client_certificates
 
     @property
     def scheme(self) -> str:
