@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 from server.cluster import WAIT_S
 
-from marble import RaftClusterConfig, create_arrow_flight_transport, create_raft_server
+from marble.commands.cli import main
 from marble.commands.demo.processes import find_free_ports
+from marble.config import load_config
+from marble.server.server import server_from_config
 
 ROOT = Path(__file__).resolve().parents[1]
 README = (ROOT / "README.md").read_text()
@@ -41,16 +43,16 @@ def test_the_cluster_example_follows_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    port = find_free_ports(1)[0]
+    endpoint = f"127.0.0.1:{find_free_ports(1)[0]}"
     names: dict[str, object] = {}
     exec(python("marble.open"), names)
-    with create_raft_server(create_arrow_flight_transport(f"127.0.0.1:{port}"), data_dir="node") as server:
-        server.initialize(RaftClusterConfig("orders", [f"127.0.0.1:{port}"]))
+    (init,) = (block.split() for block in blocks("sh") if block.startswith("marble init"))
+    assert main([*init[1:3], endpoint]) == 0
+    with server_from_config(load_config(f"{init[2]}/node-1.toml")) as server:
         server.start()
         server.wait_for_leader(WAIT_S)
-        server.database.create_table("orders", names["schema"], key=["id"])
         capsys.readouterr()
-        exec(re.sub(r"grpc://[^\"]+", f"grpc://127.0.0.1:{port}", python("marble.connect")), names)
+        exec(re.sub(r"(?<=grpc\+tls://)[^\"]+", endpoint, python("marble.connect")), names)
     assert capsys.readouterr().out == "{'id': 3, 'city': 'Bern', 'price': 2.0}\n"
 
 

@@ -1,5 +1,6 @@
-# A cluster of three nodes: kubectl apply -f docs/deploy/kubernetes.yaml
-# The image is that of the Dockerfile beside this file. Clients: grpc://marble-0.marble:5001,marble-1.marble:5001,marble-2.marble:5001
+# A cluster of three nodes with TLS and tokens. Create the Secret "marble" as README.md beside this file shows, then:
+#   kubectl apply -f docs/deploy/kubernetes.yaml
+# The image is that of the Dockerfile beside this file. Clients: grpc+tls://marble-0.marble:5001,marble-1.marble:5001,marble-2.marble:5001
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -28,10 +29,18 @@ data:
     join = $join
     data_dir = "/data/node-$own_id"
     listen = "0.0.0.0:5001"
+    secret_file = "/etc/marble-secret/cluster.secret"
+    [node.tls]
+    certificate = "/etc/marble-secret/$HOSTNAME.marble.pem"
+    key = "/etc/marble-secret/$HOSTNAME.marble.key"
+    ca = "/etc/marble-secret/ca.pem"
+    [node.tokens]
+    file = "/etc/marble-secret/tokens.toml"
     [node.http]
     endpoint = "0.0.0.0:9001"
     [cluster]
     cluster_id = "marble"
+    enable_ssl = true
     [cluster.node_endpoints]
     $nodes
     END
@@ -131,10 +140,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/marble}
+            - {name: secret, mountPath: /etc/marble-secret, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: marble}
+        - name: secret
+          secret: {secretName: marble, defaultMode: 288}  # 0440
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

@@ -1,7 +1,4 @@
-"""The commands ``marble certs`` and ``marble token``: a CA and certificates for a trial, and tokens for clients.
-
-The CA's key lies unencrypted beside its certificate. That is fit for a trial and for tests; where a CA exists already, let that one sign,
-with what `issue` asks for: the host under which others find the node among the alternative names, and the usages below.
+"""The commands ``marble certs`` and ``marble token``: a CA, certificates, and tokens for clients. ``marble init`` builds on both.
 
 Rule 1: nothing that exists is overwritten; keys, the secret and tokens are readable by their owner only, from their first byte on.
 Rule 2: a node's certificate may serve and call, a client's may only call: who has one of those cannot pose as a node to others.
@@ -13,6 +10,7 @@ import argparse
 import base64
 import contextlib
 import datetime
+import fcntl
 import hashlib
 import ipaddress
 import os
@@ -35,10 +33,18 @@ BACKDATED: Final = datetime.timedelta(minutes=5)
 SECRET_BYTES: Final = 32
 TOKEN_BYTES: Final = 32
 
+PUBLIC: Final = 0o644
+PRIVATE: Final = 0o600
+
+NewFiles = dict[Path, tuple[bytes, int]]
+"""The content and mode of files that are to be created."""
+
 
 def make_authority(name: str, *, days: int = CA_DAYS) -> tuple[bytes, bytes]:
     """A new CA called `name`: its certificate and its key, PEM."""
-    x509, _, ec = _cryptography()
+    from cryptography import x509
+    from cryptography.hazmat.primitives.asymmetric import ec
+
     key = ec.generate_private_key(ec.SECP256R1())
     try:
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
@@ -71,17 +77,21 @@ def issue(
     Raises
     ------
     UsageError
-        If the extra is not installed, or `authority` is none.
+        If `authority` is none.
     """
-    x509, serialization, ec = _cryptography()
+    from cryptography import x509
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509.oid import ExtendedKeyUsageOID
+
     try:
-        signer = x509.load_pem_x509_certificate(authority[0])
-        signing = serialization.load_pem_private_key(authority[1], None)
+        signer: Any = x509.load_pem_x509_certificate(authority[0])
+        signing: Any = serialization.load_pem_private_key(authority[1], None)
     except (ValueError, TypeError) as error:
         raise UsageError(f"the CA's certificate and key cannot be read: {error}") from None
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, names[0][:64])])
-    usages = [x509.ExtendedKeyUsageOID.CLIENT_AUTH] + ([x509.ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])
+    usages = [ExtendedKeyUsageOID.CLIENT_AUTH] + ([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])
     builder = (
         _builder(subject, signer.subject, key.public_key(), days, begins_days)
         .add_extension(x509.SubjectAlternativeName([_alternative(name) for name in names]), critical=False)
@@ -93,20 +103,9 @@ def issue(
     return _pems(builder, key, signing)
 
 
-def _cryptography() -> Any:
-    try:
-        from cryptography import x509
-        from cryptography.hazmat.primitives import serialization
-        from cryptography.hazmat.primitives.asymmetric import ec
-    except ImportError:
-        raise UsageError(
-            "certificates are made by the package cryptography, which is not here: pip install 'marbledb[server]'"
-        ) from None
-    return x509, serialization, ec
-
-
 def _builder(subject: Any, issuer: Any, public: Any, days: int, begins_days: int = 0) -> Any:
-    x509, _, _ = _cryptography()
+    from cryptography import x509
+
     begins = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=begins_days)
     return (
         x509.CertificateBuilder()
@@ -121,7 +120,8 @@ def _builder(subject: Any, issuer: Any, public: Any, days: int, begins_days: int
 
 
 def _key_usage(*, signs: bool) -> Any:
-    x509, _, _ = _cryptography()
+    from cryptography import x509
+
     off = (
         "content_commitment",
         "key_encipherment",
@@ -134,7 +134,8 @@ def _key_usage(*, signs: bool) -> Any:
 
 
 def _alternative(name: str) -> Any:
-    x509, _, _ = _cryptography()
+    from cryptography import x509
+
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
@@ -158,8 +159,8 @@ def add_certs_commands(commands: Any) -> None:
     """Add the two to `commands`."""
     certs = commands.add_parser(
         "certs",
-        help="make a CA and certificates for a trial",
-        description="Make certificates in DIR, for a trial: ca.pem and ca.key, once; cluster.secret, once; NAME.pem and NAME.key for each "
+        help="make a CA and certificates",
+        description="Make certificates in DIR: ca.pem and ca.key, once; cluster.secret, once; NAME.pem and NAME.key for each "
         "--node and --client. What is there already is used, and never overwritten.",
     )
     certs.add_argument("directory", type=Path, metavar="DIR", help="where to put them, and where a CA may be already")
@@ -172,7 +173,7 @@ def add_certs_commands(commands: Any) -> None:
     )
     certs.add_argument("--client", action="append", default=[], metavar="NAME", help="a client")
     certs.add_argument("--days", type=int, default=DAYS, metavar="N", help="how long they hold (default: %(default)s)")
-    certs.add_argument("--name", default="marble trial CA", help="of a new CA (default: %(default)s)")
+    certs.add_argument("--name", default="marble CA", help="of a new CA (default: %(default)s)")
     certs.set_defaults(command=_certs)
     token = commands.add_parser(
         "token",
@@ -188,38 +189,42 @@ def add_certs_commands(commands: Any) -> None:
 
 
 def _certs(options: argparse.Namespace) -> int:
-    directory: Path = options.directory
-    if not 1 <= options.days <= DAYS_MAX:
-        raise UsageError(f"--days {options.days}: it must be 1 to {DAYS_MAX}")
     wanted = [(_hosts(text), True) for text in options.node] + [([_plain(name)], False) for name in options.client]
-    taken = {"ca"}
-    for (first, *_), _serves in wanted:
-        if first in taken:
-            raise UsageError(
-                f"{first}.pem would be the file of two certificates (ca.pem is the CA's): choose another name"
-            )
-        taken.add(first)
-        for path in (directory / f"{first}.pem", directory / f"{first}.key"):
-            if paths.exists(path):
-                raise UsageError(f"{path} exists: delete it first, if it is to be replaced")
-    ca, ca_key = directory / "ca.pem", directory / "ca.key"
+    write_new(certificate_files(options.directory, wanted, options.days, options.name))
+    for names, serves in wanted:
+        kind = "node" if serves else "client"
+        print(f"{options.directory / names[0]}.pem: {kind} {', '.join(names)}, {options.days} days")
+    return 0
+
+
+def certificate_files(directory: Path, wanted: Sequence[tuple[list[str], bool]], days: int, ca_name: str) -> NewFiles:
+    """A certificate and a key for each of `wanted` (its names, and whether it is a node); a CA and a secret if `directory` has none."""
+    _check_days(days)
+    files: NewFiles = {}
+    ca, ca_key, secret = directory / "ca.pem", directory / "ca.key", directory / "cluster.secret"
     if paths.exists(ca) != paths.exists(ca_key):
         raise UsageError(f"{directory} has one of ca.pem and ca.key: a CA needs both")
-    if not paths.exists(ca):
-        certificate, key = make_authority(options.name)
-        directory.mkdir(parents=True, exist_ok=True)
-        _write(ca, certificate, 0o644)
-        _write(ca_key, key, 0o600)
-    authority = ca.read_bytes(), ca_key.read_bytes()
-    secret = directory / "cluster.secret"
+    if paths.exists(ca):
+        authority = ca.read_bytes(), ca_key.read_bytes()
+    else:
+        authority = make_authority(ca_name)
+        files |= {ca: (authority[0], PUBLIC), ca_key: (authority[1], PRIVATE)}
     if not paths.exists(secret):
-        _write(secret, base64.b64encode(secrets.token_bytes(SECRET_BYTES)) + b"\n", 0o600)
+        files[secret] = base64.b64encode(secrets.token_bytes(SECRET_BYTES)) + b"\n", PRIVATE
     for names, serves in wanted:
-        certificate, key = issue(authority, names, serves=serves, days=options.days)
-        _write(directory / f"{names[0]}.key", key, 0o600)
-        _write(directory / f"{names[0]}.pem", certificate, 0o644)
-        print(f"{directory / names[0]}.pem: {'node' if serves else 'client'} {', '.join(names)}, {options.days} days")
-    return 0
+        path = directory / f"{names[0]}.pem"
+        if path == ca or path in files:
+            raise UsageError(
+                f"{path.name} would be the file of two certificates (ca.pem is the CA's): choose another name"
+            )
+        certificate, key = issue(authority, names, serves=serves, days=days)
+        files |= {path: (certificate, PUBLIC), path.with_suffix(".key"): (key, PRIVATE)}
+    return files
+
+
+def _check_days(days: int) -> None:
+    if not 1 <= days <= DAYS_MAX:
+        raise UsageError(f"--days {days}: it must be 1 to {DAYS_MAX}")
 
 
 def _hosts(text: str) -> list[str]:
@@ -234,41 +239,63 @@ def _plain(name: str) -> str:
     return name
 
 
-def _write(path: Path, data: bytes, mode: int) -> None:
-    # Its mode is there before its content is.
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        file.write(data)
+def write_new(files: NewFiles) -> None:
+    """Create all of `files`, or none. Raises UsageError if one exists."""
+    for path in files:
+        if paths.exists(path):
+            raise UsageError(f"{path} exists: delete it first, if it is to be replaced")
+    with contextlib.ExitStack() as undo:
+        for path, (data, mode) in files.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+                undo.callback(path.unlink)
+                file.write(data)
+        undo.pop_all()
+
+
+def new_token(name: str, access: Access, tables: Sequence[str] = (), days: int | None = None) -> tuple[str, str]:
+    """A new token, and its entry for a tokens file."""
+    token = secrets.token_urlsafe(TOKEN_BYTES)
+    lines = [f"[tokens.{name}]" if name.isalnum() else f'[tokens."{name}"]']
+    lines.append(f'sha256 = "{hashlib.sha256(token.encode()).hexdigest()}"')
+    lines.append(f'access = "{access.name.lower()}"')
+    if tables:
+        lines.append("tables = [" + ", ".join(_quoted(each) for each in tables) + "]")
+    if days is not None:
+        _check_days(days)
+        ends = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days)
+        lines.append(f"expires = {ends:%Y-%m-%dT%H:%M:%SZ}")
+    entry = "\n".join(lines) + "\n"
+    parse_tokens(entry)
+    return token, entry
 
 
 def _token(options: argparse.Namespace) -> int:
     path: Path = options.file
-    try:
-        before = path.read_text() if paths.exists(path) else ""
-    except UnicodeDecodeError:
-        raise UsageError(f"{path}: not a UTF-8 text file: name a file of tokens, or a new one") from None
-    token = secrets.token_urlsafe(TOKEN_BYTES)
-    lines = [f"[tokens.{options.name}]" if options.name.isalnum() else f'[tokens."{options.name}"]']
-    lines.append(f'sha256 = "{hashlib.sha256(token.encode()).hexdigest()}"')
-    lines.append(f'access = "{options.access}"')
-    if options.table:
-        lines.append("tables = [" + ", ".join(_quoted(each) for each in options.table) + "]")
-    if options.days is not None:
-        if not 1 <= options.days <= DAYS_MAX:
-            raise UsageError(f"--days {options.days}: it must be 1 to {DAYS_MAX}")
-        ends = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=options.days)
-        lines.append(f"expires = {ends:%Y-%m-%dT%H:%M:%SZ}")
-    text = (before.rstrip() + "\n\n" if before.strip() else "") + "\n".join(lines) + "\n"
-    if f"\n{lines[0]}" in f"\n{before}":
-        raise UsageError(
-            f"{path} has a token of {options.name!r} already. To replace it, add one under another name, move the client, and remove "
-            f"{lines[0]}"
-        )
-    # Nothing is written that the nodes would refuse, such as a pattern that is none.
-    parse_tokens(text)
-    fresh = path.with_name(path.name + ".new")
-    fresh.unlink(missing_ok=True)
-    _write(fresh, text.encode(), 0o600)
-    fresh.replace(path)
+    token, entry = new_token(options.name, Access[options.access.upper()], options.table or (), options.days)
+    # Appending keeps the file's owner, mode and links, so the node can still read it.
+    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, PRIVATE), "r+b", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        before = file.readall()
+        added = (b"\n" if before else b"") + entry.encode()
+        try:
+            text = before.decode("utf-8-sig")
+        except UnicodeDecodeError:
+            raise UsageError(f"{path}: not a UTF-8 text file: name a file of tokens, or a new one") from None
+        heading = entry.partition("\n")[0]
+        if f"\n{heading}" in f"\n{text}":
+            raise UsageError(
+                f"{path} has a token of {options.name!r} already. To replace it, add one under another name, move the client, and remove "
+                f"{heading}"
+            )
+        parse_tokens(text + added.decode())  # Write nothing that the nodes would refuse.
+        try:
+            while added:
+                added = added[file.write(added) :]
+            os.fsync(file.fileno())
+        except OSError:
+            file.truncate(len(before))
+            raise
     print(token)
     return 0
 

@@ -1,5 +1,5 @@
-"""The command ``marble``: demo, serve, tables, load, query, export, changes, log, status, doctor, members, transfer, snapshot, backup,
-restore, verify, certs, token, simulate, version.
+"""The command ``marble``: demo, init, serve, tables, load, query, export, changes, log, status, doctor, members, transfer, snapshot,
+backup, restore, verify, certs, token, simulate, version.
 
 Rule 1: a command ends with 0 when it did what was asked, 1 when it failed, 2 when it was asked wrongly, and 128 plus
 its number when a signal ended it. A failure says on stderr what is wrong; only what nobody foresaw shows a traceback.
@@ -32,6 +32,7 @@ from marble.commands.backup_commands import add_backup_commands
 from marble.commands.certs import add_certs_commands, add_credentials_options, credentials
 from marble.commands.columns import as_line, width_of, widths_of
 from marble.commands.data_commands import add_data_commands
+from marble.commands.init import add_init_command
 from marble.commands.member_commands import add_member_commands
 from marble.commands.signals import Stopped, signals_raise
 from marble.commands.status_commands import add_status_commands
@@ -142,6 +143,7 @@ def _parser() -> argparse.ArgumentParser:
     demo.add_argument("--no-kill", action="store_true", help="do not kill the leader")
     demo.set_defaults(command=_demo)
 
+    add_init_command(commands)
     _add_serve(commands)
     add_data_commands(commands)
     log = commands.add_parser(

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from marble.model.refusals import directory_replaced
+from marble.transport.security.reloading import READING_TOKENS
 from marble.transport.security.validity import Validity, ending
 from marble.web.partitions import count_words, fault_words, faults_of
 from marble.web.sampling import Peer, peers
@@ -155,8 +156,11 @@ def examine(seen: Observation, limits: Limits | None = None) -> dict[str, Check]
             f"{used:,} of {allowed:,} files and connections are open: near the limit silent connections are dropped"
         )
         checks["descriptors"] = Check(False, detail)
-    if seen.failures:
-        failing = "; ".join(f"{task}: {reason}" for task, reason in seen.failures.items())
+    failures = dict(seen.failures)
+    if problem := failures.pop(READING_TOKENS, ""):
+        checks["tokens"] = Check(False, problem, ready=True, outline="the tokens file is unusable: the log says why")
+    if failures:
+        failing = "; ".join(f"{task}: {reason}" for task, reason in failures.items())
         checks["upkeep"] = Check(False, failing)
     return checks
 

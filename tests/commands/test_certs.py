@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import builtins
+import os
 import stat
+import subprocess
+import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from marble.commands.cli import main
 from marble.config import SecurityConfig, TlsConfig, TokensConfig
 from marble.transport.security.files import read_security
-from marble.transport.security.tokens import Access
+from marble.transport.security.tokens import Access, parse_tokens
 
 
 def mode(path: Path) -> int:
@@ -80,16 +81,24 @@ def test_half_a_ca_is_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     assert "a CA needs both" in capsys.readouterr().err
 
 
-def test_without_the_extra_it_says_what_to_install(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    real = builtins.__import__
+def test_a_new_token_keeps_the_owner_mode_and_links_of_its_file(tmp_path: Path) -> None:
+    real, link = tmp_path / "real.toml", tmp_path / "tokens.toml"
+    real.write_text("# No newline at the end")
+    real.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(real, 4242, 4243)
+    link.symlink_to(real)
+    before = real.stat()
+    assert main(["token", str(link), "a", "--access", "read"]) == 0
+    assert (link.stat().st_uid, link.stat().st_gid, mode(link)) == (before.st_uid, before.st_gid, 0o640)
+    assert [holder.name for _, holder in parse_tokens(real.read_text()).tokens] == ["a"]
 
-    def missing(name: str, *arguments: Any, **named: Any) -> Any:
-        if name.startswith("cryptography"):
-            raise ImportError(name)
-        return real(name, *arguments, **named)
 
-    monkeypatch.setattr(builtins, "__import__", missing)
-    assert main(["certs", str(tmp_path / "new"), "--node", "n"]) == 2
-    assert "pip install 'marbledb[server]'" in capsys.readouterr().err
+def test_a_token_that_cannot_be_written_leaves_the_file_as_it_was(tmp_path: Path) -> None:
+    tokens = tmp_path / "tokens.toml"
+    assert main(["token", str(tokens), "a", "--access", "read"]) == 0
+    before = tokens.read_bytes()
+    command = ["prlimit", f"--fsize={len(before) + 20}", sys.executable, "-BP", "-m", "marble.commands.cli"]
+    done = subprocess.run([*command, "token", tokens, "b", "--access", "read"], capture_output=True, text=True)
+    assert (done.returncode, done.stdout, tokens.read_bytes()) == (1, "", before)
+    assert "File too large" in done.stderr

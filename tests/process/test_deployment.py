@@ -18,6 +18,7 @@ from machine import machine_lacks
 from process.netns import CommandFailed, Host, NamespacesForbidden, network
 from process.observed import CLIENTS, DEADLINE_S, Cluster
 
+from marble.commands.cli import main
 from marble.commands.demo.processes import NodeProcess, Nodes
 
 pytestmark = pytest.mark.timeout(400)
@@ -31,6 +32,16 @@ with socket.create_connection((sys.argv[1], 9001), 6) as port:
     port.sendall(b"GET /readyz HTTP/1.0\\r\\n\\r\\n")
     sys.exit(b" 200 " not in port.recv(64))
 """
+ASK_FOR_TABLES = """
+import http.client, os, ssl, sys
+token = {"Authorization": "Bearer " + open(os.environ["MARBLE_TOKEN_FILE"]).read().strip()}
+context = ssl.create_default_context(cafile=os.environ["MARBLE_CA"])
+for port in (http.client.HTTPConnection(sys.argv[1], 9001), http.client.HTTPSConnection(sys.argv[1], 9001, context=context)):
+    for headers in ({}, token):
+        port.request("GET", "/api/tables", headers=headers)
+        print(port.getresponse().status)
+        port.close()
+"""
 
 
 def start_script(tmp: Path, data: Path) -> str:
@@ -38,6 +49,7 @@ def start_script(tmp: Path, data: Path) -> str:
     _, _, rest = MANIFEST.read_text().partition("  start.sh: |\n")
     script, _, _ = rest.partition("\n---\n")
     places = {"/tmp/node.toml": f"{tmp}/node.toml", "/data/": f"{data}/", "exec marble ": f"exec {MARBLE} "}
+    places["/etc/marble-secret/"] = f"{tmp.parent}/secret/"
     for place, here in places.items():
         assert place in script
         script = script.replace(place, here)
@@ -88,8 +100,17 @@ class Pod:
         assert self.process.wait_stopped(30.0) == 0
 
 
+class SecuredCluster(Cluster):
+    @property
+    def url(self) -> str:
+        return super().url.replace("grpc://", "grpc+tls://")
+
+
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[tuple[Cluster, list[Pod]]]:
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Cluster, list[Pod]]]:
+    assert main(["init", str(tmp_path / "secret"), *(f"{pod}.marble" for pod in PODS)]) == 0
+    monkeypatch.setenv("MARBLE_CA", str(tmp_path / "secret" / "ca.pem"))
+    monkeypatch.setenv("MARBLE_TOKEN_FILE", str(tmp_path / "secret" / "admin.token"))
     try:
         with network([*PODS, CLIENTS]) as net:
             names = "".join(f"{net.hosts[pod].address} {pod}.marble\n" for pod in PODS)
@@ -97,7 +118,7 @@ def cluster(tmp_path: Path) -> Iterator[tuple[Cluster, list[Pod]]]:
             for host in net.hosts.values():
                 host.run("mount", "--bind", str(tmp_path / "hosts"), "/etc/hosts")
             pods = [Pod(pod, net.hosts[pod], tmp_path) for pod in PODS]
-            found = Cluster(net, tmp_path, {})
+            found = SecuredCluster(net, tmp_path, {})
             found.endpoints = {node: f"{pod}.marble:5001" for node, pod in enumerate(PODS, start=1)}
             with Nodes({}) as nodes:
                 try:
@@ -122,6 +143,9 @@ def test_the_life_of_a_stateful_set(cluster: tuple[Cluster, list[Pod]]) -> None:
         pod.start("1 2 3")
     for pod in pods:
         pod.wait_ready()
+    host = running.net.hosts[CLIENTS]
+    answers = host.run(sys.executable, "-I", "-S", "-c", ASK_FOR_TABLES, "marble-0.marble").split()
+    assert answers == ["403", "403", "401", "200"], "tables are told only over HTTPS, and only for a token"
     with running.clients() as clients:
         roll(pods, "1 2 3")
         clients.wait_for_more(time.monotonic())
@@ -132,7 +156,7 @@ def test_the_life_of_a_stateful_set(cluster: tuple[Cluster, list[Pod]]) -> None:
         lost.process.wait_stopped()
         lost.give_volume()
         lost.start("1 4 3")
-        url = f"grpc://{running.endpoints[1]}"
+        url = f"grpc+tls://{running.endpoints[1]}"
         change = ["members", url, "--add", "4=marble-1.marble:5001", "--remove", "2"]
         told = running.net.hosts[CLIENTS].run(*MARBLE.split(), *change)
         assert "4" in told

@@ -48,6 +48,13 @@ def test_systemd_takes_the_service_file(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_the_service_is_not_restarted_after_a_disk_failure_and_may_use_rdma() -> None:
+    settings = {line for line in UNIT.read_text().splitlines() if not line.startswith("#")}
+    # A node whose disk fails exits with status 1, which "on-abnormal" does not restart.
+    assert {"Restart=on-abnormal", "LimitMEMLOCK=infinity", "DeviceAllow=char-infiniband_verbs rw"} <= settings
+    assert "PrivateDevices=yes" not in settings
+
+
 def test_a_node_says_when_it_serves_reads_its_files_again_and_stops(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text(CONFIG.format(*free_endpoints(1)))
     for name in (str(tmp_path / "notify"), f"@marble-test-{os.getpid()}"):

@@ -8,6 +8,8 @@ import hashlib
 import itertools
 import logging
 import queue
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -185,7 +187,7 @@ def test_a_look_at_the_files_that_fails_is_not_the_last_one(files: Files, monkey
             raise TypeError("who expected this")
 
         with monkeypatch.context() as patch:
-            patch.setattr(reloading, "read_security", fail)
+            patch.setattr(reloading, "read_tokens", fail)
             files.put("tokens.toml", entry("b", WRITER, "write").encode())
             eventually(lambda: "who expected this" in str(node.metrics.failures.now()), "not shown")
         eventually(lambda: node.count("security_reloads") == 1, "not read again")
@@ -193,7 +195,33 @@ def test_a_look_at_the_files_that_fails_is_not_the_last_one(files: Files, monkey
         with pytest.raises(fl.FlightUnauthenticatedError):
             ask(node.endpoint, bearing(READER))
         files.put("tokens.toml", b"[half")
-        eventually(lambda: "the last good ones count" in str(node.metrics.failures.now()), "not shown")
+        eventually(lambda: "the last valid tokens are accepted" in str(node.metrics.failures.now()), "not shown")
+
+
+@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_text("[half")], ids=["missing", "invalid"])
+def test_tokens_do_not_outlast_their_file_for_long(files: Files, harm: Callable[[Path], object]) -> None:
+    config, now_s = guarded(files, entry("a", READER, "read")), [time.time()]
+    with running(node := Node(1, config).start()):
+        node.security._wall_s = lambda: now_s[0]
+        harm(config.tokens.file)
+        eventually(lambda: node.security._grace_ends_s is not None, "not seen")
+        assert ask(node.endpoint, bearing(READER)) == b"you"
+        now_s[0] += reloading.TOKENS_GRACE_S
+        eventually(lambda: node.count("security_reloads") == 1, "still accepted")
+        with pytest.raises(fl.FlightUnauthenticatedError):
+            ask(node.endpoint, bearing(READER))
+        files.put("tokens.toml", entry("a", READER, "read").encode())
+        eventually(lambda: node.count("security_reloads") == 2, "not read again")
+        assert ask(node.endpoint, bearing(READER)) == b"you"
+
+
+def test_another_invalid_file_does_not_hold_up_a_revocation(files: Files) -> None:
+    with running(node := Node(1, guarded(files, entry("a", READER, "read"))).start()):
+        files.put("secret", b"too short")
+        files.put("tokens.toml", b"")
+        eventually(lambda: node.count("security_reloads") == 1, "not read again")
+        with pytest.raises(fl.FlightUnauthenticatedError):
+            ask(node.endpoint, bearing(READER))
 
 
 class Bodies(Node):

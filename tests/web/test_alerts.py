@@ -22,7 +22,7 @@ from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
 from transport.pki import Files, authority
 
 import marble
-from marble.commands.certs import issue
+from marble.commands.certs import issue, make_authority
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.errors import UnauthenticatedError, UnavailableError
 from marble.node import status
@@ -306,6 +306,7 @@ def test_an_upgrade_that_was_not_finished_is_told(
 def test_prometheus_takes_the_scrape_and_the_rules(tmp_path: Path) -> None:
     copy = shutil.copytree(RULES.parent, tmp_path / "monitoring")
     (copy / "marble.token").write_text("0123456789abcdef0123\n")
+    (copy / "ca.pem").write_bytes(make_authority("test")[0])
     assert promtool("check", "config", copy / "prometheus.yml") == ""
 
 

@@ -5,7 +5,9 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
 - job_name: marble
-  # Only where [node.tokens] is set. Any token is good for metrics:
+  scheme: https
+  tls_config: {ca_file: ca.pem}
+  # Any token is good for metrics:
   # marble token tokens.toml prometheus --access read --table none > marble.token
   authorization: {credentials_file: marble.token}
   static_configs:

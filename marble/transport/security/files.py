@@ -206,21 +206,31 @@ def read_security(config: SecurityConfig) -> Security:
     UsageError
         If one cannot be read, or they do not fit each other; it names the file and never shows what is in it.
     """
+    return replace(read_keys(config), tokens=read_tokens(config))
+
+
+def read_keys(config: SecurityConfig) -> Security:
+    """As `read_security`, without the tokens file."""
     tls = None if config.tls is None else _read_tls(config.tls)
-    tokens = None
-    if config.tokens is not None:
-        tokens = _read_tokens(config.tokens.file)
-        if tokens.certificates and (tls is None or not tls.client_certificates):
-            raise UsageError(
-                f"{config.tokens.file}: [certificates] needs [node.tls] client_certificates = true: nobody shows one else"
-            )
     secret = None if config.secret_file is None else _read_secret(config.secret_file)
-    if tokens is not None and secret is None and (tls is None or not tls.client_certificates):
+    if config.tokens is not None and secret is None and (tls is None or not tls.client_certificates):
         raise UsageError(
             "[node.tokens] needs [node] secret_file or [node.tls] client_certificates = true: nodes bring no token, and "
             "whoever claims to be one would be believed"
         )
-    return Security(tls, tokens, secret)
+    return Security(tls, None, secret)
+
+
+def read_tokens(config: SecurityConfig) -> TokenFile | None:
+    """The tokens file, if `config` has one. Raises as `read_security`."""
+    if config.tokens is None:
+        return None
+    tokens = _read_tokens(config.tokens.file)
+    if tokens.certificates and (config.tls is None or not config.tls.client_certificates):
+        raise UsageError(
+            f"{config.tokens.file}: [certificates] needs [node.tls] client_certificates = true: nobody shows one else"
+        )
+    return tokens
 
 
 def files_of(config: SecurityConfig) -> list[Path]:

@@ -1,7 +1,8 @@
 """A node's security as its files say now: they are looked at again and again, and what has changed counts from then on.
 
-Rule 1: what counts is replaced as a whole. Files that do not fit each other (a new certificate beside an old key, half a file) change
-nothing: the last good ones stay, the log says once what is wrong, and the next look may find them mended.
+Rule 1: certificates and the secret are replaced together, the tokens file by itself, so that a bad certificate cannot hold up a
+revocation. Files that are invalid (a new certificate beside an old key, half a file) change nothing, and are logged once. The last valid
+tokens are kept for `TOKENS_GRACE_S` only.
 Rule 2: content decides, not a time stamp: two writes in one tick of a clock, or a link that now points elsewhere, are seen.
 Rule 3: who loses rights, by a changed file or because his time is over, loses them within the interval, on open streams, too.
 Rule 4: what ends soon, or has ended, is told while there is time: in the log once a day, and to whoever asks `WatchedSecurity.validity`.
@@ -16,6 +17,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -23,8 +25,16 @@ from marble.config import SecurityConfig
 from marble.errors import UsageError
 from marble.runtime.failures import attempt
 from marble.runtime.metrics import Metrics
-from marble.transport.security.files import Credentials, Security, distrust_of, files_of, read_security
-from marble.transport.security.tokens import Principal
+from marble.transport.security.files import (
+    Credentials,
+    Security,
+    distrust_of,
+    files_of,
+    read_keys,
+    read_security,
+    read_tokens,
+)
+from marble.transport.security.tokens import Principal, TokenFile
 from marble.transport.security.validity import RENEW, Validity, ending, validity_of
 
 _log = logging.getLogger("marble.transport")
@@ -37,7 +47,14 @@ STILL_S: Final = 0.1
 WARN_EVERY_S: Final = 86400.0
 """A certificate that ends soon is logged so often."""
 
-_FILES: Final = "reading certificates and tokens"
+TOKENS_GRACE_S: Final = 60.0
+"""How long the last valid tokens are accepted once their file is unreadable or invalid. The file may have revoked some of them, but a
+slip in editing it should not lock out every client at once."""
+
+READING_TOKENS: Final = "reading the tokens file"
+"""The task that fails meanwhile. The node is not ready then."""
+
+_READING_KEYS: Final = "reading certificates and the secret"
 
 
 class WatchedSecurity:
@@ -73,7 +90,9 @@ class WatchedSecurity:
         self._warned: tuple[int, float] = 0, 0.0
         """Of how many certificates the log has said that they end, and when."""
         self._seen = self._contents()
-        self._problem = ""
+        self._problems: dict[str, str] = {}
+        self._grace_ends_s: float | None = None
+        """When the last valid tokens stop being accepted; None while their file is valid."""
         self._looking = threading.Lock()
         self._changed: Callable[[Security, Security], None] = _ignore
         self.rights_lost: Callable[[], None] = lambda: None
@@ -119,6 +138,8 @@ class WatchedSecurity:
         tls, tokens, now_s = self._config.tls, self._config.tokens, self._wall_s()
         intervals = [each.reload_s for each in (tls, tokens) if each is not None]
         intervals += [max(STILL_S, holder.expires.timestamp() - now_s) for _, holder in self._rights if holder.expires]
+        if self._grace_ends_s is not None and self._grace_ends_s > now_s:
+            intervals.append(self._grace_ends_s - now_s)
         return min(intervals, default=10.0)
 
     def _run(self) -> None:
@@ -135,24 +156,16 @@ class WatchedSecurity:
         """Look at the files; whether something else counts now."""
         with self._looking:
             contents = self._contents()
-            if contents == self._seen and not self._problem:
+            if contents == self._seen and not self._problems:
                 return False
-            try:
-                fresh = read_security(self._config)
-                _check_no_worse(self._current, fresh)
-            except UsageError as error:
-                if str(error) != self._problem:
-                    self._failed_reloads.add()
-                    _log.warning("%s keeps the certificates and tokens it has: %s", self._who, error)
-                self._problem = str(error)
-                self._failures.set(_FILES, f"the last good ones count: {error}")
-                return False
+            problems: dict[str, str] = {}
+            fresh = replace(self._read_keys(problems), tokens=self._read_tokens(problems))
             self._pause(STILL_S)
             if self._contents() != contents:
                 self._wake.set()
                 return False
-            self._seen, self._problem = contents, ""
-            self._failures.set(_FILES, "")
+            self._seen = contents
+            self._report(problems)
             before, self._current = self._current, fresh
             self.validity = validity_of(fresh.tls)
             if before == fresh:
@@ -161,6 +174,37 @@ class WatchedSecurity:
         self._reloads.add()
         _log.info("%s has read its certificates and tokens again", self._who)
         return True
+
+    def _read_keys(self, problems: dict[str, str]) -> Security:
+        try:
+            fresh = read_keys(self._config)
+            _check_no_worse(self._current, fresh)
+        except UsageError as error:
+            problems[_READING_KEYS] = f"the last valid ones stay in use: {error}"
+            return self._current
+        return fresh
+
+    def _read_tokens(self, problems: dict[str, str]) -> TokenFile | None:
+        try:
+            return read_tokens(self._config)
+        except UsageError as error:
+            if self._grace_ends_s is not None and self._wall_s() >= self._grace_ends_s:
+                problems[READING_TOKENS] = f"all clients are refused: {error}"
+                return TokenFile()
+            problems[READING_TOKENS] = f"the last valid tokens are accepted for {TOKENS_GRACE_S:g} s: {error}"
+            return self._current.tokens
+
+    def _report(self, problems: dict[str, str]) -> None:
+        for task in (_READING_KEYS, READING_TOKENS):
+            problem = problems.get(task, "")
+            if self._failures.set(task, problem) and problem:
+                self._failed_reloads.add()
+                _log.warning("%s failed at %s; %s", self._who, task, problem)
+        self._problems = problems
+        if READING_TOKENS not in problems:
+            self._grace_ends_s = None
+        elif self._grace_ends_s is None:
+            self._grace_ends_s = self._wall_s() + TOKENS_GRACE_S
 
     def _compare_rights(self) -> None:
         rights = self._valid_rights()
