@@ -8,40 +8,45 @@ which node answers.
 from __future__ import annotations
 
 import contextlib
+import functools
+import json
 import os
 import tempfile
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.leader_client import BRIEF
-from marble.commands.repository import Repository, is_repository
+from marble.commands.repository import Backup, Repository, is_repository
 from marble.config import parse_url
 from marble.errors import ProtocolError, UnavailableError, UsageError
-from marble.logstore.log import Log
-from marble.logstore.options import LogOptions
 from marble.logstore.segment import segment_numbers, segment_path
-from marble.logstore.snapshot_directory import snapshot_paths
 from marble.model.partitioning import FIRST_GROUP, partition_of
 from marble.replica.backup import (
     Progress,
+    Stored,
     back_up_directory,
     back_up_node,
     check_existing,
+    check_free,
+    inspect_directory,
     locked,
+    new_cluster_id,
+    new_members,
     restore_directory,
 )
 from marble.replica.checkpoint import DIRECTORIES
 from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
 from marble.replica.cluster_clock import SLACK_US
 from marble.replica.identity import IDENTITY_FILE
+from marble.replica.lineage import Timeline
 from marble.replica.past import PartitionsMissingError, shown
 from marble.replica.survivors import Copy, copy_of, remains_of
 from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
-from marble.runtime.paths import is_directory
+from marble.runtime.paths import exists, is_directory
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 
@@ -72,7 +77,7 @@ def backup(
     Raises
     ------
     UsageError
-        There is no such directory, or `target` exists.
+        There is no such directory, or it lacks partitions; `target` exists, or is a repository of another database.
     UnavailableError
         A node uses the directory; or none could be reached, or none that has a partition, which is named.
     CorruptionError
@@ -81,12 +86,10 @@ def backup(
         A disk failed or is full.
     """
     told = progress or tell_nobody
+    if is_repository(target):
+        made, new_bytes = add_backup(source, Repository(target), told)
+        return Verified(made.file_count, new_bytes)
     with _opened(source) as cluster:
-        if is_repository(target):
-            with locked(cluster.files) if isinstance(cluster, _Stopped) else contextlib.nullcontext():
-                made, new_bytes = Repository(target).add(cluster, told)
-            cluster.note(made.made_us)
-            return Verified(sum(len(given.files) for given in made.given), new_bytes)
         place, begun_us = Path(target).absolute(), round(time.time() * 1e6)
         parent = SystemFiles(place.parent)
         if isinstance(cluster, _Stopped):
@@ -94,6 +97,15 @@ def backup(
         found = _back_up_running(cluster, parent, place.name, told)
         cluster.note(begun_us)
         return found
+
+
+def add_backup(source: str | os.PathLike[str], repository: Repository, told: Progress) -> tuple[Backup, int]:
+    """`backup` into a repository. Returns the new backup, and how many bytes were uploaded."""
+    with _opened(source) as cluster:
+        with locked(cluster.files) if isinstance(cluster, _Stopped) else contextlib.nullcontext():
+            made, new_bytes = repository.add(cluster, told)
+        cluster.note(made.made_us)
+    return made, new_bytes
 
 
 def _back_up_running(cluster: _Cluster, parent: SystemFiles, name: str, told: Progress) -> Verified:
@@ -152,7 +164,7 @@ def restore(
     source
         The backup. It is only read.
     target
-        A new directory.
+        A new directory. Missing parents are created.
     cluster_id
         Of the new cluster: another name than the old one's, so that no node of that takes it for its own. None: what
         `marble.open` opens, if that made the data.
@@ -184,18 +196,43 @@ def restore(
     OSError
         A disk failed or is full.
     """
-    place = Path(target).absolute()
-    with taken_out(source, place.parent, name, moment_us, progress) as backup:
+    place, places = Path(target).absolute(), dict(nodes or {})
+    new_members(places, node_id)
+    check_free(SystemFiles(place.parent), place.name)
+    check = functools.partial(new_cluster_id, cluster_id=cluster_id, places=places)
+    with _created(place.parent), taken_out(source, place.parent, name, moment_us, progress, check=check) as backup:
         return restore_directory(
             SystemFiles(backup),
             SystemFiles(place.parent),
             place.name,
             cluster_id,
-            dict(nodes or {}),
+            places,
             node_id,
             progress or tell_nobody,
             moment_us=None if _runs(source) or is_repository(source) else moment_us,
         )
+
+
+@contextlib.contextmanager
+def _created(directory: Path) -> Iterator[None]:
+    """Create `directory` and its parents, and remove them again if the block fails."""
+    missing = [each for each in (directory, *directory.parents) if not exists(each)]
+    try:
+        try:
+            for each in reversed(missing):
+                each.mkdir(exist_ok=True)
+                SystemFiles(each.parent).sync_directory("")
+            tempfile.TemporaryFile(dir=directory).close()
+        except (NotADirectoryError, FileExistsError, PermissionError) as error:
+            raise UsageError(
+                f"no directory can be made in {directory} ({error.strerror}): choose another place"
+            ) from None
+        yield
+    except BaseException:
+        for each in missing:
+            with contextlib.suppress(OSError):
+                each.rmdir()
+        raise
 
 
 @contextlib.contextmanager
@@ -206,12 +243,16 @@ def taken_out(
     moment_us: int | None = None,
     progress: Progress | None = None,
     only: str | None = None,
+    check: Callable[[Mapping[str, Any]], object] = lambda identity: None,
 ) -> Iterator[str | os.PathLike[str]]:
     """A backup as a directory: `source`, or what is taken out of that repository, below `beside` and for as long as this is entered.
 
     Of a running cluster it is what its nodes still have of `moment_us`. With `only` no other table than that need be whole.
+    `check` gets the identity of a repository's backup before that is downloaded.
     """
     told, runs = progress or tell_nobody, _runs(source)
+    if moment_us is not None and moment_us > time.time_ns() // 1000:
+        raise _not_yet(moment_us)
     if not runs and not is_repository(source):
         if name is not None:
             raise UsageError(f"{os.fspath(source)} is one backup, no repository of several")
@@ -224,9 +265,11 @@ def taken_out(
             if runs:
                 with _opened(source, dropped=moment_us is not None, only=fetched) as cluster:
                     made, _ = repository.add(cluster, told)
-                if moment_us is not None and moment_us > (made.moment_us or made.made_us):
-                    raise UsageError(f"{shown(moment_us)} has not come yet: check the time zone, or leave out --at")
-            repository.take_out(SystemFiles(place), "backup", told, backup=name, moment_us=moment_us, only=only)
+                if moment_us is not None and moment_us > made.until_us:  # By the clocks of the nodes.
+                    raise _not_yet(moment_us)
+            found = repository.find(name, moment_us)
+            check(json.loads(found.given[-1].identity))
+            repository.take_out(SystemFiles(place), "backup", told, backup=found.name, moment_us=moment_us, only=only)
 
     with tempfile.TemporaryDirectory(prefix=".marble-backup-", dir=beside) as place:
         try:
@@ -236,6 +279,10 @@ def taken_out(
                 raise
             take_out(place, None)  # It may have lain together with a table that is still there.
         yield Path(place) / "backup"
+
+
+def _not_yet(moment_us: int) -> UsageError:
+    return UsageError(f"{shown(moment_us)} has not come yet: check the time zone, or leave out --at")
 
 
 def _runs(source: str | os.PathLike[str]) -> bool:
@@ -349,7 +396,7 @@ class RemoteShare(_Remote):
 
 
 class _Cluster:
-    """See `marble.replica.cluster_backup.Cluster`."""
+    """See `marble.commands.repository.Source`."""
 
     def __init__(
         self, backend: RemoteBackend, endpoints: Sequence[str], *, dropped: bool = False, only: str | None = None
@@ -360,11 +407,31 @@ class _Cluster:
         self._dropped = dropped
         self._only = only
 
-    def partitions(self) -> Mapping[int, Place]:
-        divided = [table for table in self._backend.tables() if table.partitioning is not None]
+    def timeline(self) -> Timeline:
+        found = Timeline.decode(self._backend.ask("timeline", b""))
+        self._learn_nodes()
+        for endpoint in self._nodes.values():
+            with contextlib.suppress(UnavailableError, UsageError):
+                other = Timeline.decode(self._backend.ask_one(endpoint, "timeline", b"", PING_TIMEOUT_S))
+                if found.is_same(other):
+                    found = found.merged(other)
+        return found
+
+    def until_us(self) -> int:
+        return time.time_ns() // 1000
+
+    def last_indexes(self) -> Mapping[int, int]:
+        """A majority confirms what each node gives."""
+        return {}
+
+    def _learn_nodes(self) -> None:
         # Of any node: those that the user named may be gone by now.
         nodes = self._backend.ask("status", b"")["nodes"]
         self._nodes = {int(node): endpoint for node, endpoint in nodes.items()}
+
+    def partitions(self) -> Mapping[int, Place]:
+        divided = [table for table in self._backend.tables() if table.partitioning is not None]
+        self._learn_nodes()
         found = {
             table.group(number): Place(
                 f"partition {number} of table {table.name!r}",
@@ -407,7 +474,7 @@ class _Cluster:
         homes = {table.home for table in tables if table.name == self._only}
         return splits_of([table for table in tables if self._only is None or table.home in homes])
 
-    def now_us(self) -> int | None:
+    def now_us(self) -> int:
         entries: list[int] = []
         clocks: list[int] = []
         for node, endpoint in self._nodes.items():
@@ -417,7 +484,7 @@ class _Cluster:
                 entries += [copy_of(node, standing).entry_time_us for standing in standings.values()]
                 clocks.append(int(self._backend.ask_one(endpoint, "status", BRIEF, PING_TIMEOUT_S)["wall_us"]))
         if not clocks:
-            return None
+            raise UnavailableError("no node reports its time, at which partitions are cut: check `marble status`")
         now_us = max(entries + clocks)
         # Until each clock is past it, entries may still come that are no later.
         self.wait(min(now_us - min(clocks), 2 * SLACK_US) / 1e6)
@@ -446,7 +513,7 @@ class _Cluster:
 
 
 class _Stopped:
-    """The directory of a node that does not run, as a `marble.replica.cluster_backup.Cluster` of one, and its only share."""
+    """The directory of a node that does not run, as a `marble.commands.repository.Source` of one, and its only share."""
 
     def __init__(self, files: SystemFiles) -> None:
         self.files = files
@@ -454,6 +521,19 @@ class _Stopped:
         self.lacking: dict[int, str] = {}
         self.applied: dict[int, int] = {}
         self.snapshots_us = 0
+
+    @functools.cached_property
+    def _stored(self) -> Stored:
+        return inspect_directory(self.files)
+
+    def timeline(self) -> Timeline:
+        return Timeline.of_directory(self.files)
+
+    def until_us(self) -> int:
+        return self._stored.until_us
+
+    def last_indexes(self) -> Mapping[int, int]:
+        return {0: 0} | self._stored.last_indexes
 
     def partitions(self) -> Mapping[int, Place]:
         return {}  # They come with group 0.
@@ -477,10 +557,7 @@ class _Stopped:
         """It has no metrics."""
 
     def begin(self) -> Mapping[str, object]:
-        with contextlib.closing(Log.open(self.files, LogOptions(cache_bytes_max=0), writable=False)) as log:
-            self.applied = dict.fromkeys(sorted({*log.groups, *(group for _, group in snapshot_paths(self.files))}), 0)
-            # What a crash left behind its end is no part of the log.
-            end = log.nbytes - sum(nbytes for _, nbytes in log.sealed())
+        self.applied = dict(sorted(self._stored.last_indexes.items()))
         paths = [
             f"{folder}/{name}"
             for folder in DIRECTORIES
@@ -491,7 +568,7 @@ class _Stopped:
             path: self.files.size(path) for path in (IDENTITY_FILE, *paths) if not path.endswith((".tmp", ".part"))
         }
         numbers = segment_numbers(self.files)
-        return found | ({segment_path(numbers[-1]): end} if numbers else {})
+        return found | ({segment_path(numbers[-1]): self._stored.tail_bytes} if numbers else {})
 
     def read(self, path: str, offset: int, bytes_max: int) -> bytes:
         return self.files.read(path, offset, bytes_max)

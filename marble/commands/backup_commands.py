@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from marble.commands.columns import in_columns
 from marble.commands.member_commands import place_of
 from marble.commands.signals import signals_raise
-from marble.errors import UnavailableError, UsageError
+from marble.errors import CorruptionError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
     from marble.replica.survivors import Remains
@@ -35,7 +35,9 @@ def add_backup_commands(commands: Any) -> None:
     backup.add_argument(
         "--every", type=float, metavar="S", help="into a repository: make one each so many seconds, until Ctrl-C"
     )
-    backup.add_argument("--keep", type=int, metavar="N", help="in a repository: remove all but the newest N afterwards")
+    backup.add_argument(
+        "--keep", type=int, metavar="N", help="in a repository: then remove all but the newest N of this timeline"
+    )
     backup.add_argument(
         "--survivors",
         action="store_true",
@@ -51,9 +53,10 @@ def add_backup_commands(commands: Any) -> None:
     backups = commands.add_parser(
         "backups",
         help="list the backups of a repository",
-        description="List the backups of a repository, the newest last.",
+        description="List the backups of a repository with their timelines, the newest last.",
     )
     backups.add_argument("place", metavar="PLACE", help="where marble backup has put them")
+    backups.add_argument("--remove-timeline", metavar="ID", help="first remove all backups of this timeline")
     backups.set_defaults(command=_backups)
 
     verify = commands.add_parser(
@@ -145,26 +148,26 @@ def _backup(options: argparse.Namespace) -> int:
 
 def _add_backups(options: argparse.Namespace) -> None:
     """Add a backup to a repository, or one after the other."""
-    from marble.commands.backup import backup
+    from marble.commands.backup import add_backup, tell_nobody
     from marble.commands.repository import Repository
-    from marble.config.endpoints import without_secrets
 
-    pause = threading.Event()
+    pause, repository = threading.Event(), None
     while True:
         begun, failed = time.monotonic(), "no backup this time"
         try:
-            found = backup(options.source, options.target)
+            repository = repository or Repository(options.target)
+            made, new_bytes = add_backup(options.source, repository, tell_nobody)
             failed, gone = "there is a new backup, but old ones are not removed this time", ""
             if options.keep is not None:
-                removed, _ = Repository(options.target).keep(options.keep)
+                removed, _ = repository.keep(options.keep, made)
                 gone = f", {removed} old ones removed" if removed else ""
-        except (UnavailableError, OSError) as error:
+        except (UnavailableError, CorruptionError, OSError) as error:
             if options.every is None:
                 raise
             print(f"marble: {failed}: {error}", file=sys.stderr, flush=True)
         else:
-            where = without_secrets(options.target)
-            print(f"{where}: a backup of {found.files} files, {found.nbytes} bytes of them new{gone}", flush=True)
+            where = repository.place
+            print(f"{where}: a backup of {made.file_count} files, {new_bytes} bytes of them new{gone}", flush=True)
         if options.every is None:
             return
         pause.wait(max(0.0, begun + options.every - time.monotonic()))
@@ -172,13 +175,21 @@ def _add_backups(options: argparse.Namespace) -> None:
 
 def _backups(options: argparse.Namespace) -> int:
     from marble.commands.repository import Repository
+    from marble.commands.timelines import histories_of
     from marble.replica.past import shown
 
     repository = Repository(options.place)
-    rows = [(each.name, shown(each.made_us), str(len(each.given)), f"{each.nbytes:,}") for each in repository.backups()]
-    if not rows and not repository.exists():
+    if options.remove_timeline is not None:
+        print(f"{repository.remove_timeline(options.remove_timeline)} backups removed")
+    rows = sorted(
+        (each.name, shown(each.made_us), str(len(each.given)), f"{each.nbytes:,}", history.label)
+        for history in histories_of(repository.backups())
+        for each in history.backups
+    )
+    if not rows and not repository.store.exists():
         raise UsageError(f"there is no repository at {repository.place}: name the place that marble backup was given")
-    print("\n".join(in_columns([("name", "made", "nodes", "bytes"), *rows], [False, False, True, True])))
+    head = ("name", "made", "nodes", "bytes", "timeline")
+    print("\n".join(in_columns([head, *rows], [False, False, True, True, False])))
     return 0
 
 

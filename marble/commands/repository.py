@@ -4,17 +4,21 @@ A repository has, below its place:
 
 - ``backups/TIME.json``: a backup: which nodes gave which groups, and where the files of each are. It is written last, so one that is
   there is whole.
-- ``files/NAME``: the files, or parts of them. Those of tables are named by their content, and are there once. A log only grows: what
-  the last backup has of it from the same data directory is not brought again. All others, which are small, come with each backup.
+- ``files/NAME``: the files, or parts of them. Those of tables have their content's hash in the name, and are there once. A log only
+  grows: what the last backup has of it from the same data directory is not brought again. All others are small, and come each time.
 
 Rule 1: a backup that is taken out becomes the directory that `marble backup` would have made of the same nodes then, verified as that is.
 Rule 2: what backups share is read again once in `SCRUB_S`, or damage of one file would spoil all that come.
+
+Invariants:
+- All backups are of one lineage (`marble.replica.lineage`), and each continues the previous one of its timeline.
+- Each upload has a name of its own, so one that breaks off overwrites nothing. Only a corrupt or missing file is written again.
 """
 
 from __future__ import annotations
 
-import contextlib
 import datetime
+import functools
 import json
 import logging
 import os
@@ -22,19 +26,19 @@ import re
 import secrets
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
-
-import pyarrow as pa
-import pyarrow.fs as pafs
+from typing import Any, Final, Protocol
 
 from marble._core.checksum import Xxh3Name
-from marble.config.endpoints import without_secrets
+from marble.commands.repository_store import Store
+from marble.commands.timelines import backup_at, histories_of
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore import contents, segment
 from marble.model.partitioning import FIRST_GROUP
+from marble.model.schema import TableInfo
 from marble.replica.backup import PIECE_BYTES, Progress, fetch_identity
 from marble.replica.checkpoint import checked_listing
 from marble.replica.cluster_backup import (
@@ -47,7 +51,9 @@ from marble.replica.cluster_backup import (
     group_of_file,
     record_cluster,
 )
-from marble.replica.identity import IDENTITY_FILE, seal, unseal
+from marble.replica.identity import IDENTITY_FILE, ORIGIN, seal, unseal
+from marble.replica.lineage import OtherHistoryError, Timeline
+from marble.replica.past import check_until, partitions_of
 from marble.replica.verify import Verified
 from marble.runtime import paths
 from marble.runtime.env import Files
@@ -63,6 +69,9 @@ UNUSED_S: Final = 86_400.0
 
 SCRUB_S: Final = 7 * 86_400
 """A week. Each file has a moment of its own in it, so that no backup reads all of them."""
+
+TAIL_BYTES: Final = 4096
+"""How much of the end of a node's log is hashed. Entries carry their time, so a log that went on differently ends differently."""
 
 CONTENT: Final = re.compile(rf"{contents.DIRECTORY}/[0-9a-f]{{8}}-[0-9a-f]{{32}}\.arrow")
 SEGMENT: Final = re.compile(rf"{segment.DIRECTORY}/\d{{16}}\.arrows")
@@ -86,6 +95,8 @@ class Given:
     applied: Mapping[int, int]
     identity: str
     files: Mapping[str, Parts]
+    tail: str = ""
+    """The hash of the last `TAIL_BYTES` of its log."""
 
     @property
     def owner(self) -> str:
@@ -100,13 +111,20 @@ class Backup:
     name: str
     made_us: int
     given: tuple[Given, ...]
-    moment_us: int | None = None
+    moment_us: int | None
     """See `marble.replica.cluster_backup.record_cluster`."""
+    until_us: int
+    """It has every write that was acknowledged before this time."""
+    timeline: Timeline
 
     @property
     def stored(self) -> set[str]:
         """The names of its files in the repository."""
         return {stored for each in self.given for parts in each.files.values() for stored, _ in parts}
+
+    @property
+    def file_count(self) -> int:
+        return sum(len(each.files) for each in self.given)
 
     @property
     def nbytes(self) -> int:
@@ -120,68 +138,96 @@ def is_repository(place: str | os.PathLike[str]) -> bool:
     return "://" in text or paths.is_directory(Path(text) / BACKUPS)
 
 
+class Source(Cluster, Protocol):
+    """A running cluster or a directory that is backed up into a repository."""
+
+    def timeline(self) -> Timeline:
+        """Its timeline, with every directory that may be asked for files."""
+        ...
+
+    def until_us(self) -> int:
+        """A backup that begins now has every write that was acknowledged before this time."""
+        ...
+
+    def last_indexes(self) -> Mapping[int, int]:
+        """Where its groups end, if it may be behind the cluster."""
+        ...
+
+
 class Repository:
-    """The backups at a place: a directory, or a URL as `pyarrow.fs` reads it (``s3://``, ``gs://``, ``abfs://``, ``file://``)."""
+    """The backups at a place: a directory, or a URL as `pyarrow.fs` reads it (``s3://``, ``gs://``, ``abfs://``, ``file://``).
+
+    It reads the list of each backup once, and only when that is needed.
+    """
 
     def __init__(self, place: str | os.PathLike[str]) -> None:
-        text = os.fspath(place)
-        try:
-            if "://" in text:
-                self._system, root = pafs.FileSystem.from_uri(text)
-            else:
-                self._system, root = pafs.LocalFileSystem(), os.path.abspath(text)
-            root.encode()  # pyarrow takes no other names.
-        except UnicodeError:
-            raise UsageError(
-                f"the path of {without_secrets(text)!r} is not UTF-8: choose a place whose path is"
-            ) from None
-        except (pa.ArrowInvalid, OSError) as error:
-            why = str(error).replace(text, without_secrets(text))
-            how = "; write a / in a key as %2F" if "@" in text else ""
-            raise UsageError(f"{without_secrets(text)} is no place for backups: {why}{how}") from None
-        self._root = root.rstrip("/")
-        self.place = without_secrets(text)
-
-    def exists(self) -> bool:
-        """Whether its place is a directory, be it an empty one."""
-        return bool(self._system.get_file_info(self._root or "/").type == pafs.FileType.Directory)
-
-    # -- backups -------------------------------------------------------------------------------------------------------
+        self.store = Store(place)
+        self.place = self.store.place
+        self._sizes: dict[str, int] = {}
+        self._lists: dict[str, Backup] = {}
 
     def backups(self) -> list[Backup]:
         """All that are whole, the oldest first. Those whose lists are damaged are left out, with a warning."""
-        found = []
-        for name in self._names():
-            try:
-                found.append(self._read(name))
-            except FileNotFoundError:
-                continue  # Another command has just removed it.
-            except _OtherFormatError:
-                raise
-            except CorruptionError as error:
-                logger.warning("backup %s is of no use: %s", name, error)
-        return found
+        return [*self._newest_first()][::-1]
 
-    def _names(self) -> list[str]:
-        return sorted(name for file in self._sizes(BACKUPS) if _NAME.fullmatch(name := file.removesuffix(".json")))
-
-    def add(self, cluster: Cluster, told: Progress) -> tuple[Backup, int]:
+    def add(self, source: Source, told: Progress) -> tuple[Backup, int]:
         """Make one of a running cluster, or of a directory. Returns it, and how many bytes were new.
 
         Errors are those of `marble.commands.backup.backup`.
         """
-        known = self.backups()
-        taken = _Taken(self, self._sizes(FILES), known[-1] if known else None, told)
-        moment_us = record_cluster(cluster, taken.begin)
+        until_us, timeline = source.until_us(), source.timeline()
+        last = self._last_of(timeline)
+        if last is not None:
+            _check_not_behind(source.last_indexes(), last)
+            timeline = replace(timeline, origin=last.timeline.origin or timeline.origin)
+        taken = _Taken(self, timeline, last, told)
+        moment_us = record_cluster(source, taken.begin)
         now = datetime.datetime.now(datetime.UTC)
-        made = Backup(f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6), tuple(taken.given), moment_us)
-        if not made.stored <= self._sizes(FILES).keys():
+        name, made_us = f"{now:%Y%m%dT%H%M%S.%fZ}", round(now.timestamp() * 1e6)
+        made = Backup(name, made_us, tuple(taken.given), moment_us, moment_us or until_us, timeline)
+        if not made.stored <= self.store.list(FILES).keys():
             raise UnavailableError(
                 f"files that this backup shares were removed from {self.place} meanwhile, as --keep of another command does: "
                 "run one at a time, and this one again"
             )
-        self.write(f"{BACKUPS}/{made.name}.json", [_encode(made)])
+        if last is None:
+            self._last_of(timeline)  # Another database may have been first meanwhile.
+        # Ctrl-C does not reach that thread, so it cannot leave an empty list in an object store.
+        with ThreadPoolExecutor(1, "marble-backup") as thread:
+            thread.submit(self.store.write, f"{BACKUPS}/{name}.json", [_encode(made)]).result()
         return made, taken.new_bytes
+
+    def _last_of(self, timeline: Timeline) -> Backup | None:
+        """The newest backup of `timeline`; None if this will be its first. Raises OtherHistoryError if it is of another lineage."""
+        others = []
+        for backup in self._newest_first():
+            if timeline.is_same(backup.timeline):
+                return backup
+            others.append(backup)
+        if others and not any(timeline.is_related(each.timeline) for each in others):
+            raise OtherHistoryError(
+                f"{self.place} holds backups of another database (timeline {others[0].timeline.label}, not {timeline.label}): back up "
+                "into a new place. If this database has lost its data, restore it from there first"
+            )
+        return None
+
+    def find(self, name: str | None = None, moment_us: int | None = None) -> Backup:
+        """The backup called `name`, or the one that has the state of `moment_us`, or the newest.
+
+        Raises UsageError if there is none, and CorruptionError if its list is damaged.
+        """
+        names = self._names()
+        if name is not None and name not in names:
+            raise UsageError(f"there is no backup {name!r} in {self.place}: `marble backups` lists them")
+        if name is None and moment_us is not None and (known := self.backups()):
+            return backup_at(histories_of(known), moment_us)
+        if not names:
+            raise UsageError(f"there is no backup in {self.place}")
+        # A damaged one is not skipped: the user would not notice that an older one was restored.
+        found = self._read(name or names[-1])
+        if moment_us is not None:
+            check_until(moment_us, found.until_us, f"backup {found.name}")
+        return found
 
     def take_out(
         self,
@@ -193,7 +239,7 @@ class Repository:
         moment_us: int | None = None,
         only: str | None = None,
     ) -> Verified:
-        """Make a directory `name` of a backup: the newest, or that which is called `backup`, or the first after `moment_us`.
+        """Make a directory `name` of the backup that `find` gives.
 
         `only`: see `marble.replica.cluster_backup.back_up_cluster`.
 
@@ -204,118 +250,118 @@ class Repository:
         CorruptionError
             Something of it is damaged.
         """
-        if moment_us is None or backup is not None:
-            # A damaged one is not to be taken for none: nobody would notice that an older one came.
-            for wanted in [each for each in self._names() if backup in (None, each)][-1:]:
-                self._read(wanted)
-        known = self.backups()
-        if not known:
-            raise UsageError(f"there is no backup in {self.place}")
-        number = len(known) - 1
-        if backup is not None:
-            found = [at for at, each in enumerate(known) if each.name == backup]
-            if not found:
-                raise UsageError(f"there is no backup {backup!r} in {self.place}: `marble backups` lists them")
-            number = found[0]
-        elif moment_us is not None:
-            later = [at for at, each in enumerate(known) if (each.moment_us or each.made_us) >= moment_us]
-            if not later:
-                raise UsageError(f"the last backup in {self.place} is older than that: leave out --at to take it")
-            number = later[0]
-        before = known[number - 1].given if number and moment_us is not None else ()
+        found = self.find(backup, moment_us)
+        earlier = [] if moment_us is None else [each for each in self._history_of(found) if each.name < found.name]
+        recorded = _Recorded(self, found, earlier[-1].given if earlier else ())
+
+        def check_held(files: Files, tables: Sequence[TableInfo]) -> None:
+            for table in tables:
+                if only in (None, table.name) and not recorded.partitions().keys() >= {*partitions_of(table)}:
+                    raise UsageError(
+                        f"backup {found.name} is of one stopped node, and lacks partitions of table {table.name!r}: choose another "
+                        "one with --backup"
+                    )
+
+        # Earlier versions took any stopped node, and recorded no indexes for it.
+        unchecked = not any(index for given in found.given for index in given.applied.values())
         try:
-            return back_up_cluster(
-                _Recorded(self, known[number], before), parent, name, told, moment_us=moment_us, only=only
-            )
+            return back_up_cluster(recorded, parent, name, told, check_held if unchecked else None, moment_us, only)
         except (CorruptionError, UnavailableError) as error:  # No other node is there to be asked.
-            if known[number].name not in self._names():
-                raise UsageError(f"backup {known[number].name} was removed meanwhile: take a newer one") from None
+            if found.name not in self._names():
+                raise UsageError(f"backup {found.name} was removed meanwhile: take a newer one") from None
             raise CorruptionError(
-                f"backup {known[number].name} is damaged, and later ones may share that file: back up into a new place ({error})",
+                f"backup {found.name} is damaged, and later ones may share that file: back up into a new place ({error})",
                 self.place,
             ) from None
 
-    def keep(self, count: int) -> tuple[int, int]:
-        """Remove all but the newest `count`, and files that none has any more. Returns how many of each.
+    def keep(self, count: int, newest: Backup) -> tuple[int, int]:
+        """Remove all but `count` backups of the timeline of `newest`, and files that none needs. Returns how many of each.
 
         One that lacks files does not count: it is not to take the place of one that has them.
         """
-        known, files = self.backups(), self._infos(FILES)
-        there = {info.base_name for info in files}
-        kept = [each for each in known if each.stored <= there][-count:] if count else []
-        gone = [name for name in self._names() if not count or (kept and name < kept[0].name)]
-        for name in gone:
-            self._system.delete_file(f"{self._root}/{BACKUPS}/{name}.json")
-        used = {stored for each in self.backups() for stored in each.stored}  # Also of one that has just ended.
-        old = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=UNUSED_S)
-        unused = [info for info in files if info.base_name not in used and info.mtime < old]
-        for info in unused:
-            self._system.delete_file(info.path)
-        return len(gone), len(unused)
+        own, there = self._history_of(newest), self.store.list(FILES).keys()
+        kept = [each for each in own if each.stored <= there][-count:]
+        # A list that cannot be read may belong to another timeline, if there is one.
+        names = [each.name for each in own] if len(own) < len(self._lists) else [*self._sizes]
+        gone = [name for name in names if kept and name < kept[0].name]
+        return len(gone), self._remove(gone)
 
-    # -- files ---------------------------------------------------------------------------------------------------------
-
-    def write(self, path: str, pieces: Iterable[bytes | memoryview], *, shared: bool = False) -> None:
-        """A new file, whole or not at all. `shared`: another backup may be writing one of that name, or have it."""
-        local = isinstance(self._system, pafs.LocalFileSystem)
-        final = f"{self._root}/{path}"
-        if local:
-            os.makedirs(os.path.dirname(final), exist_ok=True)
-        # In object storage a file is there when it is closed, also after an error.
-        place = f"{final}.{secrets.token_hex(8)}.tmp" if local or shared else final
-        try:
-            with self._system.open_output_stream(place) as file:
-                for piece in pieces:
-                    file.write(piece)
-            if local:
-                _make_durable(place, final)
-            elif shared:
-                self._system.copy_file(place, final)  # Not every store can rename.
-                self._system.delete_file(place)
-        except BaseException:
-            with contextlib.suppress(OSError):
-                self._system.delete_file(place)
-            raise
+    def remove_timeline(self, label: str) -> int:
+        """Remove all backups of a timeline, and files that none needs. Returns the number of backups."""
+        gone = [each.name for found in histories_of(self.backups()) if found.label == label for each in found.backups]
+        if not gone:
+            raise UsageError(f"there is no timeline {label!r} in {self.place}: `marble backups` lists them")
+        self._remove(gone)
+        return len(gone)
 
     def read(self, stored: str, offset: int, nbytes: int) -> bytes:
         """Bytes of one of ``files``."""
         try:
-            with self._system.open_input_file(f"{self._root}/{FILES}/{stored}") as file:
-                return bytes(file.read_at(nbytes, offset))
+            return self.store.read(f"{FILES}/{stored}", offset, nbytes)
         except FileNotFoundError:
             raise CorruptionError("a file of the backup is missing", f"{self.place}/{FILES}/{stored}") from None
 
+    def _history_of(self, backup: Backup) -> Sequence[Backup]:
+        found = histories_of(self.backups())
+        return next((each.backups for each in found if backup.name in {own.name for own in each.backups}), ())
+
+    def _remove(self, names: Collection[str]) -> int:
+        """Remove these backups. Returns how many files went with them."""
+        for name in names:
+            self.store.delete(f"{BACKUPS}/{name}.json")
+        files = self.store.list(FILES)
+        used = {stored for each in self.backups() for stored in each.stored}  # Also of one that has just ended.
+        old = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=UNUSED_S)
+        unused = [name for name, info in files.items() if name not in used and info.mtime < old]
+        for name in unused:
+            self.store.delete(f"{FILES}/{name}")
+        return len(unused)
+
+    def _names(self) -> list[str]:
+        """List the backups, oldest first, and forget lists that are gone or have changed."""
+        sizes = {file.removesuffix(".json"): info.size for file, info in sorted(self.store.list(BACKUPS).items())}
+        self._lists = {name: each for name, each in self._lists.items() if sizes.get(name) == self._sizes[name]}
+        self._sizes = {name: nbytes for name, nbytes in sizes.items() if _NAME.fullmatch(name)}
+        return [*self._sizes]
+
+    def _newest_first(self) -> Iterator[Backup]:
+        for name in reversed(self._names()):
+            try:
+                yield self._read(name)
+            except FileNotFoundError:
+                continue  # Another command has just removed it.
+            except _OtherFormatError:
+                raise
+            except CorruptionError as error:
+                logger.warning("backup %s is of no use: %s", name, error)
+
     def _read(self, name: str) -> Backup:
-        where = f"{self.place}/{BACKUPS}/{name}.json"
-        with self._system.open_input_stream(f"{self._root}/{BACKUPS}/{name}.json") as file:
-            found = unseal(file.read(), "list of a backup", where)
-        if found.get("format") != FORMAT:
-            raise _OtherFormatError(
-                f"the backup has format {found.get('format')!r}, not {FORMAT}: use its marble", where
-            )
-        return _decode(name, found)
-
-    def _infos(self, folder: str) -> list[pafs.FileInfo]:
-        selector = pafs.FileSelector(f"{self._root}/{folder}", allow_not_found=True)
-        try:
-            found = self._system.get_file_info(selector)
-        except pa.ArrowException as error:  # What is wrong with credentials has no better kind there.
-            raise UnavailableError(f"{self.place} cannot be read: {error}") from None
-        return [info for info in found if info.is_file]
-
-    def _sizes(self, folder: str) -> dict[str, int]:
-        return {info.base_name: info.size for info in self._infos(folder)}
+        if name not in self._lists:
+            path = f"{BACKUPS}/{name}.json"
+            where = f"{self.place}/{path}"
+            found = unseal(self.store.read(path, 0, self._sizes[name]), "list of a backup", where)
+            if found.get("format") != FORMAT:
+                raise _OtherFormatError(
+                    f"the backup has format {found.get('format')!r}, not {FORMAT}: use its marble", where
+                )
+            self._lists[name] = _decode(name, found)
+        return self._lists[name]
 
 
-def _make_durable(place: str, final: str) -> None:
-    for path, flags in ((place, os.O_RDONLY), (os.path.dirname(final), os.O_RDONLY | os.O_DIRECTORY)):
-        if path != place:
-            os.replace(place, final)
-        descriptor = os.open(path, flags)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+def _check_not_behind(indexes: Mapping[int, int], last: Backup) -> None:
+    """Raise OtherHistoryError if a directory lacks entries that the last backup has: it must not become the newest."""
+    for given in last.given:
+        for group, index in given.applied.items():
+            # A node keeps no log of a dropped table's partition.
+            if (group == 0 or (group >= FIRST_GROUP and indexes.get(group))) and indexes.get(group, index) < index:
+                raise _older_copy("this directory", last)
+
+
+def _older_copy(what: str, last: Backup) -> OtherHistoryError:
+    return OtherHistoryError(
+        f"{what} lacks writes that backup {last.name} has, so it is a node that lags or an older copy of the data: back up the "
+        "current data instead. To go on from the copy, `marble restore` it, which starts a new timeline"
+    )
 
 
 def _encode(backup: Backup) -> bytes:
@@ -325,10 +371,12 @@ def _encode(backup: Backup) -> bytes:
             "applied": {str(group): index for group, index in each.applied.items()},
             "identity": each.identity,
             "files": {path: [list(part) for part in parts] for path, parts in each.files.items()},
+            "tail": each.tail,
         }
         for each in backup.given
     ]
-    return seal({"format": FORMAT, "made_us": backup.made_us, "moment_us": backup.moment_us, "given": given})
+    times = {"made_us": backup.made_us, "moment_us": backup.moment_us, "until_us": backup.until_us}
+    return seal({"format": FORMAT, **times, "timeline": backup.timeline.encode(), "given": given})
 
 
 def _decode(name: str, found: Mapping[str, Any]) -> Backup:
@@ -338,23 +386,36 @@ def _decode(name: str, found: Mapping[str, Any]) -> Backup:
             {int(group): index for group, index in each["applied"].items()},
             each["identity"],
             {path: tuple((stored, nbytes) for stored, nbytes in parts) for path, parts in each["files"].items()},
+            each.get("tail", ""),
         )
         for each in found["given"]
     )
-    return Backup(name, found["made_us"], given, found.get("moment_us"))
+    made_us, moment_us = found["made_us"], found.get("moment_us")
+    if "timeline" in found:
+        return Backup(name, made_us, given, moment_us, found["until_us"], Timeline.decode(found["timeline"]))
+    # A list of an earlier version knows only the directories that gave files.
+    timeline = functools.reduce(Timeline.merged, (Timeline.of_identity(json.loads(each.identity)) for each in given))
+    return Backup(name, made_us, given, moment_us, moment_us or made_us, timeline)
 
 
 class _Taken:
     """Takes what nodes give into a repository, as far as that has it not; see `marble.replica.cluster_backup.Take`."""
 
-    def __init__(self, repository: Repository, there: dict[str, int], last: Backup | None, told: Progress) -> None:
+    def __init__(self, repository: Repository, timeline: Timeline, last: Backup | None, told: Progress) -> None:
         self.given: list[Given] = []
         self.new_bytes = 0
         self._repository = repository
-        self._there = there
-        self._before = {} if last is None else {each.owner: each.files for each in last.given if each.owner}
+        self._timeline = timeline
+        self._last = last
+        self._there = {name: info.size for name, info in repository.store.list(FILES).items()}
+        # Files of tables by their name at a node and their length. An upload that broke off is shorter.
+        self._contents = {(_node_name(stored), nbytes): stored for stored, nbytes in self._there.items()}
+        for given in () if last is None else last.given:
+            for path, parts in given.files.items():
+                if CONTENT.fullmatch(path):
+                    self._contents |= {(_node_name(stored), nbytes): stored for stored, nbytes in parts}
         now_s = time.time()
-        self._due = {name for name in there if last is not None and _is_due(name, last.made_us / 1e6, now_s)}
+        self._due = {name for name in self._there if last is not None and _is_due(name, last.made_us / 1e6, now_s)}
         self._told = told
 
     def begin(self) -> Take:
@@ -365,35 +426,53 @@ class _Taken:
         listed = checked_listing(share.begin(), share.name)
         try:
             identity = fetch_identity(share, listed)
-            made = Given(share.name, dict(share.applied), identity.decode(), files := {})
-            before = self._before.get(made.owner, {})
+            if not Timeline.of_identity(unseal(identity, "identity file", share.name)).is_same(self._timeline):
+                raise UnavailableError(f"{share.name} was no member of the cluster when the backup began")
+            segments = {path: nbytes for path, nbytes in listed.items() if SEGMENT.fullmatch(path)}
+            tail = _tail(share, *max(segments.items())) if segments else ""
+            made = Given(share.name, dict(share.applied), identity.decode(), files := {}, tail)
+            before = self._log_before(share, made.owner, segments)
             for path, nbytes in listed.items():
                 if path == IDENTITY_FILE:
                     continue
-                if SEGMENT.fullmatch(path):
+                if path.startswith(f"{segment.DIRECTORY}/") or among(group_of_file(path), share.applied):
                     files[path] = self._bring(share, path, nbytes, before.get(path, ()))
-                elif path.startswith(f"{segment.DIRECTORY}/") or among(group_of_file(path), share.applied):
-                    files[path] = self._bring(share, path, nbytes)
         finally:
             share.end()
         self.given.append(made)
         return identity
 
-    def _bring(self, share: Share, path: str, nbytes: int, known: Parts = ()) -> Parts:
+    def _log_before(self, share: Share, owner: str, segments: Mapping[str, int]) -> dict[str, Parts]:
+        """The segments that the last backup has of this directory. Raises OtherHistoryError unless its log continues them."""
+        given = next((each for each in reversed(self._last.given) if each.owner == owner), None) if self._last else None
+        if self._last is None or given is None:
+            return {}
+        before = {path: parts for path, parts in given.files.items() if SEGMENT.fullmatch(path)}
+        if before:
+            end = path, nbytes = max(before), sum(length for _, length in before[max(before)])
+            if max(segments.items(), default=("", 0)) < end or (
+                path in segments
+                and (segments[path] < nbytes or (given.tail and given.tail != _tail(share, path, nbytes)))
+            ):
+                raise _older_copy(share.name, self._last)
+        return before
+
+    def _bring(self, share: Share, path: str, nbytes: int, known: Parts) -> Parts:
         """A file of a node, of which the parts `known` are there already."""
         name = path.rpartition("/")[2]
-        named_by_content = CONTENT.fullmatch(path) is not None
+        stored, named_by_content = f"{secrets.token_hex(8)}-{name}", CONTENT.fullmatch(path) is not None
         if named_by_content:
-            known = ((name, nbytes),)
+            # If that one turns out to be corrupt or missing, writing it again repairs the older backups too.
+            stored = self._contents.setdefault((name, nbytes), stored)
+            known = ((stored, nbytes),)
         begin = sum(length for _, length in known)
         if begin > nbytes or not self._has(share, path, known):
             known, begin = (), 0
         if begin == nbytes:
             return known
         self._told(path)
-        stored = name if named_by_content else f"{secrets.token_hex(8)}-{name}"
         pieces = _pieces(share, path, begin, nbytes, name if named_by_content else None)
-        self._repository.write(f"{FILES}/{stored}", pieces, shared=named_by_content)
+        self._repository.store.write(f"{FILES}/{stored}", pieces)
         self._there[stored] = nbytes - begin
         self.new_bytes += nbytes - begin
         return (*known, (stored, nbytes - begin))
@@ -415,6 +494,15 @@ class _Taken:
                     return False
             begin += nbytes
         return True
+
+
+def _node_name(stored: str) -> str:
+    """What a stored file is called at a node. Earlier versions stored files of tables without a prefix."""
+    return re.sub(r"^[0-9a-f]{16}-", "", stored)
+
+
+def _tail(share: Share, path: str, nbytes: int) -> str:
+    return _hash(_pieces(share, path, max(0, nbytes - TAIL_BYTES), nbytes, None))
 
 
 def _is_due(stored: str, last_s: float, now_s: float) -> bool:
@@ -441,9 +529,10 @@ def _pieces(share: Share, path: str, begin: int, end: int, name: str | None) -> 
             )
         got += len(data)
         hashed.update(data)
+        # Before the last piece, so that a corrupt file is never stored at its full length.
+        if got == end and name is not None and hashed.name() not in name:
+            raise CorruptionError("it is not what its name says", f"{share.name}: {path}", 0)
         yield data
-    if name is not None and hashed.name() not in name:
-        raise CorruptionError("it is not what its name says", f"{share.name}: {path}", 0)
 
 
 class _Recorded:
@@ -453,6 +542,7 @@ class _Recorded:
         self._repository = repository
         self._given = backup.given
         self._moment_us = backup.moment_us
+        self._origin = backup.timeline.origin
         self._before = before
 
     def now_us(self) -> int | None:
@@ -476,7 +566,11 @@ class _Recorded:
             for path, stored in given.files.items()
             if not path.startswith(f"{segment.DIRECTORY}/") and among(group_of_file(path), groups)
         }
-        return _RecordedShare(self._repository, self._given[node], groups, older)
+        given = self._given[node]
+        if self._origin is not None:  # A node that joined a restored cluster does not know it.
+            identity = json.loads(given.identity) | {ORIGIN: self._origin.encode()}
+            given = replace(given, identity=seal(identity).decode())
+        return _RecordedShare(self._repository, given, groups, older)
 
     def splits(self) -> Mapping[str, tuple[int, bool]]:
         return {}

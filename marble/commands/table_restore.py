@@ -64,6 +64,8 @@ def restore_table(
         The backup has no such table, or `target` has one.
     """
     called = new_name or table
+    with open_place(target) as db:  # Before the download. It is closed again, since it may also be the source.
+        _check_free(db, target, called)
     with contextlib.ExitStack() as stack:
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="marble-restore-")))
         found = stack.enter_context(taken_out(backup, place, name, moment_us, only=table))
@@ -75,8 +77,7 @@ def restore_table(
         if not isinstance(db._backend, LocalBackend):
             _uncover(source, table)
         old = source.table(table)
-        if any(info.name == called for info in db.tables()):
-            raise UsageError(f"{target} has a table {called!r}: drop it first, or choose another name with --rename")
+        _check_free(db, target, called)
         beside = {each.name for each in source.tables() if each.lies_with(old.info)} - {table}
         definitions = [*old.info.definitions][::-1]
         info = _made(
@@ -106,6 +107,11 @@ def restore_table(
             )
         rows: int = restored.count_rows()
         return rows
+
+
+def _check_free(db: marble.Database, target: str, name: str) -> None:
+    if any(info.name == name for info in db.tables()):
+        raise UsageError(f"{target} has a table {name!r}: drop it first, or choose another name with --rename")
 
 
 def _uncover(copy: marble.Database, table: str) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 from marble.errors import UnavailableError, UsageError
 from marble.lsm.machine import TableMachine
 from marble.node.node import GROUP, Node
+from marble.runtime.env import SystemClock
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import Event
 
@@ -35,6 +36,7 @@ def place_whole(node: Node, catalog: TableMachine, confirm: Callable[[int], None
     if is_calling_back():
         return place_as_it_is(node, catalog, path)  # It would wait for its own thread.
     for _ in range(TRIES_MAX):
+        until_us = SystemClock().wall_us()
         confirm(GROUP)
         places = _places(catalog)
         _check_held(node, places)
@@ -42,7 +44,7 @@ def place_whole(node: Node, catalog: TableMachine, confirm: Callable[[int], None
             confirm(group)
         node.catch_up_all()  # This node's own tables, too.
         try:
-            return node.checkpoints.place(path, partial(_check_unchanged, node, catalog, places))
+            return node.checkpoints.place(path, partial(_check_unchanged, node, catalog, places), until_us)
         except _PlacesChangedError:
             continue
     raise UnavailableError("partitions come about or move all the time")
@@ -52,7 +54,7 @@ def place_as_it_is(node: Node, catalog: TableMachine, path: str | os.PathLike[st
     """The same with what this node has, whatever others have."""
     _check_held(node, _places(catalog))
     node.catch_up_all()
-    return node.checkpoints.place(path)
+    return node.checkpoints.place(path, until_us=0)
 
 
 def _places(catalog: TableMachine) -> Places:

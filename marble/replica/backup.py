@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -29,18 +29,19 @@ from marble.logstore import contents, segment
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.replay import GroupState
-from marble.logstore.snapshot_directory import snapshot_path
+from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
 from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
-from marble.replica.checkpoint import DIRECTORIES, checked_listing, copy, finish
-from marble.replica.identity import CLUSTER_FORMAT, EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity, unseal
-from marble.replica.past import check_partitions, check_reach, go_back
+from marble.replica.checkpoint import DIRECTORIES, checked_listing, copy, finish, is_backup, read_until_us
+from marble.replica.identity import CLUSTER_FORMAT, EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity
+from marble.replica.lineage import Origin, Timeline, read_identity
+from marble.replica.past import check_partitions, check_reach, check_until, go_back, last_entry_us
 from marble.replica.refounding import Refounding, partition_lacking, read_refounding, start_of, with_others
 from marble.replica.renewal import has_commands, renew
 from marble.replica.verify import Verified, verify
-from marble.runtime.env import Files, Random
+from marble.runtime.env import Files, Random, SystemClock
 from marble.types import EntryKind, HardState, Members, SnapshotMeta
 
 PIECE_BYTES: Final = 4 * 1024 * 1024
@@ -87,6 +88,7 @@ def back_up_directory(source: Files, parent: Files, name: str, told: Progress) -
     """Make a backup of a data directory that no node uses; errors as those of `marble.commands.backup.backup`."""
     check_existing(source)
     with locked(source), new_directory(parent, name) as target:
+        until_us = inspect_directory(source).until_us
         for folder in DIRECTORIES:
             target.make_directory(folder)
             for each in source.list(folder) if source.exists(folder) else ():
@@ -94,13 +96,56 @@ def back_up_directory(source: Files, parent: Files, name: str, told: Progress) -
                 if not each.endswith((".tmp", ".part")):
                     told(path)
                     copy(source, path, target, path, source.size(path))
-        finish(target, source.read(IDENTITY_FILE))
+        finish(target, source.read(IDENTITY_FILE), until_us=until_us)
         return verified(target, told)
+
+
+class Stored(NamedTuple):
+    """What a data directory that no node uses, or a backup, holds."""
+
+    last_indexes: dict[int, int]
+    """Of the log, by group."""
+    tail_bytes: int
+    """The length of the last segment, without what a crash left after the log's end."""
+    until_us: int
+    """Up to when its state is known to have been the current one."""
+
+
+def inspect_directory(files: Files) -> Stored:
+    """Raises UsageError if it lacks partitions, so that a backup of it could not be restored."""
+    identity, snapshots = read_identity(files), read_snapshots(files)
+    with disk_errors(), contextlib.closing(Log.open(files, LogOptions(cache_bytes_max=0), writable=False)) as log:
+        if _may_lack_partitions(identity) and (found := read_refounding(files, log, snapshots.get(0, []))) is not None:
+            _check_held(found.catalog.tables(), identity, log, snapshots)
+        return Stored(
+            dict.fromkeys(snapshots, 0) | {group: state.last_index for group, state in log.groups.items()},
+            log.nbytes - sum(nbytes for _, nbytes in log.sealed()),
+            _until_us(files, identity, log, snapshots),
+        )
+
+
+def read_snapshots(files: Files) -> dict[int, list[SnapshotInfo]]:
+    """The snapshots of a directory by group, oldest first. Raises CorruptionError."""
+    found: dict[int, list[SnapshotInfo]] = {}
+    for path, group in sorted(snapshot_paths(files)):
+        found.setdefault(group, []).append(FileReader(files, path).verify(group))
+    return found
+
+
+def _until_us(
+    files: Files, identity: Mapping[str, Any], log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
+) -> int:
+    if is_backup(files):
+        return read_until_us(files) or last_entry_us(files, log, snapshots)
+    alone = identity["voters"] == [identity["node_id"]] and len(Timeline.of_directory(files).directories) == 1
+    # Peers may have gone on without this node.
+    return SystemClock().wall_us() if alone else last_entry_us(files, log, snapshots)
 
 
 def back_up_node(source: Source, parent: Files, name: str, told: Progress) -> Verified:
     """Make a backup of a node that runs; errors as those of `marble.commands.backup.backup`, and ProtocolError: the node gives nonsense."""
     with new_directory(parent, name) as target:
+        until_us = SystemClock().wall_us()
         listed = checked_listing(source.begin(), source.name)
         try:
             identity = fetch_identity(source, listed)
@@ -112,7 +157,7 @@ def back_up_node(source: Source, parent: Files, name: str, told: Progress) -> Ve
                     fetch(source, path, nbytes, target)
         finally:
             source.end()
-        finish(target, identity)
+        finish(target, identity, until_us=until_us)
         return verified(target, told)
 
 
@@ -157,6 +202,23 @@ def restore_directory(
 
     Parameters and errors as those of `marble.commands.backup.restore`, `random` as of `identity.bind`.
     """
+    members, chosen = new_members(places, node_id)
+    check_existing(old)
+    with locked(old), new_directory(parent, name) as new:
+        identity = read_identity(old)
+        cluster_id = new_cluster_id(identity, cluster_id, places)
+        read = verified(old, told)
+        ends = found_again(old, new, read.snapshots, identity, members, chosen, places, told, moment_us=moment_us)
+        make_durable(new)
+        with disk_errors(), contextlib.closing(Log.open(new, LogOptions(cache_bytes_max=0), writable=False)) as log:
+            index = log.groups[0].last_index if 0 in log.groups else 0
+        origin = Timeline.of_directory(old).restored(SystemClock().wall_us(), index)
+        make_identity(new, cluster_id, chosen, members.voters, random, repr(ends).encode(), origin.encode())
+        return verified(new, told)
+
+
+def new_members(places: Mapping[int, str], node_id: int | None) -> tuple[Members, int]:
+    """The members of a restored cluster, and the one whose directory is made. Raises UsageError."""
     members = Members(tuple(sorted(places or {1: ""})))
     try:
         check_members(members)
@@ -166,22 +228,18 @@ def restore_directory(
     chosen = members.voters[0] if node_id is None else node_id
     if chosen not in members.voters:
         raise UsageError(f"node {chosen} is none of the members {list(members.voters)}")
-    check_existing(old)
-    with locked(old), new_directory(parent, name) as new:
-        read = verified(old, told)
-        identity = unseal(old.read(IDENTITY_FILE), "identity file", old.describe(IDENTITY_FILE))
-        if cluster_id is None:
-            if identity["cluster_id"] != EMBEDDED or places:
-                raise UsageError("the new cluster needs a name: give it with --cluster-id")
-            cluster_id = EMBEDDED
-        if identity["cluster_id"] == cluster_id and identity["voters"] != [identity["node_id"]]:
-            raise UsageError(
-                f"the backup is of cluster {cluster_id!r} itself, whose nodes may live: choose another name"
-            )
-        ends = found_again(old, new, read.snapshots, identity, members, chosen, places, told, moment_us=moment_us)
-        make_durable(new)
-        make_identity(new, cluster_id, chosen, members.voters, random, repr(ends).encode())
-        return verified(new, told)
+    return members, chosen
+
+
+def new_cluster_id(identity: Mapping[str, Any], cluster_id: str | None, places: Mapping[int, str]) -> str:
+    """The name of a cluster that is restored from a backup with this identity. Raises UsageError."""
+    if cluster_id is None:
+        if identity["cluster_id"] != EMBEDDED or places:
+            raise UsageError("the new cluster needs a name: give it with --cluster-id")
+        cluster_id = EMBEDDED
+    if identity["cluster_id"] == cluster_id and identity["voters"] != [identity["node_id"]]:
+        raise UsageError(f"the backup is of cluster {cluster_id!r} itself, whose nodes may live: choose another name")
+    return cluster_id
 
 
 def found_again(
@@ -208,7 +266,10 @@ def found_again(
         stack.enter_context(disk_errors())
         log = stack.enter_context(contextlib.closing(Log.open(old, LogOptions(cache_bytes_max=0), writable=False)))
         fresh = stack.enter_context(contextlib.closing(Log.open(new)))
-        beyond = {} if moment_us is None else go_back(old, log, snapshots, moment_us)
+        beyond: dict[int, int] = {}
+        if moment_us is not None:
+            check_until(moment_us, _until_us(old, identity, log, snapshots), old.describe(""))
+            beyond = go_back(old, log, snapshots, moment_us, Origin.of(identity))
         refounding = read_refounding(old, log, snapshots.get(0, []), members.voters)
         tables = [each for each in (refounding.catalog.tables() if refounding else ()) if only in (None, each.name)]
         check_reach(tables, beyond)
@@ -263,13 +324,17 @@ def _check_held(
     tables: Iterable[TableInfo], identity: Mapping[str, Any], log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
 ) -> None:
     """Raise UsageError if these are the data of one node, and it lacks a partition of `tables`."""
-    if identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED:
+    if _may_lack_partitions(identity):
         lacking = partition_lacking(tables, identity["node_id"], log, snapshots)
         if lacking is not None:
             raise UsageError(
-                f"this is the data of one node, and {lacking} is on others: restore a backup of the running cluster "
-                "(`marble backup grpc://...`)"
+                f"this is the data of one node, and {lacking} is on others: use a backup of the running cluster "
+                "(`marble backup grpc://...`, with --survivors if it has lost its majority)"
             )
+
+
+def _may_lack_partitions(identity: Mapping[str, Any]) -> bool:
+    return bool(identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED)
 
 
 def _ends(
@@ -396,8 +461,7 @@ def locked(files: Files) -> Iterator[None]:
 @contextlib.contextmanager
 def new_directory(parent: Files, name: str) -> Iterator[Files]:
     """A directory to be filled, which gets its name if that succeeds, and goes if it does not."""
-    if not _is_free(parent, name):
-        raise UsageError(f"{parent.describe(name)} exists already: choose another place")
+    check_free(parent, name)
     unfinished = name + UNFINISHED
     _remove(parent, unfinished)
     parent.make_directory(unfinished)
@@ -415,11 +479,12 @@ def new_directory(parent: Files, name: str) -> Iterator[Files]:
         raise
 
 
-def _is_free(parent: Files, name: str) -> bool:
-    try:
-        return not parent.exists(name) or not parent.list(name)
-    except NotADirectoryError:
-        return False
+def check_free(parent: Files, name: str) -> None:
+    """Raise UsageError unless `name` is missing or an empty directory."""
+    with contextlib.suppress(NotADirectoryError):
+        if not parent.exists(name) or not parent.list(name):
+            return
+    raise UsageError(f"{parent.describe(name)} exists already: choose another place")
 
 
 def _remove(parent: Files, name: str) -> None:

@@ -24,10 +24,10 @@ from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
-from marble.replica.identity import IDENTITY_FILE, seal, unseal
+from marble.replica.identity import IDENTITY_FILE, LOCK_FILE, seal, unseal
 from marble.replica.lineage import Timeline
 from marble.replica.past import latest_snapshot_us
-from marble.runtime.env import Files, SystemFiles
+from marble.runtime.env import Files, SystemClock, SystemFiles
 from marble.runtime.main_thread import interruptible
 from marble.runtime.threads import Event
 from marble.runtime.writing import SYNC_BYTES
@@ -50,7 +50,12 @@ DIRECTORIES: Final = (segment.DIRECTORY, snapshot_directory.DIRECTORY, contents.
 
 
 def write_checkpoint(
-    files: Files, log: Log, stores: Sequence[SnapshotStore], directory: str, partitions: Collection[int] | None = None
+    files: Files,
+    log: Log,
+    stores: Sequence[SnapshotStore],
+    directory: str,
+    partitions: Collection[int] | None = None,
+    until_us: int = 0,
 ) -> dict[str, int]:
     """Make a checkpoint of a running node. Any thread.
 
@@ -64,6 +69,8 @@ def write_checkpoint(
         Where, below the root of `files`; must not exist.
     partitions
         The groups of partitions whose snapshots are wanted, if not all. One that comes or goes may lack its files.
+    until_us
+        See `finish`.
 
     Returns
     -------
@@ -102,7 +109,7 @@ def write_checkpoint(
     copy(files, growing, files, f"{directory}/{checkpoint.tail}", checkpoint.tail_bytes)
     files.remove(growing)
     put(files, f"{directory}/{segment.SYNCED_PATH}", checkpoint.mark)
-    return finish(files, files.read(IDENTITY_FILE), directory)
+    return finish(files, files.read(IDENTITY_FILE), directory, until_us)
 
 
 class Checkpoints:
@@ -190,10 +197,13 @@ class Checkpoints:
                 self._files.rename(fresh, LAST_BACKUP_FILE)
                 self.last_backup_us = made_us
 
-    def place(self, target: str | os.PathLike[str], check: Callable[[], None] = lambda: None) -> int:
+    def place(
+        self, target: str | os.PathLike[str], check: Callable[[], None] = lambda: None, until_us: int | None = None
+    ) -> int:
         """Make a checkpoint in a new directory on the file system of the data directory; returns the bytes in it.
 
         Raises UsageError if it cannot be there, as `write_checkpoint`, and what `check` does, which comes when all is copied.
+        `until_us` is that of `finish`; by default now, which is right for a node without peers.
         """
         if not isinstance(self._files, SystemFiles):
             raise UsageError("a database in memory has no files that could be linked: write a scan into another one")
@@ -205,7 +215,7 @@ class Checkpoints:
         def write() -> None:
             try:
                 with self._lock:
-                    made.append(self._write())
+                    made.append(self._write(None, SystemClock().wall_us() if until_us is None else until_us))
             finally:
                 written.set()
 
@@ -221,14 +231,16 @@ class Checkpoints:
             raise
         return sum(listed.values())
 
-    def _write(self, partitions: Collection[int] | None = None) -> tuple[str, dict[str, int]]:
+    def _write(self, partitions: Collection[int] | None, until_us: int = 0) -> tuple[str, dict[str, int]]:
         """A new checkpoint, which is the caller's to keep or remove. Called under the lock."""
         if self._log.lacks_space:  # It would wait for the log's write, and needs some space itself.
             raise UnavailableError("the disk of this node is full, and a copy begins there: free some space, and retry")
         self._made += 1
         name = f"{self._made:08x}"
         try:
-            return name, write_checkpoint(self._files, self._log, self._stores, f"{CHECKPOINTS}/{name}", partitions)
+            return name, write_checkpoint(
+                self._files, self._log, self._stores, f"{CHECKPOINTS}/{name}", partitions, until_us
+            )
         except BaseException:
             self._files.remove_tree(f"{CHECKPOINTS}/{name}")
             raise
@@ -249,18 +261,18 @@ def _read_last(files: Files) -> int:
         return 0  # Nothing depends on it but an alert, which is right then.
 
 
-def finish(files: Files, identity: bytes, directory: str = "") -> dict[str, int]:
+def finish(files: Files, identity: bytes, directory: str = "", until_us: int = 0) -> dict[str, int]:
     """Make a directory whole of which all files are there and synced but `identity` and the manifest.
 
     Until all of them are durable there is no identity, and without one nobody takes the directory for anything. Returns the files
-    and their lengths.
+    and their lengths. The directory has every write that was acknowledged before `until_us`; 0 if that is not known.
     """
     prefix = f"{directory}/" if directory else ""
     for name in DIRECTORIES:
         files.sync_directory(prefix + name)
     put(files, prefix + IDENTITY_FILE, identity)
     listed = {path: files.size(prefix + path) for path in sorted([IDENTITY_FILE, *_below(files, prefix)])}
-    put(files, prefix + MANIFEST, seal({"format": FORMAT, "files": listed}))
+    put(files, prefix + MANIFEST, seal({"format": FORMAT, "files": listed, "until_us": until_us}))
     files.sync_directory(directory)
     return listed
 
@@ -273,6 +285,16 @@ def read_manifest(files: Files) -> dict[str, int]:
     if found.get("format") != FORMAT or not isinstance(listed, dict):
         raise CorruptionError(f"the backup has format {found.get('format')!r}, not {FORMAT}: use its marble", where, 0)
     return checked_listing(listed, where)
+
+
+def read_until_us(files: Files) -> int:
+    """The `until_us` of `finish`; 0 if the manifest has none."""
+    return int(unseal(files.read(MANIFEST), "manifest of the backup", files.describe(MANIFEST)).get("until_us", 0))
+
+
+def is_backup(files: Files) -> bool:
+    """Whether this is a backup or a checkpoint. One on which an earlier version started a node is that node's directory."""
+    return files.exists(MANIFEST) and not files.exists(LOCK_FILE)
 
 
 def checked_listing(listed: Mapping[str, object], where: str) -> dict[str, int]:

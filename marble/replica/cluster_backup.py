@@ -8,7 +8,7 @@ Invariants:
   it, whoever leads;
 - group 0 comes last. So it knows of each table that any partition has, and a partition can only lag behind it, as in a cluster that runs;
 - what came after the backup began is left out again, so that a transaction over partitions is in it as a whole, or not at all. If that
-  fails for one group, it is made anew; in the end all stay as they come;
+  fails for one group, it is made anew, and after `MOMENTS_MAX` attempts there is no backup;
 - no range of keys has split between the first node's checkpoint and the last (`marble.model.key_ranges`): what left a partition could be in
   neither. Else it is made anew;
 - nor have integers become floats that may not hold them: a partition from before could have one that does not fit, and would never follow;
@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -50,17 +49,17 @@ from marble.replica.backup import (
     fetch_identity,
     make_durable,
     new_directory,
+    read_snapshots,
     restore_log,
     verified,
 )
 from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
+from marble.replica.lineage import Origin, OtherHistoryError
 from marble.replica.past import OutOfReachError, check_partitions, check_reach, end_at, go_back
 from marble.replica.refounding import read_refounding, start_of
 from marble.replica.verify import Verified
 from marble.runtime.env import Files
-
-logger = logging.getLogger("marble.client")
 
 ASIDE: Final = "share"
 """Where a node's copy is until all of it is there."""
@@ -263,27 +262,28 @@ def _attempted[T](cluster: Cluster, make: Callable[[_Attempt], T], *, cuts: bool
         try:
             with contextlib.closing(attempt):
                 # To begin anew costs little, as long as nothing has been fetched.
-                if attempt.begin() or tries >= TRIES_MAX // 2:
+                if attempt.begin() or (tries >= TRIES_MAX // 2 and attempt.moment_us is not None):
                     return make(attempt)
+                failure = _no_common_moment()
         except _RangesSplitError:
-            pass
+            failure = _splitting()
         except _MomentPassedError:
             passed += 1
             # What comes out of a repository has no other moment.
             if passed >= MOMENTS_MAX or cluster.now_us() == attempt.moment_us:
-                cuts = False
-                _warn_of_moments()
-    raise _splitting()
+                raise _no_common_moment() from None
+            failure = _no_common_moment()
+    raise failure
 
 
 def _splitting() -> UnavailableError:
     return UnavailableError("ranges of keys split all the time: try again when less is written")
 
 
-def _warn_of_moments() -> None:
-    logger.warning(
-        "logs were shortened, or tables dropped, while the backup was made: it has each partition at a moment of its own, and of a "
-        "transaction over partitions that was under way then it may have a part"
+def _no_common_moment() -> UnavailableError:
+    return UnavailableError(
+        "the partitions cannot all be cut at one timestamp, so the backup could hold part of a transaction: snapshots were written, "
+        "or partitioned tables created or dropped, during each attempt. Try again when less is written, or raise snapshot_distance"
     )
 
 
@@ -364,7 +364,8 @@ def _back_up(
             def take(share: Share, groups: Sequence[int]) -> bytes:
                 identity = _put_aside(share, groups, target, told)
                 with _opened(target.below(ASIDE)) as theirs:
-                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, attempt, beyond)
+                    origin = Origin.of(unseal(identity, "identity file", share.name))
+                    groups_there = _beginnings(share, target.below(ASIDE), theirs, moment_us, origin, attempt, beyond)
                     _put_together(groups_there, target, theirs, log)
                 target.remove_tree(ASIDE)
                 return identity
@@ -380,7 +381,7 @@ def _back_up(
                 mend(target, tables)
         make_durable(target)
         found = unseal(identity, "identity file", IDENTITY_FILE)
-        finish(target, seal({**found, "format": CLUSTER_FORMAT}))
+        finish(target, seal({**found, "format": CLUSTER_FORMAT}), until_us=moment_us or attempt.moment_us or 0)
         return verified(target, told)
 
 
@@ -476,7 +477,7 @@ def _taken(take: Take, share: Share, groups: Sequence[int], done: set[int]) -> t
     """Add what `share` gives to `done`. Returns its identity, which is empty if it failed, and why it lacks the others."""
     try:
         identity = take(share, groups)
-    except OutOfReachError:
+    except OutOfReachError, OtherHistoryError:
         raise
     except (UnavailableError, UsageError, CorruptionError) as error:
         return b"", dict.fromkeys(groups, str(error))
@@ -505,17 +506,21 @@ def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progr
 
 
 def _beginnings(
-    share: Share, files: Files, log: Log, moment_us: int | None, attempt: _Attempt, beyond: dict[int, int]
+    share: Share,
+    files: Files,
+    log: Log,
+    moment_us: int | None,
+    origin: Origin | None,
+    attempt: _Attempt,
+    beyond: dict[int, int],
 ) -> dict[int, SnapshotInfo | None]:
     """The groups that `share` has given, each with the snapshot that its log goes on from. Raises UnavailableError if one is not whole.
 
     Those that do not go back to `moment_us` are added to `beyond` instead.
     """
-    infos: dict[int, list[SnapshotInfo]] = {}
-    for path, group in sorted(snapshot_paths(files)):
-        infos.setdefault(group, []).append(FileReader(files, path).verify(group))
+    infos = read_snapshots(files)
     if moment_us is not None:
-        beyond.update(go_back(files, log, infos, moment_us))
+        beyond.update(go_back(files, log, infos, moment_us, origin))
     found = {
         group: start_of(log.groups.get(group), infos.get(group, []))
         for group in sorted({*log.groups, *infos} - beyond.keys())

@@ -13,21 +13,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from marble.errors import UsageError
-from marble.logstore.snapshot_directory import snapshot_paths
-from marble.logstore.snapshot_file import FileReader, SnapshotInfo
-from marble.replica.backup import check_existing, found_again, make_durable
-from marble.replica.checkpoint import MANIFEST
-from marble.replica.identity import EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity, unseal
+from marble.replica.backup import check_existing, found_again, make_durable, read_snapshots
+from marble.replica.checkpoint import is_backup as is_backup
+from marble.replica.identity import EMBEDDED, make_identity
+from marble.replica.lineage import read_identity
 from marble.runtime.env import Files, SystemFiles
 from marble.types import Members
 
 OWN: Final = 1
 """The node that has it all."""
-
-
-def is_backup(files: Files) -> bool:
-    """Whether this is a backup or a checkpoint, as it was made. One that a node has been started on is that node's directory."""
-    return files.exists(MANIFEST) and not files.exists(LOCK_FILE)
 
 
 @contextlib.contextmanager
@@ -55,10 +49,7 @@ def look_into(backup: SystemFiles, place: SystemFiles, moment_us: int | None = N
         What has been read of it is damaged.
     """
     check_existing(backup)
-    identity = unseal(backup.read(IDENTITY_FILE), "identity file", backup.describe(IDENTITY_FILE))
-    snapshots: dict[int, list[SnapshotInfo]] = {}
-    for path, group in sorted(snapshot_paths(backup)):
-        snapshots.setdefault(group, []).append(FileReader(backup, path).verify(group))
+    identity, snapshots = read_identity(backup), read_snapshots(backup)
     found_again(
         backup, place, snapshots, identity, Members((OWN,)), OWN, {}, lambda path: None, _referred, moment_us, only
     )

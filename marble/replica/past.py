@@ -21,6 +21,7 @@ from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.snapshot import MACHINE_SCHEMA
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
+from marble.replica.lineage import Origin
 from marble.replica.recovery import newest
 from marble.runtime.env import Files
 
@@ -33,11 +34,17 @@ class PartitionsMissingError(OutOfReachError):
     """A table of that moment has partitions that are not among the data."""
 
 
-def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]], moment_us: int) -> dict[int, int]:
+def go_back(
+    files: Files,
+    log: Log,
+    snapshots: Mapping[int, Sequence[SnapshotInfo]],
+    moment_us: int,
+    origin: Origin | None = None,
+) -> dict[int, int]:
     """Let all groups of `log`, which was opened to be read, end with their last entry up to `moment_us`.
 
     Returns the partitions of which neither log nor snapshots go back so far, each with how far they do: these are to be left out.
-    Raises OutOfReachError if that is so for another group.
+    Raises OutOfReachError if that is so for another group, or if the cluster came from the restore `origin` and had not yet run.
     """
     moment_us = max(moment_us, 0)  # The times of entries have no sign.
     begins_us = 0
@@ -49,6 +56,11 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
         if state.purged_index and oldest is not None:
             starts[group] = oldest
         log.groups[group] = _ended(state, last)
+        if group == 0 and origin is not None and last <= origin.index:
+            raise OutOfReachError(
+                f"these data were restored at {shown(origin.time_us)}, and had not been used by {shown(moment_us)}: restore from "
+                "a backup of the database that was running then"
+            )
         if group == 0 and not last:
             begins_us = later_us
     reaches = {group: _time_of(files, snapshot_path(start)) for group, start in starts.items()}
@@ -62,7 +74,7 @@ def go_back(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInf
 
 def check_reach(tables: Iterable[TableInfo], beyond: Mapping[int, int]) -> None:
     """Raise OutOfReachError if a partition of `tables` is among those that `go_back` has returned."""
-    found = [(beyond[group], table.name) for table in tables for group in _partitions_of(table) if group in beyond]
+    found = [(beyond[group], table.name) for table in tables for group in partitions_of(table) if group in beyond]
     if found:
         reach_us, name = max(found)
         raise OutOfReachError(
@@ -86,10 +98,30 @@ def latest_snapshot_us(files: Files, groups: Collection[int]) -> int:
     return max((_time_of(files, path) for path, group in snapshot_paths(files) if group in groups), default=0)
 
 
+def last_entry_us(files: Files, log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]) -> int:
+    """The time of the newest replicated entry, in the log or in a snapshot."""
+    times = [0]
+    for group in {*log.groups, *snapshots}:
+        if 0 < group < FIRST_GROUP:
+            continue  # A node writes its own tables also while it is cut off.
+        times += [_time_of(files, snapshot_path(info)) for info in snapshots.get(group, ())[-1:]]
+        if (state := log.groups.get(group)) is not None and state.last_index >= state.first_index:
+            times.append(log.read(group, state.last_index, state.last_index + 1).column("time_us")[0].as_py())
+    return max(times)
+
+
+def check_until(moment_us: int, until_us: int, what: str) -> None:
+    """Raise OutOfReachError if `what` shows the state only up to `until_us`, which is before the moment."""
+    if moment_us > until_us:
+        raise OutOfReachError(
+            f"{what} shows the state only up to {shown(until_us)}: use a later backup, or leave out --at to restore that state"
+        )
+
+
 def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> None:
     """Raise PartitionsMissingError if a partition of `tables`, those of the moment, is in none of `groups`: it was dropped since."""
     for table in tables:
-        if any(group not in groups for group in _partitions_of(table)):
+        if any(group not in groups for group in partitions_of(table)):
             raise PartitionsMissingError(
                 f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
                 "some nodes are away: take the backup before it as it is, without --at. For up to an hour after the drop the nodes have "
@@ -97,7 +129,8 @@ def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> No
             )
 
 
-def _partitions_of(table: TableInfo) -> Iterable[int]:
+def partitions_of(table: TableInfo) -> Iterable[int]:
+    """The groups of a table's partitions."""
     return map(table.group, range(0 if table.partitioning is None else table.partitioning.count))
 
 

@@ -38,15 +38,16 @@ def fill(path: Path) -> None:
 
 @pytest.mark.parametrize("exists", [False, True], ids=["new", "empty"])
 def test_data_and_all_copies_are_private(tmp_path: Path, exists: bool) -> None:
-    source, copies = tmp_path / "parent/db", [tmp_path / name for name in ("backup", "restored", "checkpoint")]
+    source, copies = tmp_path / "parent/db", [tmp_path / name for name in ("backup", "restored", "kept", "checkpoint")]
     if exists:
-        for path in (source, *copies[:2]):
+        for path in (source, *copies[:3]):
             path.mkdir(parents=True)
     fill(source)
     assert main(["backup", str(source), str(copies[0])]) == 0
     assert main(["restore", str(copies[0]), str(copies[1])]) == 0
+    assert main(["backup", str(source), copies[2].as_uri()]) == 0
     with marble.open(source) as db:
-        db.checkpoint(copies[2])
+        db.checkpoint(copies[3])
     assert list(source.glob("tables/*.arrow"))
     assert [path for each in (source, *copies) for path in open_to_others(each)] == []
     assert mode(source.parent) == 0o755

@@ -147,7 +147,7 @@ def before_checkpoints(monkeypatch: pytest.MonkeyPatch, action: Callable[[], obj
 
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
 def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
-    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, into: str
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, into: str
 ) -> None:
     url = url_of(make_cluster())
     with marble.connect(url, timeout_s=WAIT_S) as db:
@@ -174,14 +174,11 @@ def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
     with restored(tmp_path / "backup", tmp_path, (1,)) as db:
         assert db.table("accounts").scan().to_table()["cents"].to_pylist() == [1] * 60
         assert db.table("gone").count_rows() == 60
-    assert "it may have a part" not in caplog.text
     assert not list(tmp_path.glob("**/checkpoints/*"))
 
 
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
-def test_a_backup_whose_checkpoints_are_lost_begins_anew(
-    make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture, into: str
-) -> None:
+def test_a_backup_whose_checkpoints_are_lost_begins_anew(make_cluster: Make, tmp_path: Path, into: str) -> None:
     cluster = make_cluster()
     url = url_of(cluster)
     with marble.connect(url, timeout_s=WAIT_S) as db:
@@ -200,12 +197,11 @@ def test_a_backup_whose_checkpoints_are_lost_begins_anew(
         backup(url, into.format(tmp_path), meanwhile)
     with restored(tmp_path / "backup", tmp_path, (1,)) as db:
         assert db.table("t").scan().to_table().to_pylist() == rows(0, 60, "new").to_pylist()
-    assert "it may have a part" not in caplog.text
 
 
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
-def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
-    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, into: str
+def test_a_backup_fails_when_snapshots_pass_its_moment_again_and_again(
+    make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, into: str
 ) -> None:
     monkeypatch.setattr(cluster_backup, "TRIES_MAX", 4)
     monkeypatch.setattr(cluster_backup, "MOMENTS_MAX", 1)
@@ -218,8 +214,12 @@ def test_a_backup_says_when_snapshots_pass_its_moment_again_and_again(
             assert main(["snapshot", url]) == 0
 
         before_checkpoints(monkeypatch, write_and_shorten, 3)
+        with pytest.raises(UnavailableError, match=r"part of a transaction.*Try again"):
+            backup(url, into.format(tmp_path))
+        assert not [*tmp_path.glob("backup*/identity.json"), *tmp_path.glob("backup/backups/*")]
+        assert not list(tmp_path.glob("**/checkpoints/*"))
+        monkeypatch.undo()
         assert backup(url, into.format(tmp_path)).findings == []
-    assert caplog.text.count("it may have a part") == 1
     with restored(tmp_path / "backup", tmp_path, (1,)) as db:
         assert db.table("t").count_rows() == 60
 
@@ -231,8 +231,12 @@ def test_rows_that_go_into_a_new_table_while_snapshots_pass_the_moment_are_in_on
     with marble.connect(url, timeout_s=WAIT_S) as db:
         old, busy = (db.create_table(name, SCHEMA, ["id"], partitions=3, replicas=1) for name in ("old", "busy"))
         old.write(rows(0, 60))
-        end_at, seen = cluster_backup.end_at, []
-        monkeypatch.setattr(cluster_backup, "end_at", lambda *given: end_at(*given) and given[2] != busy.info.group(2))
+        end_at, seen, passes = cluster_backup.end_at, [], iter([False])
+        monkeypatch.setattr(
+            cluster_backup,
+            "end_at",
+            lambda *given: end_at(*given) and (given[2] != busy.info.group(2) or next(passes, True)),
+        )
 
         def meanwhile(path: str) -> None:
             if not seen:
@@ -291,8 +295,8 @@ def test_nodes_that_were_restored_from_different_backups_refuse_each_other(
 def test_tables_and_nodes_that_come_and_go_meanwhile(
     make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, goes_back: bool
 ) -> None:
-    if not goes_back:
-        monkeypatch.setattr(cluster_backup, "end_at", lambda *_: False)
+    end_at, passes = cluster_backup.end_at, iter([goes_back])
+    monkeypatch.setattr(cluster_backup, "end_at", lambda *given: end_at(*given) and next(passes, True))
     cluster = make_cluster(4)
     url = url_of(cluster)
     with marble.connect(url) as db:
@@ -318,7 +322,6 @@ def test_tables_and_nodes_that_come_and_go_meanwhile(
             assert db.table("kept").scan().to_table().to_pylist() == rows(0, 200).to_pylist()
             return
         assert [table.name for table in db.tables()] == ["kept", "late"]
-        # Partitions that were copied before follow the list of tables.
         kept = db.table("kept")
         assert kept.scan().to_table().column_names == ["id", "label", "note"]
         kept.write(pa.table({"id": [200], "label": ["x200"], "note": ["new"]}))
@@ -346,6 +349,10 @@ def test_a_partition_that_no_node_gives(make_cluster: Make, tmp_path: Path, monk
     # Its directory has no more than its own, and an older marble asks for a copy of one node.
     with pytest.raises(UsageError, match="of table 'orders' is on others"):
         restore(cluster.directory / str(node), tmp_path / "new", "new")
+    for into in (tmp_path / "backup", f"file://{tmp_path}/backup"):
+        with pytest.raises(UsageError, match=r"of table 'orders' is on others.*marble backup grpc"):
+            backup(cluster.directory / str(node), into)
+    assert not list(tmp_path.glob("backup*"))
     backend = RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions())
     with contextlib.closing(backend), pytest.raises(UsageError, match="spread over partitions"):
         backend.ask_one(cluster.config.endpoints[cluster.leader()], "begin_backup", b"")

@@ -202,7 +202,8 @@ def empty(place: Path) -> None:
     """Do with a repository what ``--keep`` does when newer backups share nothing with those of yesterday."""
     for file in (place / "files").iterdir():
         os.utime(file, (0, 0))
-    Repository(place).keep(0)
+    kept = Repository(place)
+    kept.remove_timeline(kept.find().timeline.label)
 
 
 def test_a_backup_whose_files_are_removed_meanwhile_fails(tmp_path: Path) -> None:
@@ -220,7 +221,7 @@ def test_a_backup_that_lacks_files_pushes_no_other_out(db: marble.Database, url:
         backup(url, f"file://{tmp_path}")
     sound, lacking = Repository(tmp_path).backups()
     (tmp_path / "files" / min(lacking.stored - sound.stored)).unlink()
-    Repository(tmp_path).keep(1)
+    Repository(tmp_path).keep(1, lacking)
     assert restore_table(tmp_path, url, "old", "again", name=sound.name) == COUNT
 
 

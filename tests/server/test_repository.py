@@ -18,6 +18,7 @@ from marble.commands import repository
 from marble.commands.backup import backup, restore
 from marble.commands.cli import main
 from marble.commands.repository import BACKUPS, FILES, UNUSED_S, Repository
+from marble.commands.repository_store import Store
 from marble.errors import CorruptionError, UsageError
 from marble.runtime.env import SystemFiles
 
@@ -119,7 +120,7 @@ def test_the_state_of_any_moment_that_is_covered(tmp_path: Path, capsys: pytest.
         assert db.table("p").get(3)["v"] == "3.4"
     with pytest.raises(UsageError, match="begin at"):
         restore(place, tmp_path / "before", moment_us=1)
-    with pytest.raises(UsageError, match="is older than that"):
+    with pytest.raises(UsageError, match="has not come yet"):
         restore(place, tmp_path / "after", moment_us=moment() + 10**9)
 
 
@@ -165,7 +166,7 @@ def test_old_ones_go_with_what_only_they_have(tmp_path: Path, monkeypatch: pytes
             table.write(rows(value))
         backup(source, f"file://{place}")
     before = stored(place)
-    assert Repository(place).keep(1) == (2, 0), "a backup that is being made may want them"
+    assert Repository(place).keep(1, Repository(place).find()) == (2, 0), "a backup that is being made may want them"
     monkeypatch.setattr("marble.commands.repository.UNUSED_S", 0)
     assert UNUSED_S > 0
     assert main(["backup", str(source), str(place), "--keep", "1"]) == 0
@@ -242,15 +243,15 @@ def test_a_backup_that_breaks_off_is_none(tmp_path: Path, monkeypatch: pytest.Mo
     place, source = tmp_path / "kept", tmp_path / "db"
     with marble.open(source) as db:
         db.create_table("t", SCHEMA, ["k"]).write(rows("x" * 500, ROWS))
-    real, left = Repository.write, [2]
+    real, left = Store.write, [2]
 
-    def write(self: Repository, path: str, pieces: object, *, shared: bool = False) -> None:
+    def write(self: Store, path: str, pieces: object) -> None:
         left[0] -= 1
         if left[0] < 0:
             raise OSError(28, "No space left on device")
-        real(self, path, pieces, shared=shared)  # type: ignore[arg-type]
+        real(self, path, pieces)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Repository, "write", write)
+    monkeypatch.setattr(Store, "write", write)
     assert main(["backup", str(source), f"file://{place}"]) == 1
     monkeypatch.undo()
     assert Repository(place).backups() == []
@@ -291,7 +292,7 @@ def test_what_pyarrow_cannot_name_is_a_short_error(
     monkeypatch.setattr(pafs, "FileSystem", Refusing)
     assert main(["backups", "abfs://name:key@host/orders"]) == 1
     said = capsys.readouterr().err
-    assert said == "marble: abfs://host/orders cannot be read: Unknown error: no tokens without TLS\n"
+    assert said == "marble: abfs://host/orders cannot be used: Unknown error: no tokens without TLS\n"
 
 
 def test_a_node_lets_go_of_a_copy_that_nobody_fetches(
@@ -305,23 +306,42 @@ def test_a_node_lets_go_of_a_copy_that_nobody_fetches(
     eventually(lambda: not copy.exists(), "its end")
 
 
-@pytest.mark.parametrize("store", [False, True])
-def test_a_backup_that_breaks_off_leaves_the_file_that_another_has_brought_meanwhile(
-    tmp_path: Path, store: bool
-) -> None:
-    place = repository.Repository(f"file://{tmp_path}")
-    if store:
-        place._system = pafs.SubTreeFileSystem("/", pafs.LocalFileSystem())
-        (tmp_path / "files").mkdir()
+def test_a_backup_that_breaks_off_leaves_the_file_that_another_has_brought_meanwhile(tmp_path: Path) -> None:
+    place = Store(f"file://{tmp_path}")
 
     def overtaken() -> Iterator[bytes]:
         yield b"wh"
-        place.write("files/shared", [b"whole"], shared=True)
+        place.write("files/shared", [b"whole"])
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        place.write("files/shared", overtaken(), shared=True)
+        place.write("files/shared", overtaken())
     assert {each.name: each.read_bytes() for each in (tmp_path / "files").iterdir()} == {"shared": b"whole"}
+
+
+@pytest.mark.parametrize("kind", [pa.ArrowException, pa.ArrowInvalid, pa.ArrowCancelled, pa.ArrowNotImplementedError])
+@pytest.mark.parametrize("step", ["get_file_info", "open_input_file", "open_output_stream", "delete_file"])
+def test_backups_go_on_after_errors_that_are_no_os_errors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], kind: type, step: str
+) -> None:
+    """pyarrow raises these for some answers of GCS."""
+    marble.open(tmp_path / "db").close()
+    backup(tmp_path / "db", f"file://{tmp_path}/kept")
+    failures = iter([kind("the store is away"), KeyboardInterrupt()])
+
+    class Failing:
+        @classmethod
+        def from_uri(cls, place: str) -> tuple[Failing, str]:
+            return cls(), str(tmp_path / "kept")
+
+        def __getattr__(self, name: str) -> object:
+            if name == step:
+                raise next(failures)
+            return getattr(pafs.LocalFileSystem(), name)
+
+    monkeypatch.setattr(pafs, "FileSystem", Failing)
+    assert main(["backup", str(tmp_path / "db"), "store://kept", "--every", "0.001", "--keep", "1"]) == 130
+    assert "this time: store://kept cannot be used: the store is away" in capsys.readouterr().err
 
 
 def test_backups_go_on_when_old_ones_cannot_be_removed(
