@@ -110,7 +110,7 @@ def test_columns_without_a_value_do_not_become_text_in_silence(
 def test_a_key_without_a_value_is_found(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text('id,n\n1,"two\nlines"\n\n,2\n')
     (tmp_path / "b.json").write_text('{"id": 1}\n{"n": "x"}\n')
-    for name, says in (("a.csv", "a.csv, line 5, column 'id': "), ("b.json", "b.json, row 2, column 'id': ")):
+    for name, says in (("a.csv", "a.csv, line 5, column 'id': "), ("b.json", "b.json, line 2, row 2, column 'id': ")):
         status, _, err = run(capfd, "load", tmp_path / "db", "t", tmp_path / name, "--key", "id")
         assert (status, f"{says}there is no value" in err) == (2, True)
     with marble.open(tmp_path / "db") as db:

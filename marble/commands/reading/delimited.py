@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
 
+from marble.commands.reading.encoding import CHUNK_BYTES, Blocks
 from marble.commands.reading.lending import RETURN_S, Lent
 from marble.errors import UsageError
 
@@ -27,7 +28,7 @@ DELIMITERS: Final = (",", ";", "\t", "|")
 QUOTE: Final = '"'
 
 BLOCK_BYTES: Final = 8 << 20
-"""What pyarrow parses at a time; a row must fit in."""
+"""What pyarrow parses at a time, and so the longest row that is sure to be read. None of more than twice as much is."""
 
 PADDED_SHARE: Final = 0.7
 """Of the cells: so many begin with a space where one follows each delimiter."""
@@ -70,6 +71,57 @@ class RaggedRow(Exception):
         super().__init__(cells, text)
         self.cells = cells
         self.text = text
+
+
+def row_too_long(name: str, line: int) -> UsageError:
+    """The error for a row that begins on `line`."""
+    return UsageError(
+        f"{name}, line {line}: this row is longer than {BLOCK_BYTES >> 20} MiB, the limit for CSV. If a quote in it is not closed, "
+        "close it, or say --quote '' if quotes are only text; otherwise shorten the row, or load it from Parquet"
+    )
+
+
+def with_bounded_lines(file: io.BufferedReader, name: str) -> io.BufferedReader:
+    """A file of UTF-8 that raises UsageError at a line that pyarrow cannot read, before any reader holds all of that line."""
+
+    def blocks() -> Iterator[bytes]:
+        line, length, last = 1, 0, b""
+        while block := file.read(CHUNK_BYTES):
+            end = max(block.rfind(b"\n"), block.rfind(b"\r")) + 1
+            length = len(block) - end + (0 if end else length)
+            line += _line_breaks(last + block) - _line_breaks(last)
+            if length > 2 * BLOCK_BYTES:
+                raise row_too_long(name, line)
+            last = block[-1:]
+            yield block
+
+    return io.BufferedReader(Blocks(blocks()), CHUNK_BYTES)
+
+
+def _line_breaks(data: bytes) -> int:
+    return data.count(b"\n") + (data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0)
+
+
+def check_row_lengths(text: io.TextIOBase, name: str, layout: Layout) -> None:
+    """Raise UsageError for the first row that is longer than `BLOCK_BYTES`, without reading on to its end."""
+    first, nbytes = 1, 0
+
+    def counted() -> Iterator[str]:
+        nonlocal nbytes
+        for line in text:
+            nbytes += len(line.encode())
+            if nbytes > BLOCK_BYTES:
+                raise row_too_long(name, first)
+            yield line
+
+    reader = csv.reader(
+        counted(),
+        delimiter=layout.delimiter,
+        quotechar=layout.quote or None,
+        quoting=csv.QUOTE_MINIMAL if layout.quote else csv.QUOTE_NONE,
+    )
+    for _ in reader:
+        first, nbytes = reader.line_num + 1, 0
 
 
 def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUOTE, *, whole: bool) -> Layout:

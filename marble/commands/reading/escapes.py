@@ -68,7 +68,7 @@ def doubled(text: str, quote: str) -> str:
         count = len(found[1])
         return "\\" * (count // 2) + quote * (1 + count % 2)
 
-    return re.sub(rf"(\\+){re.escape(quote)}", respelled, text)
+    return re.sub(rf"(?<!\\)(\\++){re.escape(quote)}", respelled, text)
 
 
 def with_doubled(file: io.BufferedReader, quote: str) -> io.BufferedReader:

@@ -10,7 +10,7 @@ import contextlib
 import io
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -27,8 +27,17 @@ OpenText = Callable[[], contextlib.AbstractContextManager[io.TextIOWrapper]]
 
 BLOCK_CHARS: Final = 1 << 20
 
-OBJECT_CHARS_MAX: Final = 1 << 26
-"""Of one row: above what an entry of the log may have."""
+OBJECT_CHARS_MAX: Final = 1 << 25
+"""Of one row: twice the default `max_entry_size`, since bytes are written as hex digits."""
+
+TOKEN_CHARS_MAX: Final = 32
+"""An error this close to the end of a block may come from a word or an escape that the block has cut."""
+
+TITLE_LINES_MAX: Final = 10
+"""JSON below more lines than this, comments not counted, is taken for a part of a CSV file."""
+
+_OBJECT_LINE: Final = re.compile(r"(?m)^[ \t]*(?:\[\s*)?(?=\{)")
+_BEHIND_OBJECT: Final = re.compile(r"[ \t]*(?:\]|,[ \t]*\{|,?[ \t]*(?:[\r\n]|\Z))")
 
 _BETWEEN: Final = re.compile(r"[\s,]*")
 
@@ -37,6 +46,28 @@ _HALF: Final = re.compile("[\ud800-\udfff]")
 """JSON may write a character in two halves. One that is left alone is no text, and Arrow takes it neither as a value nor as a name."""
 
 _SHAPE: Final = "it should have one JSON object a line, or one list of objects"
+
+
+def check_no_json_below(start: str, name: str) -> None:
+    """Raise UsageError if a file that begins with `start` is JSON below a comment or a title: it would be misread as CSV."""
+    found = _OBJECT_LINE.search(start)
+    if found is None:
+        return
+    above = start[: found.start()]
+    lines = [(number, line.strip()) for number, line in enumerate(above.split("\n"), 1) if line.strip()]
+    titles = [line for _, line in lines if line[0] not in "#/*-;%"]
+    if not lines or len(titles) > TITLE_LINES_MAX or "".join(titles).count('"') % 2:
+        return
+    try:
+        _, end = DECODER.raw_decode(start, found.end())
+    except ValueError, RecursionError:
+        return
+    if _BEHIND_OBJECT.match(start, end):
+        number, line = lines[0]
+        raise UsageError(
+            f"{name}, line {number}: {line[:100]!r} is no JSON, but line {above.count('\n') + 1} is: remove what stands above the "
+            "JSON, or give a --delimiter if this is CSV"
+        )
 
 
 class JsonRows:
@@ -53,7 +84,7 @@ class JsonRows:
         self._has_bare_nulls = any(re.match(r"[-\d]|true|false|NaN|Inf", each) for each in nulls)
         columns: dict[str, Values] = {}
         row = 0
-        for rows in self._blocks(checked=False):
+        for rows, _ in self._blocks(checked=False):
             for column in dict.fromkeys(each for names in dict.fromkeys(map(tuple, rows)) for each in names):
                 values = columns.setdefault(column, Values())
                 if column not in known:
@@ -86,7 +117,14 @@ class JsonRows:
 
     def where(self, row: int, column: str) -> str:
         """Where a value is, for people."""
-        return f"{self._name}, row {row + 1}, column {column!r}"
+        line, before = 0, 0
+        with contextlib.closing(self._blocks(checked=True)) as blocks:
+            for rows, line_of in blocks:
+                if row < before + len(rows):
+                    line = line_of(row - before)
+                    break
+                before += len(rows)
+        return f"{self._name}, line {line}, row {row + 1}, column {column!r}"
 
     @property
     def schema(self) -> pa.Schema:
@@ -105,7 +143,7 @@ class JsonRows:
         `spelling_of` says how strings write the values of a type.
         """
         row = 0
-        for rows in self._blocks(checked=True):
+        for rows, _ in self._blocks(checked=True):
             columns = []
             for field in schema:
                 values = [each.get(field.name) for each in rows]
@@ -118,8 +156,8 @@ class JsonRows:
             yield pa.RecordBatch.from_arrays(columns, schema=schema)
             row += len(rows)
 
-    def _blocks(self, *, checked: bool) -> Iterator[list[dict[str, Any]]]:
-        """The objects, some at a time. `checked`: an earlier reading has looked at their characters."""
+    def _blocks(self, *, checked: bool) -> Generator[tuple[list[dict[str, Any]], Callable[[int], int]]]:
+        """The objects, some at a time, with a function for the line of each. `checked`: an earlier reading has seen their characters."""
         with self._open() as text:
             rest, lines, before, listed = text.read(BLOCK_CHARS), 0, 0, None
             while True:
@@ -127,19 +165,28 @@ class JsonRows:
                 if listed is None:
                     listed = rest.startswith("[", place)
                     place = _BETWEEN.match(rest, place + listed).end()  # type: ignore[union-attr]
-                rows, place, error = _objects(rest, place)
+                rows, starts, error = _objects(rest, place)
+                place, line_of = starts[-1], partial(_line_of, rest, starts, lines)
                 for number, row in enumerate(rows):
                     if type(row) is not dict:
-                        raise UsageError(f"{self._name}: {_SHAPE}, and {row!r:.100} is none (value {number + 1})")
+                        raise UsageError(f"{self._name}, line {line_of(number)}: {_SHAPE}, and {row!r:.100} is none")
                 if not checked and _ESCAPED_HALF.search(rest, 0, place):
                     self._check_characters(rows, before)
                 if rows:
-                    yield [*map(self._without_nulls, rows)] if self._nulls else rows
+                    yield [*map(self._without_nulls, rows)] if self._nulls else rows, line_of
                 before += len(rows)
                 wrong = lines + 1 + rest.count("\n", 0, getattr(error, "pos", place))
+                is_cut = _may_be_cut(error, len(rest))
                 lines += rest.count("\n", 0, place)
                 rest = rest[place:]
-                more = text.read(max(BLOCK_CHARS, len(rest))) if len(rest) <= OBJECT_CHARS_MAX else ""
+                if not is_cut and not (listed and rest.strip() == "]"):
+                    break
+                if len(rest) > OBJECT_CHARS_MAX:
+                    raise UsageError(
+                        f"{self._name}, line {lines + 1}: this object is longer than {OBJECT_CHARS_MAX >> 20} MiB, the limit for a "
+                        "row of JSON: close its quotes and brackets, or shorten it. Rows belong in one list, or one on each line"
+                    )
+                more = text.read(max(BLOCK_CHARS, min(len(rest), OBJECT_CHARS_MAX - len(rest))))
                 if not more:
                     break
                 rest += more
@@ -179,14 +226,25 @@ def _has_half(value: object) -> bool:
     return _HALF.search(json.dumps(value, ensure_ascii=False, default=bytes.decode)) is not None
 
 
-def _objects(text: str, place: int) -> tuple[list[Any], int, Exception | None]:
-    """The values in `text` from `place` on, where the rest begins, and what is wrong with that, if it does not go on."""
-    found = []
+def _objects(text: str, place: int) -> tuple[list[Any], list[int], Exception | None]:
+    """The values in `text` from `place` on, where each and then the rest begins, and what is wrong with that, if it does not go on."""
+    found, starts = [], [place]
     try:
         while place < len(text):
             value, end = DECODER.raw_decode(text, place)
             found.append(value)
-            place = _BETWEEN.match(text, end).end()  # type: ignore[union-attr]
+            starts.append(place := _BETWEEN.match(text, end).end())  # type: ignore[union-attr]
     except (ValueError, RecursionError) as error:
-        return found, place, error
-    return found, place, None
+        return found, starts, error
+    return found, starts, None
+
+
+def _line_of(text: str, starts: Sequence[int], lines_before: int, number: int) -> int:
+    return lines_before + 1 + text.count("\n", 0, starts[number])
+
+
+def _may_be_cut(error: Exception | None, length: int) -> bool:
+    """Whether more text could go on from a block of `length` characters, whose decoding has ended with `error`."""
+    if not isinstance(error, json.JSONDecodeError):
+        return error is None
+    return error.msg.startswith("Unterminated string") or error.pos >= length - TOKEN_CHARS_MAX

@@ -30,13 +30,16 @@ from marble.commands.reading.delimited import (
     Layout,
     RaggedRow,
     check_distinct,
+    check_row_lengths,
     find_layout,
     numbered_rows,
     read_cells,
+    with_bounded_lines,
 )
 from marble.commands.reading.encoding import check_utf8, decompressed, utf8
 from marble.commands.reading.escapes import doubled, has_escaped_quotes, with_doubled, with_tight_quotes
 from marble.commands.reading.inference import TEXT, Column, Contrary, Outlier, Spelling, Undecided, decide
+from marble.commands.reading.json_lines import JsonRows, check_no_json_below
 from marble.commands.reading.json_values import as_array, as_text, parsed
 from marble.commands.reading.lending import RETURN_S, Lent
 from marble.commands.reading.quotes import early_quote, has_line_break, open_quote
@@ -160,7 +163,15 @@ def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema 
         sample = text.read(SAMPLE_BYTES)
     if JSON_BEGINNING.match(sample):
         return _json(name, open_, hints, wanted)
-    escaped = has_escaped_quotes(lambda: opened_text(name, open_, hints.encoding), hints.quote)
+    if hints.delimiter is None:
+        check_no_json_below(sample.decode("utf-8", "ignore"), name)
+
+    @contextlib.contextmanager
+    def lines() -> Iterator[io.TextIOWrapper]:
+        with opened_utf8(name, open_, hints.encoding) as text:
+            yield io.TextIOWrapper(with_bounded_lines(text, name), "utf-8", newline="")
+
+    escaped = has_escaped_quotes(lines, hints.quote)
     if escaped:
         sample = doubled(sample.decode("utf-8", "ignore"), hints.quote).encode()
     layout = find_layout(sample, name, hints.delimiter, hints.quote, whole=len(sample) < SAMPLE_BYTES)
@@ -265,7 +276,9 @@ class _Delimited:
                         column.look(values, row)
                 row += batch.num_rows
         except UsageError:
-            # All else that is wrong may only follow from a quote.
+            # All else that is wrong may only follow from a row without an end, or from a quote.
+            with self._text() as text:
+                check_row_lengths(text, self._name, self._layout)
             self._check_quotes()
             raise
         if broken:
@@ -347,8 +360,8 @@ class _Delimited:
 
     @contextlib.contextmanager
     def _utf8(self) -> Iterator[io.BufferedReader]:
-        with opened_utf8(self._name, self._open, self._hints.encoding) as text:
-            layout = self._layout
+        with opened_utf8(self._name, self._open, self._hints.encoding) as whole:
+            layout, text = self._layout, with_bounded_lines(whole, self._name)
             doubled_ = with_doubled(text, layout.quote) if self._escaped else text
             yield (
                 with_tight_quotes(doubled_, layout.delimiter, layout.quote)
@@ -381,8 +394,6 @@ def _without(batch: pa.RecordBatch, nulls: Sequence[str]) -> pa.RecordBatch:
 
 
 def _json(name: str, open_: Open, hints: Hints, wanted: pa.Schema | None) -> Rows:
-    from marble.commands.reading.json_lines import JsonRows
-
     known = hints.types_by_name() | ({} if wanted is None else {field.name: field.type for field in wanted})
     found = JsonRows(name, lambda: opened_text(name, open_, hints.encoding), known, hints.nulls)
     _check_named(found.names, name, hints, wanted)
