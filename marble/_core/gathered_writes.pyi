@@ -22,15 +22,14 @@ class GatheredWrites[F]:
         group: int,
         table: PlainTable,
         batch: object,
-        awaited: bool = True,
         term: int | None = None,
         lane: object = None,
     ) -> F | None:
         """Take in a write, and return its future. None: it is not small and right, there is no
         room, or all was taken; nothing has changed then. Only those of one `lane`, which has one `term`, share an entry;
-        and none has a key of an `awaited` one before it."""
+        and none has a key of one before it."""
 
-    def join(self, batch: object, awaited: bool, future: object) -> bool:
+    def join(self, batch: object, future: object) -> bool:
         """As `add`, into the entry of the last write, whose `future` stands for both. False: that is another one, or as None there."""
 
     def take(self) -> list[tuple[int, int, pa.RecordBatch, list[F], int | None, Any]]:

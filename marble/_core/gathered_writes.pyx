@@ -4,7 +4,7 @@
 Ownership: `GatheredWrites` keeps batches and futures until they are taken.
 Thread safety: any thread; Python's lock guards what is shared, which no method leaves half changed where it may give it back.
 Invariants:
-1. Writes are taken in the order in which they were added; an entry has only such as follow each other, and as ``awaited_keys.hpp`` allows.
+1. Writes are taken in the order in which they were added; an entry has only such as follow each other, and as ``entry_keys.hpp`` allows.
 2. What was taken once takes no more.
 """
 cimport cython
@@ -28,9 +28,9 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
     int64_t OverheadMax(const CRecordBatch& rows)
 
 
-cdef extern from "awaited_keys.hpp" namespace "marble" nogil:
-    cdef cppclass AwaitedKeys:
-        bint Admit(const CPlainCodec& codec, const CRecordBatch& rows, bint awaited) except +
+cdef extern from "entry_keys.hpp" namespace "marble" nogil:
+    cdef cppclass EntryKeys:
+        bint Admit(const CPlainCodec& codec, const CRecordBatch& rows) except +
 
 
 import_pyarrow()
@@ -47,7 +47,7 @@ cdef class _Shared:
 
     cdef PlainTable table
     cdef vector[shared_ptr[CRecordBatch]] parts
-    cdef AwaitedKeys keys
+    cdef EntryKeys keys
     cdef list futures
     cdef object group, term, lane
     cdef int64_t nbytes
@@ -82,17 +82,17 @@ cdef class GatheredWrites:
         rows = aligned.ValueOrDie()
         return rows if table.core.Fits(rows.get()[0]) else none
 
-    cdef bint _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows, bint awaited) except -1:
+    cdef bint _add_to(self, _Shared entry, const shared_ptr[CRecordBatch]& rows) except -1:
         cdef int64_t nbytes = BytesOfBuffers(rows.get()[0])
         cdef bint fits = entry.nbytes + nbytes <= self._entry_bytes_max
-        if not (fits and entry.keys.Admit(entry.table.core.codec.get()[0], rows.get()[0], awaited)) and not entry.parts.empty():
+        if not (fits and entry.keys.Admit(entry.table.core.codec.get()[0], rows.get()[0])) and not entry.parts.empty():
             return False
         entry.parts.push_back(rows)
         entry.nbytes += nbytes
         self.nbytes += nbytes + OBJECT_BYTES
         return True
 
-    def add(self, group, PlainTable table not None, batch, bint awaited=True, term=None, lane=None):
+    def add(self, group, PlainTable table not None, batch, term=None, lane=None):
         cdef _Shared last
         cdef shared_ptr[CRecordBatch] rows = self._rows(table, batch)
         if rows.get() == NULL:
@@ -105,19 +105,19 @@ cdef class GatheredWrites:
         if self._entries is None:
             return None
         last = <_Shared>self._entries[-1] if self._entries else None
-        if last is None or last.table is not table or last.lane is not lane or not self._add_to(last, rows, awaited):
+        if last is None or last.table is not table or last.lane is not lane or not self._add_to(last, rows):
             last = fresh
-            self._add_to(last, rows, awaited)
+            self._add_to(last, rows)
             self._entries.append(last)
         last.futures.append(future)
         return future
 
-    def join(self, batch, bint awaited, future):
+    def join(self, batch, future):
         cdef _Shared last = <_Shared>self._entries[-1] if self._entries else None
         if last is None or last.futures[-1] is not future:
             return False
         cdef shared_ptr[CRecordBatch] rows = self._rows(last.table, batch)
-        return rows.get() != NULL and self._add_to(last, rows, awaited)
+        return rows.get() != NULL and self._add_to(last, rows)
 
     def take(self):
         cdef _Shared each

@@ -56,6 +56,14 @@ inline int64_t OverheadMax(const arrow::RecordBatch& rows) { return 4096 + 512 *
 // Behind kNone in the order of MERGE_OPERATORS.
 enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast };
 
+// Whether a column that counts rows is given a number other than 0 or 1, which merging would discard.
+inline bool HasCounts(const arrow::ArrayData& column) {
+  for (int64_t row = 0; row < column.length; ++row) {
+    if (column.IsValid(row) && column.GetValues<uint64_t>(1)[row] > 1) return true;
+  }
+  return false;
+}
+
 struct FormerColumns;
 
 // What is written into a table, or deleted from it: then the columns are the key's.
@@ -99,6 +107,7 @@ struct PlainTable {
     const auto& columns = rows.column_data();
     for (size_t i = 0; i < columns.size(); ++i) {
       if (HasForbiddenNull(*schema->fields()[i], *columns[i], 0, rows.num_rows())) return false;
+      if (i < operators.size() && operators[i] == MergeOperator::kCount && HasCounts(*columns[i])) return false;
     }
     return TakesKeys(rows, key);
   }

@@ -41,8 +41,8 @@ class PlainTable:
         former: tuple[PlainTable, Sequence[int], pa.RecordBatch, int] | None = None,
         certain_rows_max: int | None = None,
     ) -> Self: ...
-    def writes_per_entry(self, rows: pa.RecordBatch, writes: Sequence[tuple[int, bool]]) -> list[int]:
-        """How many of `writes` go into each entry; see ``awaited_keys.hpp``. Each: how many of `rows` it has, and whether it is awaited."""
+    def writes_per_entry(self, rows: pa.RecordBatch, lengths: Sequence[int]) -> list[int]:
+        """How many writes go into each entry; see ``entry_keys.hpp``. `lengths`: how many of `rows` each write has."""
     def rows_of(self, rows: object) -> pa.RecordBatch | None:
         """`rows` as a batch that is right for the table: one that is small and so already, or a dict with the values that it needs.
 

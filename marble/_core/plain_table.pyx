@@ -6,10 +6,8 @@ Ownership: an object shares the schema it was made from. Thread safety: immutabl
 cimport cython
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint32_t
-from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr
 from libcpp.string cimport string
-from libcpp.utility cimport pair
 from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CRecordBatch, CSchema
@@ -25,8 +23,8 @@ cdef extern from "plain_table.hpp" namespace "marble" nogil:
     int64_t BytesOfBuffers(const CRecordBatch& rows)
 
 
-cdef extern from "awaited_keys.hpp" namespace "marble" nogil:
-    CResult[vector[size_t]] WritesPerEntry(const CPlainCodec& codec, const CRecordBatch& rows, const vector[pair[int64_t, cbool]]& writes) except +
+cdef extern from "entry_keys.hpp" namespace "marble" nogil:
+    CResult[vector[size_t]] WritesPerEntry(const CPlainCodec& codec, const CRecordBatch& rows, const vector[int64_t]& lengths) except +
 
 
 cdef extern from "plain_values.hpp" namespace "marble":
@@ -103,8 +101,8 @@ cdef class PlainTable:
         if upper is not None:
             self.core.upper = <string>upper
 
-    def writes_per_entry(self, rows not None, writes):
-        cdef CResult[vector[size_t]] counts = WritesPerEntry(self.core.codec.get()[0], unwrap_batch(rows).ValueOrDie().get()[0], writes)
+    def writes_per_entry(self, rows not None, lengths):
+        cdef CResult[vector[size_t]] counts = WritesPerEntry(self.core.codec.get()[0], unwrap_batch(rows).ValueOrDie().get()[0], lengths)
         raise_status(counts.status())
         return counts.ValueOrDie()
 

@@ -7,6 +7,9 @@ def mended(batch: pa.RecordBatch) -> pa.RecordBatch:
     (``narrowed_columns.hpp``). It need not be valid. Mostly the same object.
     """
 
+def copied(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """`batch`, `mended`, in memory of its own: the caller may reuse the original's. It need not be valid."""
+
 def fault_of(batch: pa.RecordBatch, full: bool = True) -> str:
     """What is wrong with `batch`, in Arrow's words; empty if nothing is.
 

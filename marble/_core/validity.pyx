@@ -27,6 +27,10 @@ cdef extern from "narrowed_columns.hpp" namespace "marble":
     CResult[shared_ptr[CRecordBatch]] Narrowed "marble::Narrowing::Of"(shared_ptr[CRecordBatch] batch)
 
 
+cdef extern from "copied_buffers.hpp" namespace "marble":
+    CResult[shared_ptr[CRecordBatch]] CopyBuffers(const CRecordBatch& rows)
+
+
 import_pyarrow()
 
 
@@ -36,6 +40,14 @@ def mended(batch):
     cdef CResult[shared_ptr[CRecordBatch]] made = Narrowed(MendEmptyColumns(given.ValueOrDie()))
     raise_status(made.status())
     return batch if made.ValueOrDie() == given.ValueOrDie() else wrap_batch(made.ValueOrDie())
+
+
+def copied(batch):
+    cdef shared_ptr[CRecordBatch] rows
+    batch_of(mended(batch), &rows)
+    cdef CResult[shared_ptr[CRecordBatch]] copy = CopyBuffers(rows.get()[0])
+    raise_status(copy.status())
+    return wrap_batch(copy.ValueOrDie())
 
 
 def fault_of(batch, bint full=True):

@@ -30,6 +30,7 @@ from marble.database.table import warn_beside
 from marble.database.write_gathering import size_of
 from marble.errors import UsageError
 from marble.model.batches import Batches
+from marble.model.metadata import annotate
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import CalledOff
@@ -202,7 +203,7 @@ class Table:
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
     def _values_of(self, key: object) -> tuple[object, ...] | None:
-        values = key if isinstance(key, tuple) else key_values(self.info, key) if type(key) is dict else (key,)
+        values = key if type(key) is tuple else key_values(self.info, key) if type(key) is dict else (key,)
         return None if values is None else without_uuids(self.info, values)
 
     async def get_many(
@@ -213,7 +214,7 @@ class Table:
         if asking is not None and _are_few(keys):
             keys = wanted = self._plain._many_keys(keys)
             if found := await self._answer(asking.ask_rows(self.info, wanted, consistency)):
-                return found[0]
+                return annotate(found[0], self.info.options.metadata)
         again = functools.partial(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
@@ -279,16 +280,15 @@ class Table:
         )
         shared = None
         alike = until is None and timeout_s is None and not before
-        if alike and not self.partitions and (since is None or type(since) is int):
+        if alike and not self._plain.whole.partitioning and (since is None or type(since) is int):
             self._calls.check_open()
             shared = Listener(self._calls, self._shared_changes, since, bool(snapshot))
         return Changes(self._calls, begin, cast(int | None, since), shared)
 
     def _shared_changes(self) -> SharedChanges:
         """Those of this table, for all who follow it."""
-        calls, whole = self._calls, self._plain.whole
-        # Each partition counts the ids of its tables by itself.
-        place = "changes", whole.local, whole.origin, whole.partitioning and self._plain._number
+        calls = self._calls
+        place = "changes", self.info.local, self.info.origin
 
         def make() -> SharedChanges:
             return SharedChanges(calls, self._plain.changes, lambda ended: calls.give_up(place, ended))

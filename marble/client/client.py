@@ -56,6 +56,7 @@ from marble.client.table_writer import RemoteWriter
 from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
 from marble.config import parse_url
+from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.database import Database
 from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, InProcessBackend, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
@@ -274,10 +275,11 @@ class RemoteBackend:
     def entry_bytes_max(self) -> int:
         return 2 * self._gather_bytes_max or USUAL_BYTES_MAX
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.WRITE, table, batch)])
-        return self._stream(table, UPSERT, table.schema).write_async(batch, awaited)
+        _check_sendable(size_of(batch), "a row or batch")
+        return self._stream(table, UPSERT, table.schema).write_async(batch)
 
     def write_now(self, table: TableInfo, batch: pa.RecordBatch, timeout_s: float) -> int:
         if is_telling():
@@ -301,6 +303,7 @@ class RemoteBackend:
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.DELETE, table, keys)])
+        _check_sendable(size_of(keys), "a key")
         self._settle(table, verbs=(UPSERT,))
         return self._stream(table, DELETE, table.key_schema).write_async(keys)
 
@@ -589,6 +592,7 @@ class RemoteBackend:
 
     def _order(self, kind: EntryKind, body: pa.Buffer, deadline: float) -> tuple[int, int]:
         """The index of an entry that takes effect once, and what it gave."""
+        _check_sendable(body.size, "the transaction")
         # Others would wait for what is long, and if a proxy on the way refuses it, only an action of its own says so.
         small = body.size < LONG_BYTES and not is_telling()
         leader, tried = self._tracker.leader, None
@@ -1398,6 +1402,14 @@ def known_to_leader(action: str) -> Iterator[None]:
         if _is_unknown_action(error):
             raise _too_new(repr(action)) from None
         raise
+
+
+def _check_sendable(nbytes: int, what: str) -> None:
+    """Refuse what no node accepts. A node drops so large a message unread, which would leave the outcome unknown."""
+    if nbytes > ENTRY_BYTES_MAX:
+        raise UsageError(
+            f"{what} has {nbytes:,} bytes, more than max_entry_size, which is {ENTRY_BYTES_MAX:,} at most: nothing was sent; split it"
+        )
 
 
 def connect(

@@ -69,8 +69,8 @@ class RemoteWriter:
 
         return WriteShortcut(choose, self._plain, database, timeout_s)
 
-    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
-        return self._ready().write_plain_async(self._plain, batch, awaited)
+    def write_async(self, batch: object) -> Future[int] | None:
+        return self._ready().write_plain_async(self._plain, batch)
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         self._check_open()

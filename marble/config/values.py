@@ -43,10 +43,16 @@ def check_bool(name: str, value: object) -> None:
 
 
 def check_written_out(name: str, path: str, directory: Path = Path()) -> None:
-    """Raise UsageError if `path`, from `directory` on, would make one that is called ``~`` or ``$HOME``: only a shell knows these."""
-    if "\0" in path:
-        raise UsageError(f"{name} must name a directory, not {shown(path)}")
-    if re.match(r"~(/|$)|\$\{?[A-Z]", path) and not os.path.exists(directory / path):
+    """Raise UsageError if `path`, relative to `directory`, is empty, or would create a directory named like an address or ``~``."""
+    if "\0" in path or not path.strip():
+        raise UsageError(f"{name} must name a directory, not {shown(path)}: write '.' for the current one")
+    if os.path.exists(directory / path):
+        return
+    if re.search(r"://|^[^/]*:\d+$|^:memory:?$|^memory:$", path.strip(), re.IGNORECASE):
+        raise UsageError(
+            f"{name} {path[:200]!r} is an address, no directory: use marble.connect to reach a cluster, or ':memory:' for no directory"
+        )
+    if re.match(r"~(/|$)|\$\{?[A-Z]", path):
         raise UsageError(
             f"{name} is {shown(path)}: write the directory out, since ~ and variables are not replaced here"
         )

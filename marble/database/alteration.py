@@ -10,6 +10,7 @@ import pyarrow as pa
 from marble.database.python_values import array_of, without_uuid
 from marble.errors import UsageError
 from marble.model.alteration import Alteration, altered, column_numbers, is_wider
+from marble.model.metadata import metadata_of
 from marble.model.schema import TableInfo, check_columns, nearest, shown
 from marble.model.whole_numbers import is_float_of
 
@@ -45,6 +46,7 @@ def alteration_of(table: TableInfo, wanted: Wanted) -> Alteration | None:
         pa.schema(
             [_wider(table, name, type_, where) for name, type_ in _mapping("widen", wanted.widen, where).items()]
         ),
+        metadata_of(pa.schema([_field(*each, where) for each in _fields(wanted.add, where).items()])),
     )
     after = altered(table, change, table.id + 1, 0, floats=True, agreed=True)
     return None if (after.schema, column_numbers(after)) == (table.schema, column_numbers(table)) else change
@@ -169,7 +171,7 @@ def _mapping(what: str, value: object, where: str) -> Mapping[str, object]:
 def _field(name: object, type_: object, where: str) -> pa.Field:
     """The column `name` as it is to be: `type_` is its type, or a field, which says too whether there may be nulls."""
     if isinstance(name, str) and isinstance(type_, pa.Field):
-        return pa.field(name, type_.type, type_.nullable)
+        return type_.with_name(name)
     if isinstance(name, str) and isinstance(type_, pa.DataType):
         return pa.field(name, type_)
     raise UsageError(f"{where}: column {shown(name)} needs a type such as pyarrow.string(), not {shown(type_)}")

@@ -13,11 +13,11 @@ import pyarrow.types as pt
 from marble._core.key_codec import type_of_all
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import batch_of
-from marble._core.validity import mended
+from marble._core.validity import copied, mended
 from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.indexes import GroupIndexes, is_integer
-from marble.database.python_values import array_of, without_uuid
-from marble.database.rows import conform_column, conform_keys, conform_rows
+from marble.database.python_values import array_of, by_name, without_uuid
+from marble.database.rows import column_hint, conform_column, conform_keys, conform_rows
 from marble.errors import UsageError
 from marble.model.additions import addend_field
 from marble.model.conditions import BOUNDS, ConditionKind, has_bounds, same_values
@@ -25,6 +25,7 @@ from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
 from marble.model.selection import take_rows
+from marble.model.table_options import placeholders
 from marble.types import INDEX_MAX, EntryKind
 
 _SINGLE: Final = (Mapping, str, bytes, bytearray)
@@ -45,10 +46,19 @@ def sole_batch(data: object) -> pa.RecordBatch | None:
 
 def one_batch(data: object) -> pa.RecordBatch:
     """All rows of `data`, which may be none."""
-    batches = list(to_batches(data))
+    # A stream may reuse its memory for the next batch.
+    batches = list(to_batches(data) if isinstance(data, pa.Table | pa.RecordBatch) else map(copied, to_batches(data)))
     if len(batches) == 1:
         return batches[0]
     return pa.concat_batches(batches) if batches else pa.RecordBatch.from_arrays([], names=[])
+
+
+def own_rows(table: TableInfo, plain: PlainTable, data: object) -> pa.RecordBatch:
+    """All rows of `data`, in memory that the caller cannot change while they wait to be written."""
+    if isinstance(data, Mapping | list | tuple):
+        return rows_for(table, data, plain)
+    rows = data if type(data) is pa.RecordBatch else rows_for(table, data)
+    return copied(rows) if isinstance(rows, pa.RecordBatch) else copied(one_batch(rows))
 
 
 def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) -> object:
@@ -63,7 +73,7 @@ def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) ->
             f"table {table.name!r}: a dict is one row, and this one has columns: write pyarrow.table(...) of it"
         )
     if isinstance(data, Mapping | list | tuple):
-        return python_rows(table, [data] if isinstance(data, Mapping) else data)
+        return python_rows(table, [data] if isinstance(by_name(data), Mapping) else cast(Sequence[Any], data))
     return of_frame(data, table) if not isinstance(data, pa.RecordBatch) and is_frame(data) else data
 
 
@@ -73,7 +83,8 @@ def _are_columns(table: TableInfo, data: Mapping[str, object]) -> bool:
 
 
 def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
-    """Dicts by names of columns as a batch. A column that some of them have is null in the others, or has its default."""
+    """Dicts or named tuples as a batch of `table`. A column that a row lacks gets its default or null, whatever other rows have."""
+    rows = [row if type(row) is dict else by_name(row) for row in rows]
     names: dict[str, None] = {}
     for row in rows:
         if type(row) is not dict and not isinstance(row, Mapping):
@@ -84,17 +95,19 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
             names |= dict.fromkeys(row)
     for name in names:
         if name not in table.schema.names:
-            # As a program writes that knows the table as it was.
-            former = next((each for each in table.definitions if names.keys() <= {*each.schema.names}), None)
-            if former is not None:
-                return python_rows(former, rows)
-            raise UsageError(f"table {table.name!r} has no column {name!r}{nearest(str(name), table.schema.names)}")
-    fields = [field for field in table.schema if field.name in names]
+            raise UsageError(f"table {table.name!r} has no column {name!r}{column_hint(str(name), table)}")
+    # Columns that are required and given by no row are left out, so that `conform_rows` fills or names them.
+    fields = [
+        field for field in table.schema if field.name in names or (field.nullable and field.name not in table.key)
+    ]
     columns = []
     for field in fields:
-        name = field.name
-        column = _column_of(table, field, [row.get(name) for row in rows])
-        columns.append(column if table.lineage is None else with_default(column, name, rows, table.lineage.defaults))
+        column = _column_of(table, field, [row.get(field.name) for row in rows])
+        if column.null_count and field.name in table.options.filled:
+            column = with_default(column, field.name, rows, pa.record_batch({field.name: placeholders(field.type, 1)}))
+        columns.append(
+            column if table.lineage is None else with_default(column, field.name, rows, table.lineage.defaults)
+        )
     return batch_of(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
 
 
@@ -131,7 +144,7 @@ def is_arrow(data: object) -> bool:
 
 def is_one_key(table: TableInfo, keys: object) -> bool:
     """Whether `keys` is a key of `table` and not several: a value, a dict, or a tuple of values for several columns."""
-    if isinstance(keys, tuple):
+    if isinstance(keys := by_name(keys), tuple):
         return len(table.key) > 1 and not any(isinstance(part, tuple | Mapping) for part in keys)
     return not is_arrow(keys) and (isinstance(keys, _SINGLE) or not isinstance(keys, Iterable))
 
@@ -176,11 +189,21 @@ def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
 def dividing_values(table: TableInfo, values: object) -> pa.RecordBatch:
     """`values`, a tuple of them or a single one, as a row of the columns by which `table` is divided into partitions."""
     by = () if table.partitioning is None else table.partitioning.by
-    given = values if isinstance(values, tuple) else (values,)
+    given = in_order(table, values, by)
     if not by or len(given) != len(by) or None in given:
         how = f"is divided by {list(by)}: give a value for each" if by else "has no partitions"
         raise UsageError(f"table {table.name!r} {how}, not {values!r:.200}")
-    return python_rows(table, [dict(zip(by, given, strict=True))])
+    fields = [table.schema.field(name) for name in by]
+    return batch_of([_column_of(table, *each) for each in zip(fields, zip(given), strict=True)], pa.schema(fields))
+
+
+def in_order(table: TableInfo, values: object, columns: Sequence[str]) -> tuple[object, ...]:
+    """One value, a tuple, or a named tuple or dict of the first of `columns`, as a tuple in their order."""
+    if not isinstance(named := by_name(values), Mapping):
+        return values if isinstance(values, tuple) else (values,)
+    if {*named} != {*columns[: len(named)]}:
+        raise UsageError(f"table {table.name!r}: expected values for the first of {list(columns)}, got {list(named)}")
+    return tuple(named[name] for name in columns[: len(named)])
 
 
 def _no_keys(table: TableInfo) -> pa.RecordBatch:
@@ -207,7 +230,7 @@ def _checked_column(table: TableInfo, field: pa.Field, values: Sequence[object])
 
 
 def _key_row(table: TableInfo, key: object) -> tuple[object, ...]:
-    if isinstance(key, Mapping):
+    if isinstance(key := by_name(key), Mapping):
         if set(key) != set(table.key):
             raise UsageError(f"table {table.name!r}: a key has the columns {list(table.key)}, got {list(key)}")
         return tuple(key[column] for column in table.key)
@@ -332,12 +355,12 @@ def _compared(table: TableInfo, keys: pa.RecordBatch, equals: object, word: str)
     """
     where = f"table {table.name!r}"
     if is_arrow(equals):
-        row = one_batch(of_frame(equals, table) if is_frame(equals) else equals)
+        row = copied(one_batch(of_frame(equals, table) if is_frame(equals) else equals))
         if row.num_rows != 1:
             raise UsageError(f"{where}: {word} must be one row, not {row.num_rows}")
         given = dict(zip(row.schema.names, row.columns, strict=True))
-    elif isinstance(equals, Mapping):
-        given = dict(equals)
+    elif isinstance(named := by_name(equals), Mapping):
+        given = dict(named)
     else:
         raise UsageError(
             f"{where}: {word} must be a dict of columns and values, or one row of Arrow data, not {equals!r}"

@@ -324,10 +324,6 @@ class WaitingBackend(Protocol):
 class QueueingBackend(Protocol):
     """A `Backend` in which writes wait by the definition of their table, and keep their order only within that."""
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
-        """As `Backend.write`. Unless it is `awaited`, a later write of its keys may share its entry."""
-        ...
-
     def settle_beside(self, table: TableInfo) -> None:
         """Wait for the writes from before the call in other definitions of `table`; see `marble.runtime.settling`."""
         ...
@@ -349,8 +345,8 @@ class TableWriter(Protocol):
         """As `WaitingBackend.write_now`. `batch` was not looked at; 0: it must go another way."""
         ...
 
-    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
-        """As `QueueingBackend.write`. `batch` was not looked at; None: it must go another way."""
+    def write_async(self, batch: object) -> Future[int] | None:
+        """As `Backend.write`. `batch` was not looked at; None: it must go another way."""
         ...
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:

@@ -179,10 +179,21 @@ class Changes(Following):
         Of the batches; it changes when the table is altered.
     """
 
-    def __init__(self, backend: Backend, table: TableInfo, request: ChangesRequest) -> None:
+    def __init__(
+        self, backend: Backend, table: TableInfo, request: ChangesRequest, position: Callable[[int], int] | None = None
+    ) -> None:
         super().__init__(backend, request)
         self.schema = change_schema(table, request.before)
         self._id = table.id
+        self._position = position
+
+    @property
+    def index(self) -> int | None:
+        """What to pass as ``since`` to continue after the changes given so far. None while a snapshot comes.
+
+        For one partition the number also identifies the table, so that a new table of the same name does not take it for its own.
+        """
+        return self._index if self._index is None or self._position is None else self._position(self._index)
 
     def __iter__(self) -> Self:
         return self

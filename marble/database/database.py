@@ -23,7 +23,8 @@ from marble.database.backend import Backend, LeadingBackend, PartitionedBackend
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
-from marble.database.history import Replay, present_name, with_history
+from marble.database.exit_writes import wait_at_exit
+from marble.database.history import Replay, present_name, version_for, with_history
 from marble.database.indexes import index_in
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import PartitionLeases
@@ -33,6 +34,7 @@ from marble.database.transaction import Transaction
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
+from marble.model.metadata import metadata_of
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options, unit_ns
@@ -64,6 +66,7 @@ class Database:
         self._partitions = Partitions(backend)
         self._kept: dict[str, Table] = {}
         self._leases: weakref.WeakValueDictionary[int, Lease] = weakref.WeakValueDictionary()
+        wait_at_exit()
 
     def __repr__(self) -> str:
         return f"<marble.Database at {self.place}: see tables()>" if self.place else "<marble.Database: see tables()>"
@@ -95,18 +98,19 @@ class Database:
         name
             A letter or underscore, then up to 127 letters, digits, ``_``, ``-`` or single dots.
         schema
-            The columns: a `pyarrow.Schema` or anything with ``__arrow_c_schema__``. Its metadata is dropped.
+            The columns: a `pyarrow.Schema` or anything with ``__arrow_c_schema__``. Its metadata and that of its fields are kept.
         key
             The columns of the primary key, in the order in which rows are sorted.
         exist_ok
-            Accept a table of the same name if its definition is the same, or was before it was altered.
+            Accept a table of the same name if its definition is the same, or was before it was altered. Names in writes through the
+            returned `Table` then mean the columns of `schema`, whatever they are called now.
         merge
             For state that only accumulates: an operator for each column that has one, out of ``"sum"``, ``"min"``, ``"max"``,
             ``"count"``, ``"append"`` and ``"last"``. A write then merges its rows into those with the same keys, instead of
             replacing them; columns without operator are replaced. See `marble.lsm.merge`.
         ttl
-            How long a row lives, in seconds or as a timedelta, after the time in its `ttl_column`. Time goes by the highest
-            time of any entry of the log, so that a row is gone on all replicas at the same index.
+            How long a row lives, in seconds or as a timedelta, after the time in its `ttl_column`. Reads and writes
+            judge that by the clocks of a majority of the nodes.
         ttl_column
             A timestamp, a date, or an int64 of microseconds since 1970 UTC. Rows without a time stay.
         ttl_stamped
@@ -131,8 +135,8 @@ class Database:
             what is there. Not together with `ttl`.
         together_with
             A table with partitions: rows with the same values in the columns that divide them lie together then, in the same partition on
-            the same nodes, and one transaction changes both. None in `partition_by`: the columns of the same names, or else the first
-            ones of the key.
+            the same nodes, and one transaction changes both. `partition_by` may be left out where only one choice of key
+            columns fits, or the key begins with columns of the same names other than ``id``.
 
         Raises
         ------
@@ -148,13 +152,17 @@ class Database:
             stored,
             key,
             replace(
-                _options(name, stored, merge, ttl, ttl_column, ttl_stamped, compression), keep_before=bool(keep_before)
+                _options(name, stored, merge, ttl, ttl_column, ttl_stamped, compression),
+                keep_before=bool(keep_before),
+                metadata=metadata_of(schema),
             ),
         )
         if together_with is None:
             division = division_of(name, key, partitions, partition_by, replicas)
         else:
             beside = self._meant(together_with)
+            if partition_by is None and (made := self._backend.find(name)) is not None and made.lies_with(beside.whole):
+                partition_by = None if made.partitioning is None else made.partitioning.by
             division = division_beside(name, stored, key, partition_by, beside.whole, partitions, replicas)
         if division is not None and not replicated:
             raise UsageError(f"table {name!r}: a table of this process alone has no partitions")
@@ -174,8 +182,10 @@ class Database:
                     f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
                 ) from error
         table = self.table(name) if indexes else table
-        if table.info.lineage is not None and not any(each.schema.equals(stored) for each in table.info.definitions):
-            table._know(with_history(database_of(self._backend), table.info))  # Its caller may write these columns.
+        if not table.info.schema.equals(stored):
+            present = with_history(database_of(self._backend), table.info)
+            declared = next((each for each in present.definitions if each.schema.equals(stored)), present)
+            table._know(version_for(present, declared))
         table._replay = Replay(database_of(self._backend), stored)
         return table
 

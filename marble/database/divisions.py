@@ -39,7 +39,7 @@ def division_beside(
         raise UsageError(
             f"table {name!r} is to lie together with {other.name!r}, and so has its partitions and replicas: leave those arguments out"
         )
-    columns = _columns(name, key, by) or columns_beside(key, other)
+    columns = _columns(name, key, by) or columns_beside(name, schema, key, other)
     found = partitioning_beside(name, schema, key, columns, other)
     return check_division(name, key, Division(found.count, columns, found.replicas, home=found.home))
 

@@ -59,11 +59,6 @@ def of_frame(frame: Any, table: TableInfo, *, keys: bool = False) -> pa.Table:
     return pa.table(columns, names=rows.column_names)
 
 
-def as_of_now(data: object) -> object:
-    """`data` as it is, or a copy if it is pandas': Arrow shares their memory, which the caller may change before it is sent."""
-    return data.copy() if _is_of_pandas(data) else data
-
-
 def with_exact_objects(keys: object, table: TableInfo) -> object:
     """`keys` as they are; as `of_frame` gives them if they are a DataFrame, or a Series with times or numbers among Python's objects."""
     if is_frame(keys):

@@ -44,6 +44,20 @@ def present_name(table: TableInfo, name: str, columns: pa.Schema | None = None) 
     return name
 
 
+def version_for(present: TableInfo, known: TableInfo) -> TableInfo:
+    """The schema version to use for a program that knows the version `known` of a table.
+
+    That is `present` if all names of `known` still mean the same columns, and `known` after a rename or a drop.
+    """
+    numbers = dict(zip(present.schema.names, column_numbers(present), strict=True))
+    pairs = zip(known.schema.names, column_numbers(known), strict=True)
+    same = {name for name, number in pairs if numbers.get(name) == number}
+    if len(same) == len(known.schema):
+        return present
+    indexes = tuple(index for index in present.indexes if same.issuperset(index))
+    return replace(known, local=present.local, partitioning=present.partitioning, indexes=indexes)
+
+
 class Replay:
     """How far the calls of ``alter(exist_ok=True)`` of a `Table` of ``create_table`` have come through its definitions.
 
@@ -99,6 +113,10 @@ class Replay:
         renamed = {present_name(table, name) for name in known} - {*known}
         left = replace(left, drop=[name for name in left.drop if name not in renamed])
         return None if wanted.drop and not (left.add or left.drop or left.rename or left.widen) else left
+
+    def meant(self, table: TableInfo) -> TableInfo:
+        """The schema version of `table`, which is `complete`, that the calls so far have led to."""
+        return version_for(table, table.definition(max(self._reached, *self._made, 0)) or table)
 
     def note(self, before: TableInfo, made: TableInfo) -> None:
         """A call has altered the table."""

@@ -15,6 +15,7 @@ from typing import Final
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec
+from marble.database.positions import INDEX_BITS
 from marble.database.window import failed
 from marble.database.write_gathering import Divided
 from marble.errors import MovedError, UnavailableError
@@ -28,9 +29,6 @@ WAIT_MAX_S: Final = 0.2
 
 FIRST: Final = b"\0"
 """No key lies before it. Who asks a partition for all keys gets those that are there; who says from where on is refused if some are not."""
-
-INDEX_BITS: Final = 48
-"""Each partition counts its entries by itself, so an index that a read gives says whose it is above these bits."""
 
 
 class KeyRouting:

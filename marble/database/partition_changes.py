@@ -21,6 +21,7 @@ from marble.database.changes import Changes, Following, deadline_of, left_until
 from marble.database.followed_streams import FollowedStreams
 from marble.database.indexes import index_in
 from marble.database.partitions import Partitions
+from marble.database.positions import is_foreign, log_index
 from marble.errors import ForbiddenError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
@@ -66,6 +67,7 @@ def positions(table: TableInfo, given: object, what: str) -> list[int | None]:
             f"table {table.name!r}: {what} must have an index for each partition, 0 to {count - 1}, and nothing else, not "
             f"{list(given)!r:.200}"
         )
+    known = {number: index if is_foreign(table, index) else log_index(index) for number, index in known.items()}
     for index in known.values():
         if index is None or check_count(index, f"an index in {what}") is None:
             raise UsageError(f"table {table.name!r}: {what} has None in the place of an index")
@@ -221,7 +223,7 @@ class FollowedPartitions(Following):
         super().close()
 
 
-class PartitionChanges(FollowedPartitions, Changes):
+class PartitionChanges(FollowedPartitions, Changes):  # type: ignore[misc]  # a dict in the place of an index
     """The changes of a table with partitions, as an iterator of `pyarrow.RecordBatch`. See `Table.changes`, also for the parameters."""
 
     def __init__(

@@ -457,7 +457,7 @@ class Partitions:
     def entry_bytes_max(self) -> int:
         return USUAL_BYTES_MAX if self._limited is None else self._limited.entry_bytes_max
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         if table.partitioning is None:
             return self._catalog.write(table, batch)
         if is_telling():
@@ -465,7 +465,7 @@ class Partitions:
         gathering = self._gatherings.get(table.id)
         if gathering is None:
             gathering = self._gather(table)
-        return gathering.write(batch, alone=bool(table.options.merge) and _is_ranged(table), awaited=awaited)
+        return gathering.write(batch, alone=bool(table.options.merge) and _is_ranged(table))
 
     def _gather(self, table: TableInfo) -> WriteGathering:
         def send_now(number: int, rows: pa.RecordBatch) -> Future[int]:
@@ -535,8 +535,8 @@ class Partitions:
         """See `marble.database.backend.QueueingBackend`."""
         self._settle_ids(self._written.beside(table))
 
-    def settle_unawaited(self, table: TableInfo) -> None:
-        """Wait for the writes into all of `table` from before the call, but for those that other threads wait for."""
+    def settle_own(self, table: TableInfo) -> None:
+        """Wait for this thread's pending writes into any partition of `table`."""
         self._settle_ids(self._written.of(table), set)
 
     def _settle_ids(self, ids: Iterable[int], touched: Callable[[], set[int]] | None = None) -> None:

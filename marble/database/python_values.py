@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from numbers import Number
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -52,6 +53,8 @@ def array_of(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
         return column
     if pt.is_decimal(type_) and {*map(type, values)} <= {Decimal, int, NoneType}:
         return decimals_of(values, type_)
+    if _has_struct(type_):
+        values = [_structs_by_name(value, type_) for value in values]
     check_held(values, type_)
     column = pa.array(values, type_)
     if infinite := _count_infinite(column):
@@ -60,6 +63,41 @@ def array_of(values: Sequence[Any], type_: pa.DataType) -> pa.Array:
             if infinite > _count_infinite(pa.array(values, wide)):
                 raise pa.ArrowInvalid("a number is too large for it")
     return column
+
+
+def by_name(value: Any) -> Any:
+    """A named tuple as a dict, so that its fields are matched by name; any other value as it is."""
+    return (
+        dict(zip(value._fields, value, strict=True))
+        if isinstance(value, tuple) and hasattr(value, "_fields")
+        else value
+    )
+
+
+def _has_struct(type_: pa.DataType) -> bool:
+    return bool(pt.is_struct(type_)) or any(_has_struct(type_.field(i).type) for i in range(type_.num_fields))
+
+
+def _structs_by_name(value: Any, type_: pa.DataType) -> Any:
+    """`value` with `by_name` applied wherever `type_` has a struct. PyArrow reads all tuples by position."""
+    if value is None or not type_.num_fields:
+        return value
+    if pt.is_struct(type_):
+        if isinstance(value := by_name(value), dict):
+            types = {field.name: field.type for field in type_}
+            return {name: _structs_by_name(each, types.get(name, pa.null())) for name, each in value.items()}
+        if isinstance(value, tuple) and len(value) == type_.num_fields:
+            return tuple(_structs_by_name(each, field.type) for each, field in zip(value, type_, strict=True))
+        return value
+    if pt.is_map(type_):
+        pairs = [*value.items()] if isinstance(value, dict) else value
+        if not isinstance(pairs, list | tuple):
+            return value
+        return [
+            _structs_by_name(tuple(pair) if isinstance(pair, tuple) else pair, type_.field(0).type) for pair in pairs
+        ]
+    is_list = isinstance(value, list | tuple) or (isinstance(value, np.ndarray) and value.dtype == object)
+    return [_structs_by_name(each, type_.value_type) for each in value] if is_list else value
 
 
 def without_uuid(value: object, type_: pa.DataType) -> object:
@@ -106,7 +144,7 @@ def check_held(values: Iterable[Any], type_: pa.DataType) -> None:
             _check_interval(value)
     else:
         # By their types, or the first would say what the others are.
-        for kind in {*map(type, given)} - {int, date}:
+        for kind in {*map(type, given)} - ({date} if pt.is_temporal(type_) else {int, date}):
             _check_alike([value for value in given if type(value) is kind], type_)
 
 
@@ -118,7 +156,9 @@ def _check_alike(values: list[Any], type_: pa.DataType) -> None:
         return  # Arrow has no such type to cast from.
     # What pandas calls missing is null in a DataFrame, and `pyarrow.array` refuses it elsewhere.
     if isinstance(values[0], float | np.floating | Decimal):
-        column, type_ = pa.array(values, from_pandas=True), pa.int64() if pt.is_temporal(type_) else type_
+        column = pa.array(values, from_pandas=True)
+        if pt.is_temporal(type_):
+            return  # All are NaN.
     elif not pt.is_date(type_) and not isinstance(values[0], int | np.integer):
         column = pa.array(values, from_pandas=True)
     else:
@@ -214,6 +254,20 @@ def _check_interval(value: Any) -> None:
 
 
 def _check_time(value: object, type_: pa.DataType) -> None:
+    if isinstance(value, Number) and not isinstance(value, np.timedelta64) and value == value:
+        kind = (
+            "timedelta"
+            if pt.is_duration(type_)
+            else "time"
+            if pt.is_time(type_)
+            else "date"
+            if pt.is_date(type_)
+            else "datetime"
+        )
+        raise pa.ArrowInvalid(
+            f"{value!r} is a number without a unit: give a {kind}, or say that it counts the column's unit with "
+            "pyarrow.scalar(number, column_type)"
+        )
     if isinstance(value, datetime) and value != value:
         if pt.is_date(type_):
             raise pa.ArrowInvalid("NaT is no day: give None")

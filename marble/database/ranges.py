@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from marble._core.key_codec import KeyCodec, prefix_end
-from marble.database.arguments import key_columns
+from marble.database.arguments import in_order, key_columns
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 
@@ -36,7 +36,7 @@ def key_range(table: TableInfo, prefix: object, between: object) -> Range:
     UsageError
         A value does not fit its column, or there are more values than key columns.
     """
-    first = () if prefix is None else _values(prefix)
+    first = () if prefix is None else in_order(table, prefix, table.key)
     common = _encode(table, first, "prefix")
     lower, upper = common or None, prefix_end(common) if common else None
     if between is None:
@@ -45,9 +45,9 @@ def key_range(table: TableInfo, prefix: object, between: object) -> Range:
         raise UsageError(f"table {table.name!r}: between is a pair (from, to), each may be None, not {between!r}")
     low, high = between
     if low is not None:
-        lower = _encode(table, first + _values(low), "between")
+        lower = _encode(table, first + in_order(table, low, table.key[len(first) :]), "between")
     if high is not None:
-        upper = prefix_end(_encode(table, first + _values(high), "between"))
+        upper = prefix_end(_encode(table, first + in_order(table, high, table.key[len(first) :]), "between"))
     return lower, upper
 
 
@@ -57,10 +57,6 @@ def within(keys: Range, others: tuple[bytes, bytes | None] | None) -> Range:
         return keys
     lower, upper = max(keys[0] or b"", others[0]), [end for end in (keys[1], others[1]) if end is not None]
     return lower or None, min(upper, default=None)
-
-
-def _values(given: object) -> tuple[object, ...]:
-    return given if isinstance(given, tuple) else (given,)
 
 
 def _encode(table: TableInfo, values: tuple[object, ...], what: str) -> bytes:

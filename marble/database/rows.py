@@ -18,7 +18,7 @@ import pyarrow.types as pt
 from marble._core.validity import fault_of, mended
 from marble.database.values import cast, comes_back, durations, is_midnight, is_number, is_text, loosened
 from marble.errors import UsageError
-from marble.model.alteration import carried, with_added
+from marble.model.alteration import with_added
 from marble.model.schema import TableInfo, check_keys, check_rows, nearest, shown
 from marble.model.table_options import fill
 
@@ -58,25 +58,25 @@ def conform(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
 
 
 def conform_rows(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
-    """As `conform`, of rows that may lack what the table fills by itself, or be in columns that it had before it was altered."""
-    rows = with_added(fill(batch, table.schema, table.options), table)
-    try:
-        return conform(rows, table)
-    except UsageError as error:
-        # Names and types say which columns are meant, never a value: one that does not fit would send all others elsewhere.
-        if _is_named_as(rows, table) and not isinstance(error, OtherTypeError):
-            raise
-        for former in table.definitions:
-            if former is not table:
-                rows = fill(with_added(batch, former), former.schema, former.options)
-                if _is_named_as(rows, former):
-                    with contextlib.suppress(OtherTypeError):
-                        return carried(conform(rows, former), former, table)
-        raise
+    """As `conform`, for rows that may lack added columns and those that the table fills. Names mean the columns of `table` alone."""
+    rows = conform(with_added(fill(batch, table.schema, table.options), table), table)
+    for name, operator in table.options.merge:
+        if operator == "count" and (pc.max(rows.column(name).view(pa.uint64())).as_py() or 0) > 1:
+            raise UsageError(
+                f"table {table.name!r}: column {name!r} counts the rows written, so the numbers given for it would be lost: leave the "
+                "column out, or, to copy counts from another table, create this one with the merge operator 'sum' for it"
+            )
+    return rows
 
 
-def _is_named_as(rows: pa.RecordBatch, table: TableInfo) -> bool:
-    return set(rows.schema.names) == set(table.schema.names)
+def column_hint(name: str, table: TableInfo) -> str:
+    """The end of a message about a column that `table` lacks: that it once had it, or the nearest name."""
+    if not any(name in each.schema.names for each in table.definitions):
+        return nearest(name, table.schema.names)
+    return (
+        "; it was renamed or dropped: use the present columns, or open the table by create_table(..., exist_ok=True) with the schema "
+        "that your program knows"
+    )
 
 
 def conform_keys(batch: pa.RecordBatch, table: TableInfo) -> pa.RecordBatch:
@@ -100,7 +100,7 @@ def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: s
     batch = check_valid(batch, where)
     if batch.schema.equals(schema, check_metadata=True):
         return batch
-    _check_same_names(batch.schema.names, schema.names, where, noun)
+    _check_same_names(batch.schema.names, schema.names, table, noun)
     try:
         columns = [conform_column(batch.column(field.name), field, where) for field in schema]
     except KeyError as error:
@@ -110,15 +110,15 @@ def _conform(batch: pa.RecordBatch, table: TableInfo, schema: pa.Schema, noun: s
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
-def _check_same_names(names: Sequence[str], wanted: Sequence[str], where: str, noun: str) -> None:
-    known, seen = set(wanted), set()
+def _check_same_names(names: Sequence[str], wanted: Sequence[str], table: TableInfo, noun: str) -> None:
+    where, known, seen = f"table {table.name!r}", set(wanted), set()
     for name in names:
         if name in seen:
             raise UsageError(f"{where}: column {shown(name)} stands twice in the batch: keep one")
         seen.add(name)
         if name not in known:
-            owner = "the table" if noun == "row" else "the key"
-            raise UsageError(f"{where}: column {shown(name)} is not in {owner}: drop it{nearest(name, wanted)}")
+            owner, hint = ("table", column_hint(name, table)) if noun == "row" else ("key", nearest(name, wanted))
+            raise UsageError(f"{where}: column {shown(name)} is not in the {owner}: drop it{hint}")
     for name in wanted:
         if name not in seen:
             raise UsageError(f"{where}: column {name!r} is missing: each {noun} needs all of {list(wanted)}")

@@ -217,7 +217,7 @@ class SingleRows:
             return 0
         return self._change(batch, lambda writer: writer.write(batch, timeout_s))
 
-    def write_async(self, batch: object, awaited: bool) -> None:
+    def write_async(self, batch: object) -> None:
         """Others may follow, and go out with it."""
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:

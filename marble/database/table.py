@@ -27,7 +27,7 @@ from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
 from marble._core.plain_table import bytes_of_buffers
 from marble._core.small_batches import first_row
-from marble._core.validity import mended
+from marble._core.validity import copied
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
@@ -35,7 +35,7 @@ from marble.database.arguments import (
     key_batch,
     key_values,
     keys_for,
-    one_batch,
+    own_rows,
     row_batch,
     rows_for,
     sole_batch,
@@ -57,12 +57,13 @@ from marble.database.backend import (
 )
 from marble.database.changes import Changes
 from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
-from marble.database.frames import as_of_now
+from marble.database.exit_writes import note_pending
 from marble.database.history import Replay, at_entry
 from marble.database.indexes import GroupIndexes, following, index_in
-from marble.database.key_routing import FIRST, INDEX_BITS, index_of
+from marble.database.key_routing import FIRST, index_of
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
 from marble.database.partitions import CHOOSE, Partitions
+from marble.database.positions import INDEX_BITS, is_foreign, log_index, position
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.window import WriteWindow, answer_s, at_batch, noted, nothing_done, outcome, outcome_if
@@ -70,6 +71,7 @@ from marble.errors import InvariantError, MarbleError, UnavailableError, UsageEr
 from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
+from marble.model.metadata import annotate, with_metadata
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo, to_batches
@@ -159,8 +161,9 @@ class Table:
 
     @property
     def schema(self) -> pa.Schema:
-        """The table's columns."""
-        return self.info.schema
+        """The table's columns, with the metadata that they were given."""
+        info = self.info
+        return with_metadata(info.schema, info.options.metadata)
 
     @property
     def key(self) -> tuple[str, ...]:
@@ -204,6 +207,7 @@ class Table:
 
     def _index_in_whole(self, index: int | None) -> int | None:
         """What `index`, which a read of this table gave and somebody kept as a plain number, is for conditions on `whole`."""
+        index = log_index(index)
         ranged = (
             self._all is not None and self._all.partitioning is not None and self._all.partitioning.ranges is not None
         )
@@ -220,7 +224,12 @@ class Table:
         """`index`, checked. Of one that knows several groups, a partition or a table without any takes its own."""
         if isinstance(index, GroupIndexes) and self.info.partitioning is None:
             return index_in(CATALOG_GROUP if self._all is None else self._all.group(self._number), index, what)
-        return check_count(index, what)
+        if is_foreign(self.whole, index):
+            raise UsageError(
+                f"{what} is a position in another table than {self.name!r}, or in one of that name that was dropped: follow its changes "
+                "with snapshot=True, which gives the present rows first"
+            )
+        return check_count(log_index(index), what)
 
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values in the columns by which the table is divided.
@@ -251,8 +260,8 @@ class Table:
 
             orders.alter(add={"note": pa.string()}, widen={"price": pa.decimal128(20, 4)})
 
-        This object knows the new columns then. Others of the same table go on as before: they may write the former columns, and read
-        the present ones; `Database.table` gives one that knows them.
+        This object then has the new schema version. Other `Table` objects keep theirs: names in their writes mean the columns of that
+        version, and their reads give the present columns. `Database.table` returns one with the present version.
 
         Parameters
         ----------
@@ -300,7 +309,7 @@ class Table:
                 if present.id == refused.id:
                     raise
                 # Another one was faster, and may have asked for the same.
-        self._know(present)
+        self._know(replay.meant(present) if replay is not None and exist_ok else present)
         index = 0 if present.lineage is None else present.lineage.since
         return index if present.partitioning is None else GroupIndexes.of({CATALOG_GROUP: index})
 
@@ -324,7 +333,8 @@ class Table:
         data
             Anything with ``__arrow_c_stream__`` or ``__arrow_c_array__`` that has the table's columns, in any order. Those with a
             merge operator may be missing: then they stay as they are. Of a pandas DataFrame, NaN is null, and an index with a
-            column's name is that column. Or a dict by names of columns, or a list of them, one for each row.
+            column's name is that column. Or a dict by column name, or a list of dicts or named tuples; a column that a row lacks
+            gets its default, or null.
         if_absent
             Write a batch only if there is no row yet with any of its keys.
 
@@ -421,7 +431,7 @@ class Table:
         """Wait for this thread's writes that nobody has waited for."""
         settle_sent(self._sent_to, self._timeout_s or self._answer_s)
         if self.partitions and isinstance(self._backend, Partitions):
-            self._backend.settle_unawaited(self.info)  # The last one says nothing of other partitions.
+            self._backend.settle_own(self.info)  # The last one says nothing of other partitions.
 
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
@@ -432,7 +442,11 @@ class Table:
         self._keep_order()
         info, bytes_max = self.info, self._entry_bytes_max
         with WriteWindow(self.name, before_each, self._answer_s) as window:
-            for batch in to_batches(rows_for(info, data)):
+            given = rows_for(info, data)
+            # A stream may reuse its memory for the next batch while this one is in flight.
+            for batch in (
+                to_batches(given) if isinstance(given, pa.Table | pa.RecordBatch) else map(copied, to_batches(given))
+            ):
                 # Cut first, so that not all of a large one is there twice; then its rows may take more than they did.
                 for part in parts(batch, bytes_max) if batch.num_rows else ():
                     window.is_cut = window.is_cut or part.num_rows < batch.num_rows
@@ -477,15 +491,14 @@ class Table:
     def write_async(self, data: object) -> Future[int]:
         """Upsert the rows of `data`, all of them at one index, without waiting for it.
 
-        Small writes to a table without merge operators that are under way together may share an entry and its index. Here, unlike
-        with `write`, a later one of the same key may be among them: this index is none for ``unchanged_since``. It waits for
-        those under way through a `Table` from before or after an `alter`, to keep their order.
+        Small concurrent writes of different keys may share an entry and its index. To keep their order, the call waits for pending
+        writes made through a `Table` of another schema version. At exit the process waits for pending writes, and ends with
+        status 1 if they fail.
 
         Parameters
         ----------
         data
-            As for `write`; several batches are joined into one. A DataFrame is copied. Arrow data are not: leave NumPy's arrays
-            behind them as they are until the write has ended.
+            As for `write`; several batches are joined into one. The rows are copied, so their memory may be reused at once.
 
         Returns
         -------
@@ -501,26 +514,23 @@ class Table:
             At once, if too much is in flight: wait for an earlier future, then call again.
         """
         self._keep_order()
-        sent = self._send_write(data, False)
+        sent = self._send_write(data)
         note_sent(self._sent_to, sent)
+        note_pending(sent)
         return sent
 
-    def _send_write(self, data: object, awaited: bool = True) -> Future[int]:
-        """As `write_async`, for who must not wait for earlier writes. `awaited`: see `QueueingBackend.write`."""
+    def _send_write(self, data: object) -> Future[int]:
+        """As `write_async`, without waiting for earlier writes."""
         info, plain = self.plain
-        if isinstance(data, dict | list):
-            data = rows_for(info, data, plain)
-        elif isinstance(data, pa.RecordBatch):
-            data = mended(data)
-        writer = self._writer_of(data)
-        if writer is not None and (future := writer.write_async(data, awaited)) is not None:
+        batch = own_rows(info, plain, data)
+        if not batch.num_rows:
+            return nothing_done()
+        writer = self._writer_of(batch)
+        if writer is not None and (future := writer.write_async(batch)) is not None:
             return future
-        if self._divider is not None or (rows := plain.rows_of(data)) is None:
-            batch = one_batch(rows_for(info, as_of_now(data)))
-            if not batch.num_rows:
-                return nothing_done()
+        if self._divider is not None or (rows := plain.rows_of(batch)) is None:
             rows = self._rows(info, batch)
-        return self._backend.write(info, rows) if self._queueing is None else self._queueing.write(info, rows, awaited)
+        return self._backend.write(info, rows)
 
     def delete(self, keys: object) -> int:
         """Delete the rows with these keys; keys without a row are passed over.
@@ -639,7 +649,7 @@ class Table:
         Parameters
         ----------
         key
-            The value of the key column; a tuple of values in key order; or a dict by column.
+            The value of the key column; a tuple of values in key order; or a dict or named tuple by column.
         consistency
             See `Consistency`.
         at_index
@@ -651,7 +661,7 @@ class Table:
         deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
         if at_index is None and self._near is not None and not with_index:
             values: tuple[object, ...] | None = None
-            if isinstance(key, tuple):
+            if type(key) is tuple:
                 values = key
             elif type(key) in _PLAIN_VALUES:
                 values = (key,)
@@ -714,8 +724,10 @@ class Table:
         at_index = self._own_index(at_index, "at_index")
         wanted = self._many_keys(keys)
         if wanted.num_rows == 0:
-            return pa.RecordBatch.from_pylist([], self.info.lookup_schema)
-        return self._backend.get_many(self.info, wanted, consistency, at_index)
+            rows = pa.RecordBatch.from_pylist([], self.info.lookup_schema)
+        else:
+            rows = self._backend.get_many(self.info, wanted, consistency, at_index)
+        return annotate(rows, self.info.options.metadata)
 
     def scan(
         self,
@@ -874,9 +886,11 @@ class Table:
         for index, what in ((since, "since"), (until, "until")):
             if isinstance(index, Mapping):
                 raise UsageError(f"table {info.name!r} has no partitions: {what} is one index, not {index!r:.200}")
+        if snapshot and is_foreign(self.whole, since):
+            since = None
         bounds = self._own_index(cast(int | None, since), "since"), self._own_index(cast(int | None, until), "until")
         request = ChangesRequest((info,), *bounds, timeout_s, bool(snapshot), before=bool(before))
-        return Changes(self._backend, info, request)
+        return Changes(self._backend, info, request, None if self._all is None else partial(position, self._all))
 
     def dataset(
         self,
@@ -963,7 +977,7 @@ class Scan:
         self._marked = marked
         self._backend = backend
         self._table = table
-        self.schema = schema
+        self.schema = with_metadata(schema, table.options.metadata)
         self.index: int | None = None
         self._request = request
 
@@ -984,7 +998,10 @@ class Scan:
     def _begin(self, request: ScanRequest | None = None) -> Batches:
         batches = self._batches(request or self._request)
         self._note(batches)
-        return batches
+        if not (metadata := self._table.options.metadata):
+            return batches
+        rows = (annotate(batch, metadata) for batch in batches)
+        return Batches(with_metadata(batches.schema, metadata), rows, batches.index, batches.definition)
 
     def _note(self, batches: Batches) -> None:
         self.index = batches.index and self._marked(batches.index)
@@ -1005,7 +1022,8 @@ class Scan:
 
     def to_pandas(self, /, **options: Any) -> pandas.DataFrame:
         """Read everything into a pandas DataFrame; `options` are those of `pyarrow.Table.to_pandas`."""
-        return self.to_table().to_pandas(**options)
+        # Metadata that pandas put into the table's schema describes another DataFrame, and its index.
+        return self.to_table().to_pandas(**{"ignore_metadata": True, **options})
 
     def count_rows(self) -> int:
         """How many rows it gives."""

@@ -13,17 +13,16 @@ from types import TracebackType
 from marble._core.key_codec import KeyCodec
 from marble._core.plain_table import PlainTable
 from marble._core.small_batches import begin_alike
+from marble._core.validity import copied
 from marble.database.arguments import (
     absence,
     addition,
     conditions_of,
     keys_for,
-    one_batch,
+    own_rows,
     row_batch,
-    rows_for,
 )
 from marble.database.backend import Backend
-from marble.database.frames import as_of_now
 from marble.database.lease import Lease, holding
 from marble.database.table import Table, database_of, delete_range, in_transaction
 from marble.database.window import outcome, outcome_if
@@ -50,8 +49,8 @@ def _encoded_keys(change: TableChange) -> list[bytes]:
 class Transaction:
     """Collects changes of any tables; leaving the ``with`` block makes them, in order, at one index, or none of them.
 
-    Tables are given as `Table` or by name. Either all are replicated or none is. It is not for reading: what it
-    will write cannot be seen before. Not thread-safe.
+    Rows and keys are copied when they are given. Tables are given as `Table` or by name. Either all are replicated or none is. It is
+    not for reading: what it will write cannot be seen before. Not thread-safe.
 
     Attributes
     ----------
@@ -114,8 +113,8 @@ class Transaction:
             Columns, and the smallest or the largest values that they may have: a dict, as for `equals`. Null and NaN are neither large nor
             small enough.
         unchanged_since
-            No entry of the log after this index may have written the row: one that `Table.write` has returned, or a read with
-            ``with_index``; not one of `Table.write_async`.
+            No entry of the log after this index may have written the row: one that a write has returned, or a read with
+            ``with_index``.
 
         Raises
         ------
@@ -157,9 +156,9 @@ class Transaction:
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
         """Upsert rows, as `Table.write` does; several batches are joined into one."""
         info, plain = self._table(table)
-        rows = plain.rows_of(data)
+        batch = own_rows(info, plain, data)
+        rows = plain.rows_of(batch)
         if rows is None:
-            batch = one_batch(rows_for(info, as_of_now(data)))
             if not batch.num_rows:
                 self._check(info)
                 return
@@ -207,7 +206,7 @@ class Transaction:
     def delete(self, table: Table | str, keys: object) -> None:
         """Delete rows by their keys, as `Table.delete` does."""
         info, plain = self._table(table)
-        batch = keys_for(info, plain, as_of_now(keys))
+        batch = copied(keys_for(info, plain, keys))
         if batch.num_rows:
             self._add(TableChange(EntryKind.DELETE, info, batch))
         else:

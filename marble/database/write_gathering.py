@@ -77,9 +77,8 @@ class _Write(NamedTuple):
     deadline: float = 0.0
     refused: bool = False
     """Whether `answer` still counts who refused these rows. It must: else it would be complete with what others have done."""
-    awaited: bool = True
     begins: bool = False
-    """Whether it has a key of an awaited write before it. It has waited for its turn once."""
+    """Whether it has a key of a write before it. It has waited for its turn once."""
 
 
 class _Part(NamedTuple):
@@ -132,9 +131,7 @@ class WriteGathering:
         together: Callable[[Iterable[int]], AbstractContextManager[None]] = lambda numbers: nullcontext(),
         entry_bytes_max: int = USUAL_BYTES_MAX,
         first_group: int = 0,
-        writes_per_entry: Callable[[pa.RecordBatch, list[tuple[int, bool]]], list[int]] | None = lambda _, all_: [
-            len(all_)
-        ],
+        writes_per_entry: Callable[[pa.RecordBatch, list[int]], list[int]] | None = lambda _, all_: [len(all_)],
     ) -> None:
         self._writes_per_entry = writes_per_entry
         self._name = name
@@ -171,7 +168,7 @@ class WriteGathering:
     def settle(self, touched: Callable[[], Set[int]] | None = None) -> None:
         """Wait until the writes from before the call have ended; see `marble.runtime.settling`.
 
-        `touched` gives the partitions that the caller goes to. What another thread awaits elsewhere then holds him up for a moment only.
+        `touched` gives the partitions that the caller goes to. Other threads' writes to other partitions delay it only briefly.
         """
         if touched is None:
             return self._pending.settle(left_s(self._timeout_s))
@@ -181,16 +178,16 @@ class WriteGathering:
 
         def matters(about: tuple[int, _Write]) -> bool:
             thread, write = about
-            if thread == own or not write.awaited:
+            if thread == own:
                 return True
             return not numbers.isdisjoint(self._divide(write.batch).places.keys() - write.answer.answered)
 
         return self._pending.settle(left_s(self._timeout_s), matters)
 
-    def write(self, batch: pa.RecordBatch, *, alone: bool = False, awaited: bool = True) -> Future[int]:
+    def write(self, batch: pa.RecordBatch, *, alone: bool = False) -> Future[int]:
         """Write `batch`; the future gets the highest index at which a partition took its part.
 
-        `alone`: nothing is to go out with it; `awaited`: no later write of its keys.
+        `alone`: nothing is to go out with it.
 
         Raises UnavailableError if there is no room in time, UsageError after `close`, or what `send` does if nothing was sent.
         """
@@ -199,9 +196,7 @@ class WriteGathering:
         nbytes = size_of(batch)
         deadline = until(self._timeout_s)
         answer = PartialOutcomes(self._name, first_group=self._first_group)
-        write = _Write(
-            batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, answer, deadline, awaited=awaited
-        )
+        write = _Write(batch, 0 if nbytes > self._small_bytes_max or alone else nbytes, answer, deadline)
         round_ = _Round()
         try:
             if self._may_go(write, round_):
@@ -337,7 +332,7 @@ class WriteGathering:
         batch = pa.concat_batches([write.batch for write in writes])
         if self._writes_per_entry is None:
             return batch
-        counts = self._writes_per_entry(batch, [(write.batch.num_rows, write.awaited) for write in writes])
+        counts = self._writes_per_entry(batch, [write.batch.num_rows for write in writes])
         if len(counts) == 1:
             return batch
         for first in itertools.accumulate(counts[:-1]):

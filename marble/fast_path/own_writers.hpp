@@ -3,7 +3,7 @@
 // Thread safety: all of it.
 // Invariants:
 //  1. Whoever appends, each writer sees to the end of his own write. Mostly it has ended when he wakes.
-//  2. Writes share an entry only if applying it cannot fail, and no two of them have a key in common (awaited_keys.hpp).
+//  2. Writes share an entry only if applying it cannot fail, and no two of them have a key in common (entry_keys.hpp).
 #pragma once
 
 #include <algorithm>
@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "awaited_keys.hpp"
+#include "entry_keys.hpp"
 #include "group_turns.hpp"
 #include "joined_columns.hpp"
 #include "waiting_line.hpp"
@@ -64,7 +64,7 @@ class OwnWriters : public WaitingLine<OwnWrite> {
   // How many of `writers`, from the first on, go into one entry.
   static size_t CountSharing(std::span<Place*> writers, int64_t bytes_max) {
     if (writers.size() == 1 || TableOf(*writers[0]) != TableOf(*writers[1])) return 1;
-    AwaitedKeys keys;
+    EntryKeys keys;
     int64_t rows = 0, bytes = 0;
     const auto joins = [&](const Place* each) {
       if (each->changes.parts.size() != 1 || TableOf(*each) != TableOf(*writers[0])) return false;
@@ -73,7 +73,7 @@ class OwnWriters : public WaitingLine<OwnWrite> {
       bytes += each->bytes;
       if (table->former != nullptr || rows > table->certain_rows_max || bytes > bytes_max) return false;
       const auto aligned = AlignedBatch(given);
-      return aligned.ok() && *aligned == given && table->Fits(*given) && keys.Admit(*table->codec, *given, /*awaited=*/true);
+      return aligned.ok() && *aligned == given && table->Fits(*given) && keys.Admit(*table->codec, *given);
     };
     return std::max<size_t>(1, static_cast<size_t>(std::ranges::find_if_not(writers, joins) - writers.begin()));
   }

@@ -5,7 +5,7 @@ Rule 2: the applied index and the state of all tables are published together, by
 entries: a reader never sees a state without its index, nor half an entry.
 Rule 3: apply is deterministic. Wrong content is an error `Result`, the same on every replica, and changes nothing;
 damaged content (a checksum that does not match) is this replica's misfortune alone and raises `CorruptionError`.
-Time is the highest `time_us` of the entries so far, never a clock's.
+For applying, time is the highest `time_us` of the entries so far, never a clock's. Only reads of the present look at `clock`.
 Rule 4: where rows are stored is no part of the state: flushes and compactions put files in the place of memtables and of
 other files beside `apply` (`marble.lsm.store`), under the lock, and readers cannot tell.
 Rule 5: an entry that names a session and a sequence is executed once (`marble.model.sessions`): a repeat gives the first
@@ -110,6 +110,9 @@ class TableMachine:
 
     spill = False
     """Whether the next `capture` is to bring all memtables into files, however small."""
+
+    clock: Callable[[], int] | None = None
+    """The cluster's time in microseconds since 1970. Reads of the present hide rows that have expired by then."""
 
     def __init__(
         self,
@@ -288,7 +291,18 @@ class TableMachine:
         CorruptionError
             A file of the table is missing, or so damaged that it could not even be opened; it is named.
         """
-        return self._view(self._history.present if at_index is None else self._history.at(at_index), table)
+        if at_index is not None:
+            return self._view(self._history.at(at_index), table)
+        state = self._history.present
+        view = self._view(state, table)
+        return view if view.expired_until is None else self._as_of_now(view, state)
+
+    def _as_of_now(self, view: TableView, state: PublishedState) -> TableView:
+        """`view` without the rows that have expired since the last entry."""
+        if view.expired_until is None or self.clock is None:
+            return view
+        until = expired_until(view.info.schema, view.info.options, max(state.time_us, self.clock()))
+        return TableView(view.index, view.info, view.snapshot, until, view.blame, view.keys_for)
 
     def read_moment(self, table: str | int, moment: Moment, made: Sequence[HeldPart] = ()) -> TableView:
         """The table as it was at `moment`, which has come, with these parts of transactions `made`.
@@ -311,7 +325,11 @@ class TableMachine:
         `gone_ok`: tables that are not there are left out.
         """
         state = self._history.present
-        return {table: self._view(state, table) for table in tables if not gone_ok or state.catalog.has(table)}
+        return {
+            table: self._as_of_now(self._view(state, table), state)
+            for table in tables
+            if not gone_ok or state.catalog.has(table)
+        }
 
     def _view(self, state: PublishedState, table: str | int) -> TableView:
         view = state.views.get(table) if isinstance(table, int) else None

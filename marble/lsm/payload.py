@@ -42,6 +42,7 @@ from marble.model.conditions import BOUNDS, COMPARING, ConditionKind, has_bounds
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.key_ranges import KeyRanges, KeySpan, Split
 from marble.model.leases import LeaseAction, LeaseRequest, check_request
+from marble.model.metadata import Metadata, decode_metadata, encode_metadata
 from marble.model.partitioning import LOAD_MAX, Partitioning, check_partitioning, check_voters
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import (
@@ -77,9 +78,10 @@ CREATE_TABLE_SCHEMA: Final = pa.schema(
 )
 """``schema`` is an encapsulated IPC schema message, as `pyarrow.Schema.serialize` makes it. From ``compression`` on these are
 the fields of `marble.model.table_options.TableOptions`, with an empty text for None; each of ``merge_columns`` has its operator.
-``keep_before`` is `_KEEP_BEFORE` in the schema's metadata: clients of older versions, which are told of the table, pass it over."""
+``keep_before`` and ``metadata`` are in the schema's metadata, under the keys below."""
 
-_KEEP_BEFORE: Final = {b"marble.keep_before": b"1"}
+_KEEP_BEFORE: Final = b"marble.keep_before"
+_METADATA: Final = b"marble.metadata"
 
 _VOTERS: Final = pa.list_(_column("item", pa.list_(_column("item", pa.uint32()))))
 
@@ -330,7 +332,7 @@ def encode_create_table(
     check_options(name, schema, key, options)
     row = {
         "name": name,
-        "schema": (schema.with_metadata(_KEEP_BEFORE) if options.keep_before else schema).serialize().to_pybytes(),
+        "schema": _encode_schema(schema, options.metadata, options.keep_before),
         "key": list(key),
         "compression": options.compression or "",
         "ttl_column": options.ttl_column or "",
@@ -340,6 +342,16 @@ def encode_create_table(
         "merge_operators": [operator for _, operator in options.merge],
     }
     return encode_payload(pa.RecordBatch.from_pylist([row], CREATE_TABLE_SCHEMA))
+
+
+def _encode_schema(schema: pa.Schema, metadata: Metadata, keep_before: bool = False) -> bytes:
+    marks = ({_KEEP_BEFORE: b"1"} if keep_before else {}) | ({_METADATA: encode_metadata(metadata)} if metadata else {})
+    return bytes((schema.with_metadata(marks) if marks else schema).serialize())
+
+
+def _metadata_in(schema: pa.Schema) -> Metadata:
+    encoded = (schema.metadata or {}).get(_METADATA)
+    return () if encoded is None else decode_metadata(encoded)
 
 
 def creation_of(definition: pa.Buffer, kind: EntryKind = EntryKind.CREATE_TABLE) -> tuple[EntryKind, int]:
@@ -420,7 +432,8 @@ def encode_drop_table(name: str) -> pa.Buffer:
 def encode_alter_table(change: Alteration) -> pa.Buffer:
     """The payload of an ALTER_TABLE. Whether it fits the table is for `marble.model.alteration.altered` to say."""
     row = {
-        **dict(zip(("add", "defaults"), _encode_row(change.add), strict=True)),
+        "add": _encode_schema(change.add.schema, change.metadata),
+        "defaults": _encode_row(change.add)[1],
         "drop": list(change.drop),
         "rename": [old for old, _ in change.rename],
         "names": [new for _, new in change.rename],
@@ -789,7 +802,7 @@ def decode_create_table(payload: pa.Buffer) -> tuple[str, pa.Schema, tuple[str, 
     name, key = row["name"], row["key"]
     try:
         given = _decode_schema(row["schema"], f"table {name!a}")
-        keep_before = given.metadata == _KEEP_BEFORE
+        keep_before = (given.metadata or {}).get(_KEEP_BEFORE) == b"1"
         schema, key = check_table(name, given, key)
     except pa.ArrowException, OSError, UnicodeDecodeError:
         raise UsageError(f"table {name!a}: its schema is not an Arrow IPC schema message") from None
@@ -798,7 +811,13 @@ def decode_create_table(payload: pa.Buffer) -> tuple[str, pa.Schema, tuple[str, 
         raise UsageError(f"table {name!r}: each column that is merged needs one operator")
     merge = tuple(zip(columns, operators, strict=True))
     options = TableOptions(
-        row["compression"] or None, row["ttl_column"] or None, row["ttl_us"], row["ttl_stamped"], merge, keep_before
+        row["compression"] or None,
+        row["ttl_column"] or None,
+        row["ttl_us"],
+        row["ttl_stamped"],
+        merge,
+        keep_before,
+        _metadata_in(given),
     )
     return name, schema, key, check_options(name, schema, key, options)
 
@@ -933,6 +952,7 @@ def decode_alter_table(payload: pa.Buffer) -> Alteration:
         tuple(row["drop"]),
         tuple(zip(row["rename"], row["names"], strict=True)),
         _decode_columns(row["widen"], what),
+        _metadata_in(_decode_schema(row["add"], what)),
     )
 
 

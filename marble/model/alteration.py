@@ -23,6 +23,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import UsageError
+from marble.model.metadata import Metadata, after_alteration
 from marble.model.schema import COLUMNS_MAX, Lineage, TableInfo, check_table, nearest, shown
 from marble.model.table_options import check_options
 from marble.model.whole_numbers import is_float_of, whole_max
@@ -46,12 +47,14 @@ class Alteration:
     - ``add``: one row of the new columns, which stand behind the others: what they have in rows written without them.
     - ``rename``: pairs of an old and a new name.
     - ``widen``: columns as they are to be: of a wider type, or nullable.
+    - ``metadata``: that of the new columns.
     """
 
     add: pa.RecordBatch = dataclasses.field(default_factory=lambda: _NOTHING)
     drop: tuple[str, ...] = ()
     rename: tuple[tuple[str, str], ...] = ()
     widen: pa.Schema = pa.schema([])  # noqa: RUF009 - it is a value
+    metadata: Metadata = ()
 
 
 def altered(
@@ -79,7 +82,9 @@ def altered(
     numbers = (*(number for number, _, _ in kept), *(id_ * COLUMNS_MAX + i for i in range(change.add.num_columns)))
     options = table.options
     merge = tuple((names.get(name, name), operator) for name, operator in options.merge if name not in change.drop)
-    options = replace(options, ttl_column=names.get(options.ttl_column or "", options.ttl_column), merge=merge)
+    metadata = after_alteration(options.metadata, change.drop, names) + change.metadata
+    ttl_column = names.get(options.ttl_column or "", options.ttl_column)
+    options = replace(options, ttl_column=ttl_column, merge=merge, metadata=metadata)
     check_options(table.name, schema, key, options)
     defaults = _defaults(table, change, schema, numbers)
     lineage = Lineage(table.origin, numbers, defaults, since, table)

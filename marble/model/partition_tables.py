@@ -103,4 +103,5 @@ def alteration_to(table: TableInfo, before: TableInfo) -> Alteration:
                 if (was.type, was.nullable) != (field.type, field.nullable)
             ]
         ),
+        tuple(item for item in table.options.metadata if item[0] and item[0][0] in {each.name for each in added}),
     )

@@ -323,7 +323,7 @@ def check_table(name: str, schema: pa.Schema, key: Sequence[str]) -> tuple[pa.Sc
     name
         See `check_table_name`.
     schema
-        1 to `COLUMNS_MAX` columns. Metadata is dropped.
+        1 to `COLUMNS_MAX` columns. Metadata is kept elsewhere: see `marble.model.metadata`.
     key
         Names of at least one column, of types that have an order.
 

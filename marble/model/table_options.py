@@ -6,13 +6,14 @@ Rule 1: as in `marble.model.schema`: these rules are part of the replicated stat
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import UsageError
+from marble.model.metadata import Metadata, check_metadata
 
 TTL_US_MAX: Final = 2**53
 """285 years: the difference of a time and a time to live then fits every type of time."""
@@ -30,11 +31,12 @@ class TableOptions:
 
     - ``compression``: of the files that are seldom written anew: ``"lz4"``, ``"zstd"`` or None.
     - ``ttl_column``, ``ttl_us``: a row is gone once the time in that column lies ``ttl_us`` microseconds or more behind the
-      highest time of any entry. A row without a time stays. No column: all rows stay.
+      highest time of any entry, or for a read behind the node's clock. A row without a time stays. No column: all rows stay.
     - ``ttl_stamped``: that column is set to the time of the entry that writes the row, whatever the writer gave.
     - ``merge``: pairs of column and one of `MERGE_OPERATORS`, in the order of the columns. None at all: a row replaces the one
       with its key.
     - ``keep_before``: what each change replaced is kept for who follows the table.
+    - ``metadata``: of the schema and its fields. Two definitions that differ only in it are the same.
     """
 
     compression: str | None = None
@@ -43,6 +45,7 @@ class TableOptions:
     ttl_stamped: bool = False
     merge: tuple[tuple[str, str], ...] = ()
     keep_before: bool = False
+    metadata: Metadata = field(default=(), compare=False, repr=False)
 
     @property
     def filled(self) -> tuple[str, ...]:
@@ -67,6 +70,7 @@ def check_options(name: str, schema: pa.Schema, key: Sequence[str], options: Tab
     where = f"table {name!r}"
     if options.compression not in _COMPRESSIONS:
         raise UsageError(f"{where}: compression is 'lz4', 'zstd' or None, not {options.compression!a}")
+    check_metadata(name, options.metadata)
     _check_merge(where, schema, key, options.merge)
     _check_ttl(where, schema, key, options)
     if options.keep_before and options.ttl_column is not None:
@@ -140,11 +144,13 @@ def fill(batch: pa.RecordBatch, schema: pa.Schema, options: TableOptions) -> pa.
             batch = batch.append_column(schema.field(name), pa.nulls(batch.num_rows, schema.field(name).type))
     for name in options.filled:
         if name not in batch.schema.names:
-            type_ = schema.field(name).type
-            zeros = pa.repeat(pa.scalar(0, pa.int64()), batch.num_rows)
-            zeros = zeros.cast(pa.int32()) if pt.is_date32(type_) else zeros
-            batch = batch.append_column(schema.field(name), zeros.cast(type_))
+            batch = batch.append_column(schema.field(name), placeholders(schema.field(name).type, batch.num_rows))
     return batch
+
+
+def placeholders(type_: pa.DataType, count: int) -> pa.Array:
+    """Zeros for a column whose values apply makes."""
+    return pa.repeat(pa.scalar(0, pa.int32() if pt.is_date32(type_) else pa.int64()), count).cast(type_)
 
 
 def expired_until(schema: pa.Schema, options: TableOptions, time_us: int) -> int | None:

@@ -19,10 +19,19 @@ from marble.model.partitioning import Partitioning, check_partitioning
 from marble.model.schema import TableInfo
 
 
-def columns_beside(key: Sequence[str], other: TableInfo) -> tuple[str, ...]:
-    """By which columns of its `key` a new table is divided that is to lie with `other`: those called alike, or else the first ones."""
+def columns_beside(name: str, schema: pa.Schema, key: Sequence[str], other: TableInfo) -> tuple[str, ...]:
+    """The key columns that partition a new table co-located with `other`. Raises UsageError if there is more than one choice."""
     by = () if other.partitioning is None else other.partitioning.by
-    return by if {*by} <= {*key} else tuple(key[: len(by)])
+    # Every table has its own `id`, so that name says nothing.
+    if tuple(key[: len(by)]) == by and "id" not in map(str.lower, by):
+        return by
+    choices = [[each for each in key if schema.field(each).type == other.schema.field(column).type] for column in by]
+    if any(len(each) > 1 for each in choices) and other.partitioning and other.partitioning.ranges is None:
+        raise UsageError(
+            f"table {name!r}: which of the key columns {list(key)} have the values of {list(by)} in {other.name!r}? "
+            f"Name them, as in partition_by={list(key[: len(by)])}"
+        )
+    return tuple(each[0] for each in choices) if all(choices) else tuple(key[: len(by)])
 
 
 def partitioning_beside(

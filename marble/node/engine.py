@@ -316,13 +316,12 @@ class Engine:
         group: int,
         table: PlainTable,
         batch: object,
-        awaited: bool,
         term: int | None = None,
         lane: OfferStream | None = None,
     ) -> LazyFuture | None:
         """Have a small write proposed together with others. None: it must go another way. Raises as `offer`."""
         self._check_space()
-        return self.inbox.gather(group, table, batch, self._offer_gathered, awaited, term, lane)
+        return self.inbox.gather(group, table, batch, self._offer_gathered, term, lane)
 
     def _check_space(self) -> None:
         if self._log.lacks_space:

@@ -146,6 +146,8 @@ class HostedGroups:
             settled=settled,
         )
         self._groups.add(driver)
+        if isinstance(machine, TableMachine) and (clocks := self._groups.clocks) is not None:
+            machine.clock = lambda: clocks.time_us(self._voters(group)) or clocks.own_us
         self.requests[group] = PendingRequests(
             options,
             driver,
@@ -162,6 +164,11 @@ class HostedGroups:
             self.stores.append(driver.snapshots.store)
         self.machines[group] = machine  # Whoever finds it finds the rest, too.
         return driver
+
+    def _voters(self, group: int) -> Sequence[int]:
+        """Any thread. A group that has ended has none."""
+        requests = self.requests.get(group)
+        return () if requests is None else requests.members.voters
 
     def open_group(self, group: int, machine: TableMachine, genesis: Members, options: NodeOptions) -> None:
         """See `GroupHost`."""

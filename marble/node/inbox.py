@@ -107,33 +107,32 @@ class Inbox:
         table: PlainTable,
         batch: object,
         take: Callable[[GatheredWrites[LazyFuture]], None],
-        awaited: bool = True,
         term: int | None = None,
         lane: OfferStream | None = None,
     ) -> LazyFuture | None:
         """Begin to gather with the write of `batch`, until `take` runs. None: it must go another way. Raises as `offer`.
 
-        `awaited`: as of `GatheredWrites.add`. `term`, `lane`: as of an `Offer`; a lane has one term.
+        `term`, `lane`: as of an `Offer`; a lane has one term.
         """
         with self.lock:
             self._check_running()
             gathered = self.gathered
-            if gathered is not None and (future := gathered.add(group, table, batch, awaited, term, lane)) is not None:
+            if gathered is not None and (future := gathered.add(group, table, batch, term, lane)) is not None:
                 return future
             self._seal()
             self._check_room(0)
             fresh = GatheredWrites(GATHERED_BYTES_MAX, self._entry_bytes_max, LazyFuture)
-            future = fresh.add(group, table, batch, awaited, term, lane)
+            future = fresh.add(group, table, batch, term, lane)
             if future is not None:
                 # Others may add to it once it has its place.
                 self.actions.put(lambda: take(fresh))
                 self.gathered = fresh
             return future
 
-    def join(self, batch: object, awaited: bool, future: object) -> bool:
+    def join(self, batch: object, future: object) -> bool:
         """Let `batch` share the entry, and the `future`, of the write that was gathered last. False: it must go another way."""
         gathered = self.gathered
-        return gathered is not None and gathered.join(batch, awaited, future)
+        return gathered is not None and gathered.join(batch, future)
 
     def take(self, gathered: GatheredWrites[LazyFuture], now: float) -> list[tuple[int, Offer]]:
         """What was gathered, as offers to groups, which wait from now on."""

@@ -722,12 +722,10 @@ def _give_back(node: Node, resources: contextlib.ExitStack) -> None:
 
 
 def _files_at(path: str | os.PathLike[str], timeout_s: float) -> Files:
-    """Raises UsageError for an address, which would silently become a directory."""
+    """Raises UsageError for what would silently become an unintended directory."""
     text = os.fspath(path)
     if text == IN_MEMORY:
         return MemoryFiles()
-    if "://" in text and not os.path.exists(text):
-        raise UsageError(f"{text[:200]!r} is an address, no directory: use marble.connect to reach a cluster")
     check_written_out("the path", text)
     return SystemFiles(path, lock_timeout_s=timeout_s)
 
@@ -836,6 +834,7 @@ def open(  # noqa: A001
     with contextlib.ExitStack() as stack:
         stack.callback(node.stop)
         node.start()
+        stack.callback(node.finish_writes, FINISH_S)
         watch = None
         if http is not None:
             watch = Monitoring(node, options.node_id, path, http=HttpConfig(http), trusted_network=trusted_network)

@@ -79,15 +79,15 @@ class LocalWriter:
         """For writes that are answered when they have been applied."""
         self._known = _UNKNOWN
 
-    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
+    def write_async(self, batch: object) -> Future[int] | None:
         """The future of the index at which `batch` is written; None if it must go another way."""
         if self._gathered is None:
             return None
         gathered = self._inbox.gathered
-        if gathered is not None and (future := gathered.add(self._group, self._gathered, batch, awaited)) is not None:
+        if gathered is not None and (future := gathered.add(self._group, self._gathered, batch)) is not None:
             return future
         self._check_open()
-        return self._node.gather(self._group, self._gathered, batch, awaited)
+        return self._node.gather(self._group, self._gathered, batch)
 
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         """Write `batch`, of the table's columns; returns the index, or 0 if it must go another way.

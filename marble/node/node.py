@@ -411,7 +411,6 @@ class Node:
         group: int,
         table: PlainTable,
         batch: object,
-        awaited: bool,
         term: int | None = None,
         lane: OfferStream | None = None,
     ) -> LazyFuture | None:
@@ -419,7 +418,7 @@ class Node:
 
         None: it must be offered by itself. Raises UnavailableError if too much waits.
         """
-        return self._engine.gather(group, table, batch, awaited, term, lane)
+        return self._engine.gather(group, table, batch, term, lane)
 
     def decides_alone(self, group: int = GROUP) -> bool:
         """Whether what this node has applied of `group` is all that was ever acknowledged: then a read needs no more than that.

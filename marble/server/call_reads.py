@@ -29,6 +29,7 @@ from marble.model.key_ranges import KeySpan
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
+from marble.model.table_options import expired_until
 from marble.node.held_reads import holding
 from marble.node.local import LocalBackend
 from marble.transport.port.authentication import demand
@@ -43,6 +44,9 @@ DEFINITIONS_MAX: Final = 64
 INDEXED_ROWS_MAX: Final = 1024
 SCAN_BYTES_MAX: Final = 256 * 1024
 """Of a scan by an index, for which other calls of its client wait."""
+
+PRESENT_KEPT_US: Final = 2_000_000
+"""Twice `kKept` of ``called_reads.hpp``."""
 
 Scan = tuple[list[int], bytes, bytes | None, bool, int]
 """Columns by their places, the two ends of the keys, whether from the last one down, and how many rows at most."""
@@ -103,7 +107,16 @@ class CallReads:
         info, span = view.info, view.info.span or KeySpan()
         reader = None if span.closed or info.held else reader_of(view.snapshot)
         times = -1 if view.expired_until is None else info.schema.get_field_index(info.options.ttl_column)
-        return Present(view.index, reader, span.lower, span.upper, times, view.expired_until or 0)
+        # Kernels keep this for a while, and leave rows that may expire meanwhile to `find` and `scan`.
+        soon = expired_until(info.schema, info.options, self._node.time_us(group) + PRESENT_KEPT_US)
+        return Present(
+            view.index,
+            reader,
+            span.lower,
+            span.upper,
+            times,
+            0 if soon is None else max(view.expired_until or soon, soon),
+        )
 
     @or_elsewhere
     def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch | None, int]:

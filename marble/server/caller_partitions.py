@@ -59,7 +59,7 @@ class _Client(RemotePartition):
     def writer(self, table: TableInfo) -> None:
         """It has no streams."""
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         return self._later(TableChange(EntryKind.WRITE, table, batch))
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:

@@ -223,10 +223,10 @@ class NodeClient(RemoteBackend):
             return None
         return NodeWriter(table, self._leader, client, self._pending, self._writes, self._options.timeout_s)
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         if is_telling():
             return self.change([TableChange(EntryKind.WRITE, table, batch)])
-        written = self._ordered(EntryKind.WRITE, table).write(batch, awaited)
+        written = self._ordered(EntryKind.WRITE, table).write(batch)
         self._pending.add(written)
         return written
 
@@ -264,7 +264,7 @@ class NodeClient(RemoteBackend):
                 self._forget_dropped()
                 self._written.note(table, self._has_queue)
                 write, delete = partial(super().write, table), partial(super().delete, table)
-                client: Send = write if kind is EntryKind.WRITE else lambda keys, _: delete(keys)
+                client: Send = write if kind is EntryKind.WRITE else delete
                 plain = free_table(table) if kind is EntryKind.WRITE and self._group == GROUP else None
                 found = self._writes.setdefault(
                     (table.id, kind),
@@ -296,8 +296,8 @@ class NodeClient(RemoteBackend):
         if leader is None or not term:
             return None
 
-        def offer(batch: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
-            gathered = None if plain is None else leader.node.gather(GROUP, plain, batch, awaited, term, lane)
+        def offer(batch: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
+            gathered = None if plain is None else leader.node.gather(GROUP, plain, batch, term, lane)
             return gathered or leader.propose(
                 kind, table, payload.encode_rows(batch), term, None, lane, future=IndexFuture()
             )

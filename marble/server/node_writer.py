@@ -96,7 +96,7 @@ class NodeWriter:
             self._here = here = leader, leader.writer(self._table)
         return here[1]
 
-    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
+    def write_async(self, batch: object) -> Future[int] | None:
         # Others may follow before it has an answer.
         ordered = self._writes.get(self._place)
-        return None if ordered is None else ordered.join(batch, awaited)
+        return None if ordered is None else ordered.join(batch)

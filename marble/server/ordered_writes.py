@@ -33,10 +33,9 @@ from marble.runtime.threads import ADVICE, LACKING, Thread, has_begun
 from marble.runtime.uninterrupted import Condition
 from marble.transport.stream import limits
 
-Send = Callable[[pa.RecordBatch, bool], Future[int]]
-"""Of rows, and whether they are awaited: see `marble.database.backend.QueueingBackend.write`."""
+Send = Callable[[pa.RecordBatch], Future[int]]
 
-Join = Callable[[object, bool, Future[int]], bool]
+Join = Callable[[object, Future[int]], bool]
 
 
 def as_unavailable(refusal: MarbleError) -> MarbleError:
@@ -55,15 +54,14 @@ class Leading(NamedTuple):
     """
 
     term: int
-    offer: Callable[[pa.RecordBatch, bool, int, OfferStream], Future[int]]
-    join: Join = lambda batch, awaited, sent: False
+    offer: Callable[[pa.RecordBatch, int, OfferStream], Future[int]]
+    join: Join = lambda batch, sent: False
 
 
 @dataclass(slots=True, eq=False)
 class _Write:
     number: int
     batch: pa.RecordBatch
-    awaited: bool
     futures: list[Future[int]]
     deadline: float
     refusal: MarbleError | None = None
@@ -120,7 +118,7 @@ class OrderedWrites:
         with self._lock:
             return not self._under_way and self._thread is None
 
-    def write(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write(self, batch: pa.RecordBatch) -> Future[int]:
         """Send `batch`; the future ends with its index, or an error. Raises LimitError if there is no room in time."""
         future: Future[int] = LazyFuture()
         deadline = until(self._timeout_s)
@@ -137,7 +135,7 @@ class OrderedWrites:
                     if self._stopped:
                         raise UnavailableError("the server has stopped: nothing was written")
                     self._last = None
-                    write = _Write(number, batch, awaited, [future], deadline)
+                    write = _Write(number, batch, [future], deadline)
                     send = self._way() if self._thread is None else None
                     if send is None:
                         if not self._mend():
@@ -153,16 +151,15 @@ class OrderedWrites:
                 raise
         return future
 
-    def join(self, batch: object, awaited: bool) -> Future[int] | None:
+    def join(self, batch: object) -> Future[int] | None:
         """As `write`, of what nobody has looked at, if it can share the entry of the latest write. None: it cannot."""
         with self._lock:
             if self._last is None or self._join is None or self._stopped:
                 return None
             write, sent = self._last
-            if not self._join(batch, awaited, sent):
+            if not self._join(batch, sent):
                 return None
             write.joined.append(batch)
-            write.awaited |= awaited
             write.futures.append(future := LazyFuture())
             return future
 
@@ -220,7 +217,7 @@ class OrderedWrites:
         if leading is None:
             return self._client
         offer, lane = leading.offer, self._lane
-        return lambda batch, awaited: offer(batch, awaited, term, lane)
+        return lambda batch: offer(batch, term, lane)
 
     def _end(self, number: int) -> None:
         self._under_way.pop(number, None)
@@ -244,7 +241,7 @@ class OrderedWrites:
         """Called under ``_order``."""
         here = send is not self._client
         try:
-            sent = send(write.batch, write.awaited)
+            sent = send(write.batch)
         except Exception as error:
             self._hear(write, here, error, 0)
             return

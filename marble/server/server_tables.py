@@ -130,8 +130,8 @@ class ServerTables(LeaderTables):
         if not table.local:
             self._anywhere.settle_beside(table)
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
-        return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch, awaited)
+    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+        return super().write(table, batch) if self.changes_here(table) else self._anywhere.write(table, batch)
 
     def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
         return super().delete(table, keys) if self.changes_here(table) else self._anywhere.delete(table, keys)
@@ -271,10 +271,10 @@ class _Writer:
     def write(self, batch: pa.RecordBatch, timeout_s: float) -> int:
         return self._now().write(batch, timeout_s)
 
-    def write_async(self, batch: object, awaited: bool) -> Future[int] | None:
+    def write_async(self, batch: object) -> Future[int] | None:
         # That one only takes what joins a write under way, whose way is the right one then. To ask takes longer than to join.
-        future = self._anywhere.write_async(batch, awaited)
-        return self._here.write_async(batch, awaited) if future is None and self._changes_here() else future
+        future = self._anywhere.write_async(batch)
+        return self._here.write_async(batch) if future is None and self._changes_here() else future
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         return self._now().delete(keys, timeout_s)

@@ -141,8 +141,9 @@ def test_who_knows_former_columns_goes_on_with_them(orders: Table, db: Database)
     assert late.count_rows() == 6
     late.delete([1, 2])
     assert orders.count_rows() == 4
-    # Also who has looked it up anew, but writes as before; and who makes it as it was.
-    orders.write(rows(7))
+    with pytest.raises(UsageError, match=r"'price' is not in the table.*renamed or dropped"):
+        orders.write(rows(7))
+    db.create_table("orders", SCHEMA, ["id"], exist_ok=True).write(rows(7))
     assert db.create_table("orders", SCHEMA, ["id"], exist_ok=True).get(7) == {"id": 7, "town": "c7", "note": "-"}
     with pytest.raises(UsageError, match="exists already"):
         db.create_table("orders", SCHEMA.remove(2), ["id"], exist_ok=True)
@@ -320,7 +321,7 @@ def test_a_write_is_in_the_columns_that_it_was_checked_for(db: Database, monkeyp
         return checked
 
     monkeypatch.setattr(table_module, "row_batch", slow)
-    given = pa.table({"k": [1], "a": [1], "b": [2]})
+    given = pa.table({"k": [1], "a": pa.array([1], pa.int8()), "b": [2]})
     for write in (
         table.write,
         lambda data: table.write(data, if_absent=True),
@@ -364,18 +365,8 @@ def test_a_program_that_starts_again_writes_dicts_of_former_columns(db: marble.D
     table = db.create_table("former", first, ["k"], exist_ok=True)
     table.write({"k": 1, "a": 2, "b": 3})
     assert table.get(1) == {"k": 1, "c": 2}
-    for wrong in ({"k": 1, "a": 2}, {"k": 1, "a": 2, "c": 3}):
-        with pytest.raises(UsageError, match="'a'"):
-            table.write(wrong)
-
-
-def test_a_name_that_another_column_has_taken_means_that_one_in_rows_with_all_present_columns(db: Database) -> None:
-    table = db.create_table("taken", pa.schema([("k", pa.int64()), ("a", pa.int64())]), ["k"])
-    table.alter(rename={"a": "b"})
-    table.alter(add={"a": pa.int64()})
-    db.table("taken").write({"k": 1, "a": 2})
-    db.table("taken").write({"k": 2, "a": 2, "b": None})
-    assert [table.get(1), table.get(2)] == [{"k": 1, "b": 2, "a": None}, {"k": 2, "b": None, "a": 2}]
+    with pytest.raises(UsageError, match="no column 'c'"):
+        table.write({"k": 1, "a": 2, "c": 3})
 
 
 @pytest.mark.parametrize(

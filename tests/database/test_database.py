@@ -98,7 +98,7 @@ class TestRowsOfPython:
             ({"id": 1, "name": 5, "score": 1}, "column 'name' must be string"),
             ([{"id": 1}, 3], "a dict for each, not 3"),
             ([{}], "a row without any column"),
-            ({"id": 1}, "column 'name' is missing"),
+            ({"name": "a"}, "column 'id' is missing"),
         ],
     )
     def test_mistakes_are_named(self, table: Table, rows: Any, says: str) -> None:

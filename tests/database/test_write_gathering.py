@@ -106,16 +106,13 @@ def test_what_comes_while_others_wait_goes_out_together(
     assert [other.result(WAIT_S) for other in others] == [12, 11, 11, 12]
 
 
-@pytest.mark.parametrize(
-    ("is_own", "awaited", "touched", "waits"),
-    [(False, True, 1, False), (False, True, 0, True), (False, False, 1, True), (True, True, 1, True)],
-)
-def test_only_what_another_thread_awaits_elsewhere_may_be_overtaken(
-    gathering: WriteGathering, monkeypatch: pytest.MonkeyPatch, is_own: bool, awaited: bool, touched: int, waits: bool
+@pytest.mark.parametrize(("is_own", "touched", "waits"), [(False, 1, False), (False, 0, True), (True, 1, True)])
+def test_only_what_another_thread_writes_elsewhere_may_be_overtaken(
+    gathering: WriteGathering, monkeypatch: pytest.MonkeyPatch, is_own: bool, touched: int, waits: bool
 ) -> None:
     monkeypatch.setattr(write_gathering, "PATIENCE_S", 0.01)
     with ThreadPoolExecutor(1) as other:
-        write = partial(gathering.write, rows(0), awaited=awaited)
+        write = partial(gathering.write, rows(0))
         written = write() if is_own else other.submit(write).result(WAIT_S)
     with pytest.raises(UnavailableError, match="writes from before") if waits else contextlib.nullcontext():
         gathering.settle(lambda: {touched})

@@ -701,7 +701,7 @@ int main() {
   ProposalData first;
   PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
   Check(KeyCodec::Make(table.schema, &table.codec).ok() && ProposalOf(table, 1 << 20, Row(0), &first), "no plain row");
-  Check(AwaitedKeys().Admit(*table.codec, *Row(0), true), "no key");
+  Check(EntryKeys().Admit(*table.codec, *Row(0), true), "no key");
   OwnWriters line;
   std::thread other([&] { Play(5, segment, table, &line); });
   const std::vector<EntryRun> runs = Play(0, segment, table, nullptr);

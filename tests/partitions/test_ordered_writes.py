@@ -38,7 +38,7 @@ class Group:
     def leading(self) -> Leading | None:
         return Leading(self.term, self.offer) if self.term else None
 
-    def offer(self, rows: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
+    def offer(self, rows: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
         future: Future[int] = promise()
         with self.lock:
             if self.random.random() < 0.02:
@@ -54,7 +54,7 @@ class Group:
         future.set_exception(lane.refusal)
         return future
 
-    def send(self, rows: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def send(self, rows: pa.RecordBatch) -> Future[int]:
         future: Future[int] = promise()
         with self.lock:
             self.sent_elsewhere += 1
@@ -109,14 +109,14 @@ def test_all_take_effect_once_and_in_order(seed: int) -> None:
 def test_what_may_have_taken_effect_is_not_sent_again(error: MarbleError) -> None:
     sent: list[int] = []
 
-    def send(rows: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def send(rows: pa.RecordBatch) -> Future[int]:
         sent.append(rows.column(0)[0].as_py())
         future: Future[int] = promise()
         future.set_exception(error)
         return future
 
     here = isinstance(error, OutcomeUnknownError)
-    leading = Leading(1, lambda rows, awaited, term, lane: send(rows)) if here else None
+    leading = Leading(1, lambda rows, term, lane: send(rows)) if here else None
     writes = OrderedWrites(lambda: leading, send, DEADLINE_S)
     with pytest.raises(type(error)):
         writes.write(batch(7)).result(DEADLINE_S)
@@ -125,10 +125,10 @@ def test_what_may_have_taken_effect_is_not_sent_again(error: MarbleError) -> Non
 
 
 def test_who_waits_when_the_server_stops_is_told() -> None:
-    def offer(rows: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
+    def offer(rows: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
         raise UnavailableError("the log is full")
 
-    writes = OrderedWrites(lambda: Leading(1, offer), lambda rows, awaited: promise(), DEADLINE_S)
+    writes = OrderedWrites(lambda: Leading(1, offer), lambda rows: promise(), DEADLINE_S)
     future = writes.write(batch(1))
     writes.stop(DEADLINE_S)
     with pytest.raises(UnavailableError, match="the log is full"):
@@ -142,13 +142,13 @@ def test_a_fault_of_ours_is_told_and_ends_no_thread() -> None:
     ready.set_result(1)
     answers: list[BaseException | Future[int]] = [UnavailableError("not yet"), MemoryError("ours"), ready]
 
-    def offer(rows: pa.RecordBatch, awaited: bool, term: int, lane: OfferStream) -> Future[int]:
+    def offer(rows: pa.RecordBatch, term: int, lane: OfferStream) -> Future[int]:
         answer = answers.pop(0)
         if isinstance(answer, BaseException):
             raise answer
         return answer
 
-    writes = OrderedWrites(lambda: Leading(1, offer), lambda rows, awaited: promise(), DEADLINE_S)
+    writes = OrderedWrites(lambda: Leading(1, offer), lambda rows: promise(), DEADLINE_S)
     with pytest.raises(MemoryError, match="ours"):
         writes.write(batch(1)).result(DEADLINE_S)
     assert writes.write(batch(2)).result(DEADLINE_S) == 1

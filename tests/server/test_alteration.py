@@ -55,10 +55,10 @@ def test_whoever_knows_other_columns_goes_on(db: Database, orders: Table) -> Non
         t.write(late, rows(5))
         t.write("orders", pa.table({"id": [6], "price": [6], "town": ["c6"], "note": ["x"]}))
     assert db.table("orders").count_rows() == 6
-    # Whoever has looked it up anew may write as before, too.
-    db.table("orders").write(rows(7))
+    with pytest.raises(UsageError, match="renamed or dropped"):
+        db.table("orders").write(rows(7))
+    db.create_table("orders", SCHEMA, ["id"], exist_ok=True).write(rows(7))
     assert orders.get(7) == {"id": 7, "price": 7, "town": "c7", "note": "-"}
-    assert db.create_table("orders", SCHEMA, ["id"], exist_ok=True).schema == orders.schema
     with pytest.raises(UsageError, match="is in the key, which stays as it is"):
         orders.alter(drop=["id"])
 

@@ -94,10 +94,14 @@ def test_so_it_is_with_tasks_also_beside_writes_that_nobody_awaits(db: marble.Da
     check_only_the_last_passes(db, table, indexes)
 
 
-def test_writes_of_one_row_that_nobody_awaits_do_share(table: marble.Table) -> None:
-    futures = [table.write_async(row(0, value)) for value in range(500)]
+def test_so_it_is_with_write_async(db: marble.Database, table: marble.Table) -> None:
+    futures = [table.write_async(row(value % 3, value)) for value in range(30)]
+    check_only_the_last_passes(db, table, [future.result(WAIT_S) for future in futures])
+
+
+def test_writes_of_different_rows_do_share(table: marble.Table) -> None:
+    futures = [table.write_async(row(key, key)) for key in range(500)]
     assert len({future.result(WAIT_S) for future in futures}) < len(futures)
-    assert table.get((0, ""))["v"] == 499
 
 
 def test_who_shares_an_error_has_notes_of_his_own() -> None:
@@ -117,20 +121,16 @@ def test_who_shares_an_error_has_notes_of_his_own() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_an_entry_ends_just_before_a_key_that_an_awaited_write_in_it_has(seed: int) -> None:
+def test_an_entry_ends_just_before_a_key_that_a_write_in_it_has(seed: int) -> None:
     choose = random.Random(seed)
     keys = choose.choice([5, 300, 100_000])
-    writes = [
-        ([choose.randrange(keys) for _ in range(choose.choice([1, 1, 40]))], choose.random() < 0.7) for _ in range(100)
-    ]
+    writes = [[choose.randrange(keys) for _ in range(choose.choice([1, 1, 40]))] for _ in range(100)]
     expected, taken = [0], set()
-    for own, awaited in writes:
+    for own in writes:
         if taken.intersection(own):
             expected.append(0)
             taken = set()
         expected[-1] += 1
-        taken.update(own if awaited else ())
-    rows = pa.RecordBatch.from_pylist(
-        [{"name": str(key // 2), "n": key % 2} for own, _ in writes for key in own], SCHEMA
-    )
-    assert PlainTable(1, SCHEMA, [1, 0]).writes_per_entry(rows, [(len(own), it) for own, it in writes]) == expected
+        taken.update(own)
+    rows = pa.RecordBatch.from_pylist([{"name": str(key // 2), "n": key % 2} for own in writes for key in own], SCHEMA)
+    assert PlainTable(1, SCHEMA, [1, 0]).writes_per_entry(rows, [len(own) for own in writes]) == expected

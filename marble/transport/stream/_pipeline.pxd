@@ -67,7 +67,7 @@ cdef extern from "pipeline.hpp" namespace "marble" nogil:
     cdef cppclass CPipeline "marble::Pipeline":
         shared_ptr[CPlainCodec] codec
         int WaitForRoom(int64_t bytes, double slice_s)
-        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller, cbool awaited)
+        uint64_t Add(shared_ptr[CRecordBatch] rows, int64_t bytes, double deadline, shared_ptr[CCaller] caller)
         shared_ptr[CCaller] NewCaller(double patience_s)
         cbool Abandon(CCaller* caller)
         cbool MaySend()
@@ -110,7 +110,7 @@ cdef class Pipeline:
     cdef bint _has_sender
 
     cdef int _abandon(self, uint64_t ticket, CCaller* caller) except -1
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0
     cdef object _write(self, shared_ptr[CRecordBatch] rows, double patience_s)
     cdef int _tell(self, vector[uint64_t]& tickets, uint64_t index) except -1
     cdef int end_line(self, cbool refused) except -1

@@ -58,13 +58,13 @@ class Pipeline:
         OutcomeUnknownError after `patience_s` seconds.
         """
 
-    def write_async(self, batch: pa.RecordBatch, awaited: bool = True) -> Future[int]:
+    def write_async(self, batch: pa.RecordBatch) -> Future[int]:
         """Write `batch`; the future gets its index. Raises as `write` does if there is no room."""
 
     def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
         """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
 
-    def write_plain_async(self, table: PlainTable, batch: object, awaited: bool) -> Future[int] | None:
+    def write_plain_async(self, table: PlainTable, batch: object) -> Future[int] | None:
         """As `write_async`, with None where `write_plain` returns 0."""
 
     def pending(self) -> list[Future[int]]:

@@ -189,7 +189,7 @@ cdef class Pipeline:
         self._wake = wake
         self._timeout_s = timeout_s
 
-    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future, bint awaited) except 0:
+    cdef uint64_t _add(self, shared_ptr[CRecordBatch] rows, double timeout_s, shared_ptr[CCaller] caller, future) except 0:
         cdef int64_t nbytes = BytesOf(rows.get()[0])
         cdef double deadline = monotonic() + timeout_s
         cdef int room = self.core.get().WaitForRoom(nbytes, 0)
@@ -202,7 +202,7 @@ cdef class Pipeline:
             with nogil:
                 room = self.core.get().WaitForRoom(nbytes, SLICE_S)
             PyErr_CheckSignals()
-        ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller, awaited)
+        ticket = 0 if room < 0 else self.core.get().Add(rows, nbytes, deadline, caller)
         if ticket == 0:
             raise UsageError("the connection is closed")
         if future is not None:
@@ -251,7 +251,7 @@ cdef class Pipeline:
         cdef double timeout_s = self._timeout_s if <double>THIS_CALL.deadline == INFINITY else left_s(self._timeout_s)
         patience_s = min(patience_s, timeout_s + <double>limits.LATE_MAX_S)
         cdef shared_ptr[CCaller] caller = self.core.get().NewCaller(patience_s)
-        cdef uint64_t ticket = self._add(rows, timeout_s, caller, None, True)
+        cdef uint64_t ticket = self._add(rows, timeout_s, caller, None)
         try:
             if not wait_for(caller.get()):
                 raise OutcomeUnknownError(f"the write was not decided within {patience_s:g} s: it may still take effect")
@@ -277,19 +277,19 @@ cdef class Pipeline:
             self._errors.pop(ticket, None)
         return 0
 
-    def write_async(self, batch not None, bint awaited=True):
+    def write_async(self, batch not None):
         """Write `batch`; the future gets its index."""
         future = ClientFuture()
-        self._add(unwrap_batch(batch).ValueOrDie(), left_s(self._timeout_s), shared_ptr[CCaller](), future, awaited)
+        self._add(unwrap_batch(batch).ValueOrDie(), left_s(self._timeout_s), shared_ptr[CCaller](), future)
         return future
 
-    def write_plain_async(self, PlainTable table not None, batch, bint awaited):
+    def write_plain_async(self, PlainTable table not None, batch):
         """As `write_async`, with None where `write_plain` returns 0."""
         cdef shared_ptr[CRecordBatch] rows = small_rows(table, batch)
         if rows.get() == NULL:
             return None
         future = ClientFuture()
-        self._add(rows, left_s(self._timeout_s), shared_ptr[CCaller](), future, awaited)
+        self._add(rows, left_s(self._timeout_s), shared_ptr[CCaller](), future)
         return future
 
     def pending(self):

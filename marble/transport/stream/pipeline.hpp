@@ -28,7 +28,7 @@
 #include "arrow/api.h"
 #include "arrow/flight/client.h"
 #include "arrow/ipc/api.h"
-#include "awaited_keys.hpp"
+#include "entry_keys.hpp"
 #include "../../runtime/callers.hpp"
 #include "flight_objects.hpp"
 #include "joined_columns.hpp"
@@ -121,11 +121,11 @@ class Pipeline {
 
   CallerRef NewCaller(double patience_s) const { return std::make_shared<Caller>(waking_, patience_s); }
   // Takes a write in and returns its ticket; 0 if the stream closes. `caller`: who blocks for it; null: nobody.
-  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller, bool awaited) {
+  uint64_t Add(std::shared_ptr<arrow::RecordBatch> rows, int64_t bytes, double deadline, CallerRef caller) {
     const std::lock_guard lock(mutex_);
     if (closing_) return 0;
     const uint64_t ticket = ++last_ticket_;
-    waiting_.push_back({std::move(rows), bytes, ticket, deadline, std::move(caller), awaited});
+    waiting_.push_back({std::move(rows), bytes, ticket, deadline, std::move(caller)});
     ++count_;
     bytes_ += bytes;
     if (!attached_) work_.notify_one();
@@ -334,7 +334,6 @@ class Pipeline {
     uint64_t ticket;
     double deadline;
     CallerRef caller;
-    bool awaited;
   };
 
   void Begin(std::unique_lock<std::mutex>* lock, uint64_t session, uint64_t sequence, int64_t gather_max) {
@@ -454,17 +453,17 @@ class Pipeline {
   std::vector<size_t> Plan(const std::vector<Write>& writes, std::shared_ptr<arrow::RecordBatch>* rows) const {
     if (writes.size() == 1) return {1};
     arrow::RecordBatchVector parts;
-    std::vector<JoinedWrite> joined;
+    std::vector<int64_t> lengths;
     int64_t bytes = 0;
     for (const Write& write : writes) {
       if (!write.rows->schema()->Equals(*writes.front().rows->schema())) return {1};
       parts.push_back(write.rows);
-      joined.emplace_back(write.rows->num_rows(), write.awaited);
+      lengths.push_back(write.rows->num_rows());
       bytes += write.bytes;
     }
     if (!CopyBatches(parts, PoolForMessage(bytes)).Value(rows).ok() || !FitsEntry(**rows)) return {1};
     if (codec == nullptr) return {writes.size()};
-    return WritesPerEntry(*codec, **rows, joined).ValueOr(std::vector<size_t>{1});
+    return WritesPerEntry(*codec, **rows, lengths).ValueOr(std::vector<size_t>{1});
   }
   // Many columns of few rows: each write alone may be an entry, all together perhaps not.
   bool FitsEntry(const arrow::RecordBatch& rows) const {

@@ -91,7 +91,7 @@ class WriteStream:
         How large a batch may become by gathering, in bytes of its IPC message; 0: nothing is gathered. It needs writes that
         cannot fail for what one of them has in it.
     table
-        Whose rows these are, if the keys of awaited writes are to be kept from later ones (``marble/_core/awaited_keys.hpp``).
+        Whose rows these are, if writes of the same key are to get entries of their own (``marble/_core/entry_keys.hpp``).
     openings
         Shared with the other streams to that group.
     """

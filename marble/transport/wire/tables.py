@@ -24,6 +24,7 @@ import pyarrow as pa
 from marble.errors import ProtocolError, UsageError
 from marble.lsm import payload
 from marble.model.alteration import Alteration
+from marble.model.metadata import decode_metadata, encode_metadata, metadata_of
 from marble.model.partitioning import Division, Partitioning, check_division, check_partitioning
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name
 from marble.model.table_options import DEFAULT_OPTIONS, TableOptions, check_options
@@ -135,6 +136,8 @@ def options_to_json(options: TableOptions) -> dict[str, Any]:
     values = {
         name: getattr(options, name) for name in _OPTIONS if getattr(options, name) != getattr(DEFAULT_OPTIONS, name)
     }
+    if options.metadata:
+        values["metadata"] = encode_metadata(options.metadata).decode()
     return {**values, "merge": dict(options.merge)} if options.merge else values
 
 
@@ -146,7 +149,8 @@ def options_from_json(value: object, schema: pa.Schema) -> TableOptions:
     UsageError
         If it is not that.
     """
-    given = dict(check_object(value, "options of a table", (), (*_OPTIONS, "merge")))
+    given = dict(check_object(value, "options of a table", (), (*_OPTIONS, "merge", "metadata")))
+    given["metadata"] = decode_metadata(given["metadata"]) if "metadata" in given else metadata_of(schema)
     merge = check_object(given.pop("merge", {}), "merge operators", (), schema.names)
     for name, type_ in _OPTIONS.items():
         if type(given.get(name, getattr(DEFAULT_OPTIONS, name))) not in (type_, type(getattr(DEFAULT_OPTIONS, name))):

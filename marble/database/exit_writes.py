@@ -1,0 +1,60 @@
+"""Makes a process wait at exit for its pending `Table.write_async` calls, and fail if they do.
+
+Invariant: a process ends with status 0 only if every write that was pending at its exit is durable.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import logging
+import os
+import sys
+import weakref
+from collections import deque
+from concurrent.futures import Future
+from typing import Final
+
+from marble.database.window import outcome
+
+KEPT_MIN: Final = 1024
+"""Finished writes are forgotten once there are this many, or twice as many as were pending last time."""
+
+# Weak references: a backend holds its pending futures, and finished ones may hold a database through their callbacks.
+_writes: deque[weakref.ref[Future[int]]] = deque()
+_prune_at = KEPT_MIN
+os.register_at_fork(after_in_child=_writes.clear)
+
+
+def wait_at_exit() -> None:
+    """Call when a database has been opened. Exit handlers run in reverse order, so this one then precedes those that stop it."""
+    atexit.unregister(_finish)
+    atexit.register(_finish)
+
+
+def note_pending(write: Future[int]) -> None:
+    """Remember a write that the caller does not wait for. Thread-safe."""
+    global _prune_at
+    _writes.append(weakref.ref(write))
+    if len(_writes) > _prune_at:
+        _prune_at = sys.maxsize  # Keeps other threads from pruning too.
+        try:
+            for _ in range(len(_writes)):
+                if (future := _writes[0]()) is not None and not future.done():
+                    _writes.rotate(-1)
+                else:
+                    _writes.popleft()
+        finally:
+            _prune_at = max(KEPT_MIN, 2 * len(_writes))
+
+
+def _finish() -> None:
+    pending = [future for each in [*_writes] if (future := each()) is not None and not future.done()]
+    try:
+        for future in pending:
+            outcome(future)
+    except BaseException as error:
+        logging.getLogger("marble.client").error("a write_async that was pending at exit has failed: %r", error)
+        # Python's exit handlers cannot set the status. The C library's run after all of them, and can.
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
