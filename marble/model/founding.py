@@ -34,6 +34,11 @@ def marked(random: int, voters: Collection[int], state: int | None = None) -> in
     return mark << RANDOM_BITS | random % (1 << RANDOM_BITS)
 
 
+def unmarked(incarnation: int) -> int:
+    """The incarnation of the same directory after it has stopped waiting to bootstrap, in order to join a cluster."""
+    return incarnation % (1 << RANDOM_BITS) or 1
+
+
 @dataclass(frozen=True, slots=True)
 class Founding:
     """Of one directory: its node, its incarnation, its first voters, and those that were restored with it, itself included."""

@@ -20,7 +20,7 @@ class KnownCluster(NamedTuple):
     """What a client has heard first.
 
     - ``incarnations``: which directories the nodes have, by their ids.
-    - ``name``: the ``cluster_id``; empty if no node has told it together with ``restores``, as older ones and empty ones do not.
+    - ``name``: the ``cluster_id``; empty until a node that has applied an entry has answered.
     - ``restores``: how many have led to this cluster.
     """
 
@@ -31,11 +31,11 @@ class KnownCluster(NamedTuple):
     def after(self, status: Mapping[str, Any]) -> KnownCluster:
         """With what a node that took this client says of itself."""
         restores = status.get("restores")
-        if restores is not None and restores < self.restores:
-            return self  # A late answer of the cluster before.
-        known = self if restores is None or restores == self.restores else KnownCluster(restores=restores)
+        if restores is None or restores < self.restores:
+            return self  # An empty node, which is of no cluster yet, or a late answer of the cluster before.
+        known = self if restores == self.restores else KnownCluster(restores=restores)
         nodes = {**status.get("incarnations", {}), **known.incarnations}
-        name = known.name or ("" if restores is None else status["cluster_id"])
+        name = known.name or status["cluster_id"]
         return KnownCluster(dict([*nodes.items()][:NODES_KNOWN_MAX]), name, known.restores)
 
     def text(self) -> str:

@@ -5,6 +5,7 @@ Rule 1: a node of another version says the same, so the words that are looked fo
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from marble.errors import UnauthenticatedError, UsageError
@@ -39,6 +40,14 @@ def table_unlisted(name: str) -> UsageError:
     """The same for who finds no table of that name any more. A node lists none that he may not read."""
     return UsageError(
         f"the table {name!r} {TABLE_DROPPED}, or this caller may read it no more: look it up by name again"
+    )
+
+
+def not_confirmed(nodes: Collection[int]) -> str:
+    """Why a new cluster has no leader yet, and the remedy."""
+    return (
+        f"a new cluster starts when all its nodes have confirmed that they are empty: start node {', '.join(map(str, sorted(nodes)))}. "
+        "To grow a cluster that exists, start the new nodes with empty directories and join = true"
     )
 
 

@@ -1,33 +1,67 @@
-"""New nodes that a running one has turned away elect nobody: they would be a second cluster at its addresses, and take writes."""
+"""Holds back the first election of a cluster until all initial members have confirmed that their logs are empty.
+
+Invariant: a node with an empty log becomes leader only after every other initial member has shown it an empty log. A majority is not
+enough: the missing node may hold the data of a cluster whose list of nodes has grown since, and the new nodes would start a second one.
+
+A node shows an empty log by asking for a vote with one, or by granting its vote to a candidate that has one (Raft §5.4.1).
+"""
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import Mapping
+import time
+from collections.abc import Collection
 from typing import Final
 
-from marble.model.refusals import ANOTHER_CLUSTER
+from marble.model.refusals import not_confirmed
 from marble.raft.messages import MessageKind
 from marble.raft.terms import VOTE_REQUESTS
+from marble.runtime.logs import fields
 from marble.transport.wire.codec import Envelope
 
-_OF_ELECTIONS: Final = VOTE_REQUESTS | {MessageKind.REQUEST_PRE_VOTE_RESPONSE, MessageKind.REQUEST_VOTE_RESPONSE}
+WARN_AFTER_S: Final = 5.0
+"""Nodes that are started together are all there sooner."""
+
+_VOTES: Final = frozenset({MessageKind.REQUEST_PRE_VOTE_RESPONSE, MessageKind.REQUEST_VOTE_RESPONSE})
+
+_log = logging.getLogger("marble.raft")
 
 
 class FirstElection:
-    """Of a node that has applied nothing yet. Thread-safe."""
+    """Filters the messages for group 0 of a node whose log is empty. Thread-safe.
 
-    def __init__(self, node: int) -> None:
-        self._against_it = f"node {node} {ANOTHER_CLUSTER}"
-        """What it has against others is no reason to stand back."""
+    Attributes
+    ----------
+    unconfirmed
+        The initial members that have not shown an empty log yet.
+    """
+
+    def __init__(self, node: int, initial: Collection[int]) -> None:
+        self.unconfirmed = frozenset(initial) - {node}
+        self._node = node
         self._lock = threading.Lock()
-        self.objections: Mapping[str, str] = {}
-        """By the peers' ids, until these send a message: one that restarts has not changed its mind."""
+        self._held: dict[int, Envelope] = {}
+        """The last vote of each node. Raft tolerates any delay of a message."""
+        self._warn_at = time.monotonic() + WARN_AFTER_S
 
-    def admit(self, envelopes: list[Envelope], refusals: Mapping[str, str]) -> list[Envelope]:
-        """Those that the node is to hear. `refusals`: why peers do not talk to it now, by their ids."""
-        heard = {str(each.message.sender) for each in envelopes}
-        new = {peer: reason for peer, reason in refusals.items() if self._against_it in reason}
+    def admit(self, envelopes: list[Envelope]) -> list[Envelope]:
+        """The messages to handle now: all but granted votes, which are released when the last member has confirmed."""
+        admitted = []
         with self._lock:
-            self.objections = {peer: reason for peer, reason in {**self.objections, **new}.items() if peer not in heard}
-        return [each for each in envelopes if not self.objections or each.message.kind not in _OF_ELECTIONS]
+            for envelope in envelopes:
+                message = envelope.message
+                is_vote = envelope.group == 0 and message.kind in _VOTES and not message.reject
+                if is_vote or (envelope.group == 0 and message.kind in VOTE_REQUESTS and not message.log_index):
+                    self.unconfirmed -= {message.sender}
+                if is_vote:
+                    self._held[message.sender] = envelope
+                else:
+                    admitted.append(envelope)
+            if not self.unconfirmed:
+                admitted += self._held.values()
+                self._held.clear()
+            elif time.monotonic() >= self._warn_at:
+                self._warn_at = float("inf")
+                _log.warning("%s", not_confirmed(self.unconfirmed), extra=fields(node=self._node))
+        return admitted

@@ -168,7 +168,6 @@ class Node:
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
         self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
         self._resources = contextlib.ExitStack()
-        self._first_election = FirstElection(options.node_id)
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
             check_no_backup(files, options)
@@ -176,6 +175,7 @@ class Node:
             voters = () if options.join else tuple(sorted(options.endpoints))
             voters, incarnation = bind(files, options.cluster_id, options.node_id, voters, self._random)
             genesis = Members(voters)
+            self._first_election = FirstElection(options.node_id, voters)
             self.incarnations = PeerIncarnations(
                 files, incarnation, self.metrics, options.node_id, voters, lambda: self.members().all
             )
@@ -294,6 +294,11 @@ class Node:
     def time_us(self, group: int = GROUP) -> int:
         """What time it is by the clocks of the voters of `group`, as this node would date an entry."""
         return self._clocks.time_us(self.members(group).voters) or self._clocks.own_us
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the log of group 0 has never had an entry."""
+        return not (self.machine.applied_index or self._requests[GROUP].driver.raft.last_index)
 
     @property
     def is_running(self) -> bool:
@@ -659,8 +664,8 @@ class Node:
 
     def receive(self, envelopes: list[Envelope]) -> None:
         """Take a peer's messages; called by the transport's threads. Full inbox: they are dropped and counted."""
-        if not self.machine.applied_index:
-            envelopes = self._first_election.admit(envelopes, self._refusals())
+        if self.is_empty:
+            envelopes = self._first_election.admit(envelopes)
         self._engine.receive(envelopes)
 
     def unreachable(self, peer: int) -> None:
@@ -837,7 +842,8 @@ class Node:
         if driver.group >= FIRST_GROUP:
             return status  # Clients ask for those of hundreds of partitions at once.
         status["metrics"] = self.metrics.snapshot()
-        status["refusals"] = {**({} if applied else self._first_election.objections), **self._refusals()}
+        status["refusals"] = self._refusals()
+        status["unconfirmed"] = sorted(self._first_election.unconfirmed) if self.is_empty else []
         status["last_backup_us"] = self.checkpoints.last_backup_us
         if driver.group == GROUP:
             status |= files_of(self._groups) | {"unapplied": unapplied_of(self._groups)}

@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from marble._core.checksum import xxh3_64
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
-from marble.model.founding import Founding, marked
+from marble.model.founding import Founding, marked, unmarked
 from marble.model.refusals import directory_replaced
 from marble.runtime.disk_space import NO_SPACE
 from marble.runtime.env import Files, Random, SystemRandom
@@ -178,6 +178,15 @@ def make_identity(
     return identity
 
 
+def unbind_voters(files: Files) -> None:
+    """Turn the directory of a stopped node that waited to bootstrap, and so has an empty log, into that of a node that joins."""
+    identity = unseal(files.read(IDENTITY_FILE), "identity file", files.describe(IDENTITY_FILE))
+    if files.exists(INCARNATIONS_FILE):
+        files.remove(INCARNATIONS_FILE)
+    incarnation = _format(unmarked(int(identity["incarnation"], 16)))
+    _replace(files, IDENTITY_FILE, identity | {"voters": [], "incarnation": incarnation})
+
+
 class _Kept(NamedTuple):
     """What `INCARNATIONS_FILE` has."""
 
@@ -269,6 +278,8 @@ class PeerIncarnations:
         with self._lock:
             met = self._kept.met
             known = met.get(node)
+            if known is not None and known != incarnation == unmarked(known):
+                known = None  # The same directory, after `unbind_voters`.
             if node in self._kept.compared or node not in self._founding.voters:
                 founders = None
             if known is None:

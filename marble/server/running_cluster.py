@@ -25,7 +25,7 @@ BUSY_ANSWER_S: Final = 10.0
 
 
 def running_members(client: RemoteBackend, endpoints: Mapping[int, str], asking: int) -> Mapping[str, Any] | None:
-    """What the first of the other nodes that answers says of who takes part. If none does, a refusal is raised."""
+    """The members according to another node: one whose cluster lacks `asking`, if there is one. If none answers, a refusal is raised."""
     refusals: list[MarbleError] = []
     unclear: dict[int, str] = {}
 
@@ -43,9 +43,10 @@ def running_members(client: RemoteBackend, endpoints: Mapping[int, str], asking:
                 unclear[node] = str(error)
         return None
 
-    for node in endpoints:
-        if node != asking and (found := ask(node, ANSWER_S)):
-            return found
+    # A node that waits to bootstrap names all configured nodes, whatever cluster runs elsewhere.
+    answers = [found for node in endpoints if node != asking and (found := ask(node, ANSWER_S))]
+    if answers:
+        return min(answers, key=lambda found: str(asking) in found["endpoints"])
     for node, failure in [*unclear.items()]:
         if _listens(endpoints[node]):
             # A proxy before a node that does not run yet closes connections, too.

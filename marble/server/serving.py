@@ -163,14 +163,14 @@ def serve(
     Parameters
     ----------
     config
-        The cluster, the same for all. A majority of its nodes must run: start so many workers or more.
+        The cluster, the same for all. All its nodes must run for the first start, unless `first` is given, and later a majority.
     data_dir
         Has the directory of each node of this machine: ``node-1``, ...
     node
         Which of the nodes this worker is to run, for workers that have numbers. None: any that is free.
     first
         The node that starts the cluster, alone; all others join it, whenever they come. For clusters that grow from one node: all workers
-        name the same. None: the nodes of the configuration start it together, as soon as a majority is there.
+        name the same. None: the cluster starts when all nodes of the configuration run, and have confirmed that they are empty.
     timeout_s
         How many seconds a call may take, as for `marble.connect`. The first ones wait until a majority of the nodes is there.
     security, http, sql

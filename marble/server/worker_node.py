@@ -4,6 +4,7 @@ Invariant: one process at a time runs a node. It holds a lock that ends with it,
 Rule 1: a worker for which none is free takes the next that becomes free. When a service is reloaded, new workers start before old ones end.
 Rule 2: a node that the running cluster does not know yet is added to it; it never makes up members of its own beside those.
 Rule 3: a node that was removed from the cluster is free for nobody, and its worker takes another one.
+Rule 4: a node that waits to bootstrap, and finds that a cluster runs without it, joins that one instead.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
-from marble.replica.identity import IDENTITY_FILE
+from marble.replica.identity import IDENTITY_FILE, unbind_voters
 from marble.runtime import forks, paths
 from marble.runtime.deadlines import check_wanted
 from marble.runtime.disk_space import NoSpaceToStartError
+from marble.runtime.env import SystemFiles
 from marble.runtime.logs import fields
 from marble.server.running_cluster import running_members
 from marble.server.server import RaftServer
@@ -73,7 +75,7 @@ class WorkerNode:
     client
         Reaches the cluster, whoever runs it.
     first
-        The node that starts the cluster alone, so that all others join it. None: those of the configuration start it together.
+        The node that starts the cluster alone, so that all others join it. None: those of the configuration start it when all are there.
     attach
         Called with the server when it runs, and with None when it does no longer.
     """
@@ -205,11 +207,22 @@ class WorkerNode:
             "node %d was removed from the cluster, and no worker runs it any more", node, extra=fields(node=node)
         )
 
+    def _waits_in_vain(self, server: RaftServer) -> bool:
+        """Whether the node of `server` waits to bootstrap, although a cluster runs without it."""
+        node = server.node_id
+        try:
+            if not (server.backend.node.is_empty and server.get_members().all):
+                return False
+            members = running_members(self._client, self._config.endpoints, node)
+            return members is not None and str(node) not in members["endpoints"]
+        except MarbleError:
+            return False
+
     def _is_removed(self, server: RaftServer) -> bool:
         """Whether the cluster has removed the node of `server`. Nobody may have told the node."""
         node = server.node_id
         try:
-            if node in server.get_members().all and server.get_leader_endpoint() is not None:
+            if node in server.get_members().all and (server.backend.node.is_empty or server.get_leader_endpoint()):
                 return False
             return not self._is_member(node)
         except MarbleError:
@@ -236,12 +249,18 @@ class WorkerNode:
                     return True
         return False
 
-    def _leave(self, timeout_s: float) -> None:
+    def _leave(self, timeout_s: float, *, to_join: bool = False) -> None:
+        """Stop the node, and free it for any worker. `to_join`: its next start adds it to the running cluster."""
         with self._changing:
             server, self._server = self._server, None
             if server is not None:
                 try:
+                    node = server.backend.node
                     server.stop(timeout_s)
+                    if to_join and node.is_empty:
+                        place = self._directory / f"node-{server.node_id}"
+                        unbind_voters(SystemFiles(place))
+                        place.with_suffix(".joined").touch()
                 finally:
                     self._attach(None)
                     self._give_back()
@@ -262,8 +281,10 @@ class WorkerNode:
                 except Exception as error:
                     _log.warning("no node could be started in this worker, which goes on as a client: %s", error)
                     wait_s = FAILED_LOOK_S
-            while not (ended := self._ended.wait(REMOVAL_LOOK_S)) and not self._is_removed(server):
-                pass
+            joins = False
+            while not (ended := self._ended.wait(REMOVAL_LOOK_S)):
+                if (joins := self._waits_in_vain(server)) or self._is_removed(server):
+                    break
             if self._stopping.is_set():
                 return
             if ended:
@@ -272,8 +293,9 @@ class WorkerNode:
                 )
                 self._leave(1.0)
                 return
-            self._note_removal(server.node_id)
-            self._leave(REMOVED_STOP_S)
+            if not joins:
+                self._note_removal(server.node_id)
+            self._leave(REMOVED_STOP_S, to_join=joins)
 
 
 def _removal(place: Path) -> Path:

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from marble.model.refusals import directory_replaced
+from marble.model.refusals import directory_replaced, not_confirmed
 from marble.transport.security.reloading import READING_TOKENS
 from marble.transport.security.validity import Validity, ending
 from marble.web.partitions import count_words, fault_words, faults_of
@@ -207,6 +207,8 @@ def _engine(seen: Observation, limits: Limits) -> Check:
 
 def _leader(seen: Observation) -> Check:
     leader, here = seen.status.get("leader_id", 0), seen.status.get("node_id")
+    if unconfirmed := seen.status.get("unconfirmed"):
+        return Check(False, f"no leader is known: {not_confirmed(unconfirmed)}", ready=True)
     if not leader:
         return Check(False, "no leader is known: nothing can be written, and read only locally", ready=True)
     who = "this node" if leader == here else f"node {leader}"

@@ -5,14 +5,17 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import pytest
-from server.cluster import SCHEMA, Cluster, eventually, free_endpoints, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
 from marble.client.admin import ClusterAdmin
+from marble.commands.cli import main
 from marble.errors import UnavailableError
-from marble.model.refusals import ANOTHER_CLUSTER, directory_replaced
+from marble.model.refusals import directory_replaced
 from marble.node.first_election import FirstElection
 from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.codec import Envelope
@@ -41,12 +44,10 @@ def test_new_nodes_elect_nobody_and_can_be_added_as_they_are_told(grown: Cluster
     for node in (2, 3):
         grown.start_node(node)
         await_refusal(grown, node)
-    heard = grown.servers[2].backend.node._first_election
-    eventually(lambda: heard.objections, "node 3 to ask for a vote")
+    eventually(lambda: grown.servers[2].get_cluster_status()["unconfirmed"] == [1], "node 3 to confirm")
     grown.stop_node(1)
     with pytest.raises(UnavailableError):
         grown.servers[2].backend.node.wait_for_leader(3)
-    await_refusal(grown, 2)
     grown.start_node(1)
     for node in (2, 3):
         grown.stop_node(node)
@@ -60,6 +61,41 @@ def test_new_nodes_elect_nobody_and_can_be_added_as_they_are_told(grown: Cluster
         assert ids_at(grown, node) == [0, 1, 2]
 
 
+def test_new_nodes_elect_nobody_while_the_old_one_is_away(grown: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    grown.stop_node(1)
+    servers = [grown.start_node(node) for node in (2, 3)]
+    eventually(lambda: all(each.get_cluster_status()["unconfirmed"] == [1] for each in servers), "both to confirm")
+    with pytest.raises(UnavailableError):
+        servers[0].wait_for_leader(2)
+    assert main(["doctor", grown.config.endpoints[2]]) == 1
+    assert "confirmed that they are empty: start node 1" in " ".join(capsys.readouterr().out.split())
+
+
+def test_workers_that_start_before_the_old_one_join_it_when_it_is_back(tmp_path: Path) -> None:
+    places = free_endpoints(3)
+
+    def serve(node: int, nodes: int = 3, timeout_s: float = WAIT_S) -> marble.Database:
+        config = marble.RaftClusterConfig("grows", places[:nodes], election_timeout_ms=600, heartbeat_interval_ms=100)
+        return marble.serve(config, tmp_path / f"machine-{node}", node=node, timeout_s=timeout_s)
+
+    with serve(1, nodes=1) as db:
+        db.create_table("t", SCHEMA, ["id"]).write(rows(0, 3))
+    with serve(2) as second, serve(3) as third:
+        with marble.connect(f"grpc://{places[1]},{places[2]}", timeout_s=3) as client, pytest.raises(UnavailableError):
+            client.create_table("t", SCHEMA, ["id"])
+        with serve(1), ClusterAdmin(f"grpc://{places[0]}") as admin:
+            eventually(lambda: admin.members().members.voters == (1, 2, 3), "the cluster to grow")
+            second.table("t").write(rows(3, 4))
+            assert third.table("t").scan().to_table()["id"].to_pylist() == [0, 1, 2, 3]
+
+
+@pytest.fixture
+def majority_suffices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the data directories that format version 1 can have: its clusters started without all their nodes."""
+    monkeypatch.setattr(FirstElection, "admit", lambda _, envelopes: envelopes)
+
+
+@pytest.mark.usefixtures("majority_suffices")
 def test_nodes_that_began_while_the_old_one_was_away_stay_apart(grown: Cluster) -> None:
     grown.stop_node(1)
     for node in (2, 3):
@@ -74,7 +110,7 @@ def test_nodes_that_began_while_the_old_one_was_away_stay_apart(grown: Cluster) 
 
 
 @pytest.fixture
-def without_node_2(make_cluster: Callable[..., Cluster]) -> Cluster:
+def without_node_2(make_cluster: Callable[..., Cluster], majority_suffices: None) -> Cluster:
     """Node 2 has never run. The others have written rows, and then node 3 has lost its directory."""
     cluster = make_cluster(1)
     cluster.stop_node(1)
@@ -120,7 +156,17 @@ def test_a_late_node_learns_of_the_others_which_directory_is_right(without_node_
     await_words(cluster, 3, 2, directory_replaced(3))
 
 
-@pytest.mark.parametrize(("refused", "votes"), [(1, False), (3, True)])
-def test_only_who_is_refused_stays_out_of_the_election(refused: int, votes: bool) -> None:
-    asked = [Envelope(0, Message(MessageKind.REQUEST_VOTE, 2, 1, 1))]
-    assert FirstElection(1).admit(asked, {"3": f"node {refused} {ANOTHER_CLUSTER}"}) == (asked if votes else [])
+def test_votes_count_once_every_initial_member_has_shown_an_empty_log() -> None:
+    def message(kind: MessageKind, sender: int, **fields: Any) -> Envelope:
+        return Envelope(0, Message(kind, sender, 1, 1, **fields))
+
+    election = FirstElection(1, [1, 2, 3, 4, 5])
+    votes = [message(MessageKind.REQUEST_PRE_VOTE_RESPONSE, sender) for sender in (2, 3, 4)]
+    assert election.admit(votes) == []
+    no_proof = [
+        message(MessageKind.REQUEST_PRE_VOTE_RESPONSE, 5, reject=True),
+        message(MessageKind.REQUEST_VOTE, 5, log_index=7, log_term=1),
+    ]
+    assert election.admit(no_proof) == no_proof
+    proof = message(MessageKind.REQUEST_PRE_VOTE, 5)
+    assert election.admit([proof]) == [proof, *votes]

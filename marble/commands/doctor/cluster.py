@@ -15,6 +15,7 @@ from marble.commands.doctor.partitions import check_partitions
 from marble.commands.doctor.refusals import check_refusals
 from marble.commands.roles import role_of
 from marble.commands.ways import way_lines
+from marble.model.refusals import not_confirmed
 from marble.transport.security.validity import RENEW
 
 SKEW_S_MAX: Final = 1.0
@@ -239,6 +240,8 @@ def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, A
             collector.problem(
                 "leader", "no node knows a leader, nor members: it has not been added to a cluster", advice
             )
+        elif missing and all(status.get("unconfirmed") for status in statuses):
+            collector.problem("leader", "there is no leader yet", not_confirmed(missing))
         elif len(voters & up) < majority:
             collector.problem(
                 "leader",
