@@ -58,7 +58,7 @@ class EntryKind(enum.IntEnum):
     MEMBERSHIP = 8
     """From here on the group consists of the members in the payload (`marble.config.members`): all of them, not the difference."""
     OPEN_SESSION = 9
-    """A client registers; its session's number is the index of this entry. No payload."""
+    """A client registers; its session's id is the entry's ``session``, or the entry's index if that is 0. No payload."""
     CLOSE_SESSION = 10
     """The session in ``session`` ends, and its answers are forgotten. No payload."""
     SNAPSHOT = 11

@@ -762,8 +762,7 @@ class TableMachine:
 
     def _apply_one(self, kind: int, index: int, session: int, sequence: int, table: int, data: pa.Buffer) -> Result:
         if kind == EntryKind.OPEN_SESSION:
-            self._sessions.open(index, self._time_us)
-            return Result(index)
+            return self._sessions.open(session or index, self._time_us)
         if kind == EntryKind.CLOSE_SESSION:
             self._sessions.close(session)
             return Result(0)

@@ -1,6 +1,6 @@
 """Sessions of clients: what makes a write that was sent twice take effect once (Raft §8, thesis §6.3).
 
-A session is part of the replicated state. Its number is the index of the entry that opened it; its client numbers its
+A session is part of the replicated state. The entry that opens it gives it its id; its client numbers its
 writes upwards. The first write of a number is executed and its answer kept; a repeat gets that answer and does nothing.
 
 Rule 1: deterministic. Everything here is a function of the entries in their order: time is the time that entries carry,
@@ -23,7 +23,14 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.errors import ERROR_CODES, ConditionError, CorruptionError, InvariantError, SessionExpiredError, check
+from marble.errors import (
+    ERROR_CODES,
+    ConditionError,
+    CorruptionError,
+    InvariantError,
+    SessionExpiredError,
+    UnavailableError,
+)
 from marble.model.machine import Result
 
 SESSION_TTL_US: Final = 3_600_000_000
@@ -160,21 +167,18 @@ class Sessions:
         session = self._sessions.get(id)
         return None if session is None or time_us - session.active_us > SESSION_TTL_US else session.active_us
 
-    def open(self, index: int, time_us: int) -> None:
-        """Take in a new session.
+    def open(self, id: int, time_us: int) -> Result:  # noqa: A002
+        """Open a session, and return the answer to its OPEN_SESSION entry: `id`, or an error if that is in use.
 
-        Parameters
-        ----------
-        index
-            Index of its OPEN_SESSION entry, and from now on its number.
-        time_us
-            Time of that entry, microseconds since 1970.
+        `time_us` is the time of the entry, in microseconds since 1970.
         """
         self._advance(time_us)
-        check(index not in self._sessions, f"session {index} is opened twice")
-        self._sessions[index] = _Session(index, self._time_us, self._captures)
+        if id in self._sessions:
+            return Result(error_code=UnavailableError.code, message="the new session's random id is in use: try again")
+        self._sessions[id] = _Session(id, self._time_us, self._captures)
         self._cost += 1
         self._make_room()
+        return Result(id)
 
     def close(self, id: int) -> bool:  # noqa: A002
         """Forget a session and its answers. Returns whether it was there."""

@@ -822,13 +822,7 @@ def open(  # noqa: A001
         memory=memory,
     )
     try:
-        node = Node(
-            options,
-            files,
-            {GROUP: machine, LOCAL_GROUP: own},
-            alone=(LOCAL_GROUP,),
-            partitions=make,
-        )
+        node = Node(options, files, {GROUP: machine, LOCAL_GROUP: own}, alone=(LOCAL_GROUP,), partitions=make)
     except (FileNotFoundError, NotADirectoryError, FileExistsError, PermissionError) as error:
         raise UsageError(f"{os.fspath(path)!r} cannot be a data directory: {error.strerror}") from None
     with contextlib.ExitStack() as stack:

@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.flight as flight
 
 from marble.client.client import ACTIONS_OF
-from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import ForbiddenError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import GIVEN_ID_MAX
 from marble.model.partitioning import PARTITIONS_MAX
@@ -30,12 +30,13 @@ from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
+from marble.server import session_ids
 from marble.server.admission import check_change, why_silent
 from marble.server.backup_actions import BackupActions, Waiter
 from marble.server.bodies import stamp_of
 from marble.server.call_changes import check_size, checked_lease, checked_transaction, checked_wait
 from marble.server.membership import check_node, decode_changes, members_to_json
-from marble.transport.port.authentication import authority, demand, may
+from marble.transport.port.authentication import authority, demand, identity_of, may
 from marble.transport.port.relay import Authority, Relays
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire import acks, calls, json_values
@@ -68,7 +69,8 @@ ACTIONS: Final = {
     "change_membership": 'Body {"changes": [{"kind": "add-voter", "add-learner" or "remove", "node", "endpoint"}], '
     '"transition": "auto", "joint" or "explicit", "force": true if partitions may be given up}, no changes to leave a joint group; '
     'answers {"index", "term"}, and "lost", the names of such partitions.',
-    "close_session": 'Body {"session"}: its answers are forgotten, and what it still sends is refused.',
+    "close_session": 'Body {"session"}: its answers are forgotten, and what it still sends is refused. Only for the client that opened '
+    "it, or an admin of all tables.",
     "create_table": 'Body {"name", "key": [..], "schema": base64 of Schema.serialize(), "options": {..} if any, '
     '"partitions": {"count", "by": [..], "replicas"} if any}; answers the table.',
     "drop_table": 'Body {"name"}; answers {"index"}.',
@@ -425,15 +427,28 @@ class Actions:
         return json_values.encode_json({"free": free})
 
     def _open_session(self, context: Any, body: bytes | pa.Buffer) -> bytes:
+        # A follower names the owner, since the leader would see the follower's certificate in place of the client's.
+        owner = session_ids.owner_of(identity_of(context))
+        if len(body):
+            asked = json_values.decode_object(body, "open_session", acks.STAMP_BYTES_MAX, (), ("owner",))
+            owner = str(asked.get("owner", owner))
+
         def open_session() -> bytes:
-            return json_values.encode_json({"session": self._commit(EntryKind.OPEN_SESSION, None).value})
+            opened = self._commit(EntryKind.OPEN_SESSION, None, acks.Stamp(session_ids.new_id(owner), 0))
+            return json_values.encode_json({"session": opened.value})
 
         # A session that was opened and whose number was lost costs a little memory until it expires.
-        return self._at_leader(context, "open_session", body, open_session, repeatable=True)
+        forwarded = json_values.encode_json({"owner": owner})
+        return self._at_leader(context, "open_session", forwarded, open_session, repeatable=True)
 
     def _close_session(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         asked = json_values.decode_object(body, "close_session", acks.STAMP_BYTES_MAX, ("session",))
         session = json_values.check_number(asked["session"], "session")
+        is_own = session_ids.belongs_to(session, session_ids.owner_of(identity_of(context)))
+        if not is_own and not may(context, Access.ADMIN, None):
+            raise ForbiddenError(
+                f"session {session} was not opened with this token or certificate: closing it needs admin access to all tables"
+            )
 
         def close_session() -> bytes:
             future = self._backend.propose(EntryKind.CLOSE_SESSION, 0, None, stamp=acks.Stamp(session, 0))

@@ -481,3 +481,10 @@ def test_whatever_is_counted_as_new_is_so_in_its_turn(monkeypatch: pytest.Monkey
                 execute(sessions, 1, sequence, 2, Result(1))
             for sequence in coming[: sessions.count_new(heads_of([*coming]), 0)]:
                 execute(sessions, 1, sequence, 3, Result(1))
+
+
+def test_an_id_that_is_in_use_opens_no_session_and_keeps_the_answers_of_the_first() -> None:
+    sessions = opened(9)
+    execute(sessions, 9, 1, 10, Result(7))
+    assert sessions.open(9, 0).error_code == "unavailable"
+    assert sessions.recall(9, 1, 0) == Result(7, index=10)

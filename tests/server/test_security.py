@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import json
 import threading
 import time
 from collections.abc import Iterator
@@ -14,7 +16,7 @@ import pyarrow.flight as fl
 import pytest
 from adbc_driver_flightsql import DatabaseOptions
 from server.cluster import free_endpoints
-from transport.pki import Files, authority
+from transport.pki import Files, authority, client
 
 import marble
 from marble.commands.backup import backup
@@ -22,7 +24,9 @@ from marble.commands.doctor import ClientCredentials, examine
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
 from marble.errors import ForbiddenError, UnauthenticatedError, UnavailableError
+from marble.server import session_ids
 from marble.transport.security.credentials import credentials_for
+from marble.transport.security.files import Credentials
 from marble.transport.wire import acks, calls
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), ("name", pa.string())])
@@ -105,6 +109,50 @@ def follower_of(servers: list[marble.RaftServer]) -> marble.RaftServer:
             return found[0]
         pause.wait(0.01)
     raise AssertionError("no follower")
+
+
+def act(endpoint: str, credentials: Credentials, name: str, session: int = 0) -> Any:
+    with credentials.client(endpoint) as made:
+        (answer,) = made.do_action(fl.Action(name, json.dumps({"session": session}).encode() if session else b""))
+    return json.loads(answer.body.to_pybytes())
+
+
+def check_only_the_owner_closes(servers: list[marble.RaftServer], owner: Credentials, other: Credentials) -> None:
+    follower = follower_of(servers)
+    (leader,) = (server for server in servers if server.endpoint == follower.get_leader_endpoint())
+    for opens, closes in itertools.product((leader, follower), repeat=2):
+        session = act(opens.endpoint, owner, "open_session")["session"]
+        with pytest.raises(fl.FlightUnauthorizedError, match="was not opened with this token or certificate"):
+            act(closes.endpoint, other, "close_session", session)
+        assert leader.backend.machine.session_used_us(session) is not None
+        act(closes.endpoint, owner, "close_session", session)
+        assert leader.backend.machine.session_used_us(session) is None
+
+
+def test_a_session_is_closed_only_by_the_token_that_opened_it(cluster: Any, fixed_session_ids: None) -> None:
+    check_only_the_owner_closes(cluster[0], client(token=lambda: WRITER), client(token=lambda: DIVIDER))
+
+
+def test_a_session_is_closed_only_by_the_certificate_that_opened_it(tmp_path: Path, fixed_session_ids: None) -> None:
+    files, config = Files(tmp_path), RaftClusterConfig("c", free_endpoints(2), 500, 100, enable_ssl=True)
+    rights = {"127.0.0.1": "admin", "owner": "write", "other": "write"}
+    tokens = "".join(
+        f'[certificates."{name}"]\nname = "{name}"\naccess = "{right}"\n' for name, right in rights.items()
+    )
+    security = SecurityConfig(files.node(client_certificates=True), files.tokens(tokens), files.secret())
+    one, two = (marble.create_raft_server(data_dir=tmp_path / f"{n}", node_id=n, security=security) for n in (1, 2))
+    with one, two:
+        for server in (one, two):
+            server.initialize(config)
+            server.start()
+        check_only_the_owner_closes([one, two], client("first", names=("owner",)), client("first", names=("other",)))
+
+
+@pytest.fixture
+def fixed_session_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One random id in 65,536 also fits another owner."""
+    numbers = itertools.count(1 << 30)
+    monkeypatch.setattr(session_ids.secrets, "randbelow", lambda below: next(numbers))
 
 
 def test_changes_are_for_who_may_read_the_table(cluster: Any) -> None:

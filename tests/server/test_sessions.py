@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -37,10 +38,10 @@ def connect(cluster: Cluster) -> Database:
     return Database(RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S)))
 
 
-def test_a_session_is_the_index_of_the_entry_that_opened_it(shared: Cluster, node: int) -> None:
-    before = shared.last_index()
-    first, second = open_session(shared, node), open_session(shared, node)
-    assert before < first < second <= shared.last_index()
+def test_the_id_of_a_session_tells_nothing_of_the_next(shared: Cluster, node: int) -> None:
+    ids = [open_session(shared, node) for _ in range(4)]
+    assert max(ids) < 2**53
+    assert min(abs(one - other) for one, other in itertools.combinations(ids, 2)) > shared.last_index()
 
 
 def test_a_batch_that_is_sent_twice_takes_effect_once(shared: Cluster, node: int, table: str) -> None:

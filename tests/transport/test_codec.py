@@ -267,6 +267,14 @@ def test_a_packet_without_its_entries_is_our_fault() -> None:
         ONE.encode(3, [heartbeat()])
 
 
+def test_a_node_of_the_first_protocol_version_is_refused() -> None:
+    """It would open sessions under other ids, and skip their writes."""
+    hello = bytearray(ONE.hello(2))
+    hello[4:6] = (1).to_bytes(2, "little")
+    with pytest.raises(ProtocolError, match=r"speaks version 1 of the protocol.*stop all nodes"):
+        TWO.check_hello(bytes(hello))
+
+
 def test_hello_names_sender_and_is_for_one_node_of_one_cluster() -> None:
     hello = ONE.hello(2)
     assert TWO.check_hello(hello) == (1, "", 0, Lane.CONTROL, 0, False, ())

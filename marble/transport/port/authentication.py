@@ -196,6 +196,10 @@ class CallIdentity(fl.ServerMiddleware):  # type: ignore[misc]  # pyarrow has no
         )
         return self._principal
 
+    def name(self, context: fl.ServerCallContext) -> str:
+        """The caller's token, or else the name in its certificate."""
+        return _name_of(context) if self._bearer is None else bearer_token(self._bearer) or ""
+
     @property
     def authority(self) -> list[tuple[bytes, bytes]]:
         """Headers under which a call that is relayed for this one has its rights, and no others."""
@@ -297,6 +301,12 @@ def may(context: fl.ServerCallContext, access: Access, table: str | None) -> boo
     """Whether who makes the call may do `access` to `table`; to choose what to show, so it is neither counted nor logged."""
     identity: CallIdentity | None = context.get_middleware(CallIdentity.KEY)
     return identity is None or identity.principal(context).may(access, table)
+
+
+def identity_of(context: fl.ServerCallContext) -> str:
+    """What tells the caller from other clients. It may be a token, so it must not be logged."""
+    identity: CallIdentity | None = context.get_middleware(CallIdentity.KEY)
+    return "" if identity is None else identity.name(context)
 
 
 def authority(context: fl.ServerCallContext) -> list[tuple[bytes, bytes]]:

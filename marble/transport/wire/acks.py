@@ -92,7 +92,7 @@ class Stamp:
 
 
 def sequence_start() -> int:
-    """Where a client begins to count in a new session. Anybody can name that, and who knew the next number could make a repeat of it."""
+    """Where a client begins to count in a new session. It is random, so that a session's id alone does not tell the next stamp."""
     return secrets.randbits(62)
 
 

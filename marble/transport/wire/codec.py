@@ -34,7 +34,12 @@ from marble.types import NO_NODE, NODE_ID_MAX, Members, Position
 NO_PEER_OF: Final = "cannot be the id of a peer of node"
 """Stands in the refusal that a node gets from itself."""
 
+HELLO_VERSION: Final = 2
+"""Nodes work together only if they have the same. Raise it when a node would apply another node's entries differently."""
+
 PROTOCOL_VERSION: Final = 1
+"""The layout of packets."""
+
 CLUSTER_ID_BYTES_MAX: Final = 255
 ENDPOINT_BYTES_MAX: Final = 512
 MESSAGES_PER_PACKET_MAX: Final = 4096
@@ -154,10 +159,10 @@ class Codec:
         if len(place) > ENDPOINT_BYTES_MAX:
             raise UsageError(f"the endpoint {endpoint[:80]!r}... has more than {ENDPOINT_BYTES_MAX} bytes")
         fields = (self.node_id, to, incarnation, features, lane, len(name), len(place))
-        head = _HELLO.pack(_HELLO_MAGIC, PROTOCOL_VERSION, 0, 0, *fields)
+        head = _HELLO.pack(_HELLO_MAGIC, HELLO_VERSION, 0, 0, *fields)
         tail = name + place + b"".join(_FOUNDER.pack(*each) for each in founders)
         digest = int(xxh3_64(head[_COVERED:] + tail))
-        return _HELLO.pack(_HELLO_MAGIC, PROTOCOL_VERSION, len(founders), digest, *fields) + tail
+        return _HELLO.pack(_HELLO_MAGIC, HELLO_VERSION, len(founders), digest, *fields) + tail
 
     def check_hello(self, metadata: bytes) -> Hello:
         """What a hello says that is meant for this node of this cluster. Raises ProtocolError for any other hello."""
@@ -167,9 +172,10 @@ class Codec:
         sender, to, incarnation, features, lane, length, place_length = fields
         if magic != _HELLO_MAGIC:
             raise ProtocolError("the stream does not open with a hello")
-        if version != PROTOCOL_VERSION:
+        if version != HELLO_VERSION:
             raise ProtocolError(
-                f"the peer speaks version {version} of the protocol, this node speaks {PROTOCOL_VERSION}"
+                f"the peer speaks version {version} of the protocol, this node speaks {HELLO_VERSION}: "
+                "stop all nodes, upgrade them, and start them again"
             )
         tail, end = metadata[_HELLO.size :], length + place_length
         name, place = tail[:length], tail[length:end]
