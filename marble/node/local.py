@@ -58,9 +58,10 @@ from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
 from marble.node.partition_reads import look_up, views_of
 from marble.node.pending_requests import PendingRequests
+from marble.replica.checkpoint import is_backup
 from marble.replica.futures import Committed, IndexFuture, OfferStream
 from marble.replica.identity import EMBEDDED
-from marble.replica.looking import is_backup, looked_into
+from marble.replica.looking import looked_into
 from marble.runtime.deadlines import left_s
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles

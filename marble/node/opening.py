@@ -15,12 +15,12 @@ from marble.model.machine import Pace, StateMachine
 from marble.node.options import PIECE_BYTES_MIN, NodeOptions
 from marble.node.partition_groups import DROPPED_S
 from marble.raft.core import Raft, RaftConfig
+from marble.replica.checkpoint import is_backup
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.feature_gate import same_marble
 from marble.replica.identity import IDENTITY_FILE
 from marble.replica.lending import Lending
-from marble.replica.looking import is_backup
 from marble.replica.recovery import recover
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.runtime.env import Files, Random

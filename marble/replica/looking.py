@@ -14,7 +14,6 @@ from typing import Final
 
 from marble.errors import UsageError
 from marble.replica.backup import check_existing, found_again, make_durable, read_snapshots
-from marble.replica.checkpoint import is_backup as is_backup
 from marble.replica.identity import EMBEDDED, make_identity
 from marble.replica.lineage import read_identity
 from marble.runtime.env import Files, SystemFiles
