@@ -13,7 +13,7 @@ import functools
 import io
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -22,6 +22,7 @@ import pyarrow.types as pt
 
 from marble._core.expression import columns_in
 from marble._core.text_dictionary import encode_texts
+from marble.database.datafusion_filters import DataFusionFilter
 from marble.database.sql_columns import OTHER_COLUMNS, alike
 from marble.database.values import cast_rows, is_binary, is_number, is_text
 from marble.errors import UsageError
@@ -29,6 +30,9 @@ from marble.model.batches import Batches, Unbroken, first_rows
 from marble.model.schema import nearest, with_dictionaries
 from marble.model.selection import take_rows, unsliced
 from marble.runtime.read_ahead import ahead_within, alone_first, read_ahead
+
+if TYPE_CHECKING:
+    import polars
 
 BATCH_ROWS_MAX: Final = 131_072
 """Rows of a batch unless a tool asks for fewer: pyarrow's own default."""
@@ -131,6 +135,12 @@ class TableDataset(ds.UnionDataset):  # type: ignore[misc]
         """The rows for which `expression` is true too."""
         return TableDataset(self.name, self._plain, self._scan, sorted(self._dictionaries), self._both(expression))
 
+    def to_polars(self) -> polars.LazyFrame:
+        """The table as a Polars LazyFrame. Each ``collect`` scans only the columns and keys that the query needs."""
+        from marble.database.polars_source import lazy_frame  # Only programs that use Polars have it.
+
+        return lazy_frame(self, self.name)
+
     def replace_schema(self, schema: pa.Schema) -> NoReturn:
         """A table has the schema that it has."""
         raise UsageError(f"table {self.name!r}: its dataset has the table's schema: cast what you have read")
@@ -162,9 +172,34 @@ class TableFragment:
         self.physical_schema = dataset.schema
         self.partition_expression = pc.scalar(True)
 
-    def scanner(self, schema: pa.Schema | None = None, **options: Any) -> TableScanner | ds.Scanner:
-        """As `TableDataset.scanner`. `schema` is the dataset's."""
-        return self._dataset.scanner(**options)
+    def scanner(
+        self,
+        schema: pa.Schema | None = None,
+        columns: Sequence[str] | None = None,
+        filter: pc.Expression | None = None,  # noqa: A002
+        batch_size: int = BATCH_ROWS_MAX,
+        **options: object,
+    ) -> TableScanner | ds.Scanner:
+        """As `TableDataset.scanner`, but `filter` is one of DataFusion's, and has DataFusion's meaning. `schema` is the dataset's."""
+        exact = None if filter is None else DataFusionFilter(filter, self.physical_schema)
+        if exact is None or not exact.columns:
+            return TableScanner(self._dataset, columns, None if exact is None else exact.pushed, batch_size)
+
+        def scan(wanted: Sequence[str] | None, _: object) -> Readable:
+            read = None if wanted is None else [*dict.fromkeys([*wanted, *exact.columns])]
+            return _Mapped(self._dataset.rows(read, exact.pushed), exact.apply)
+
+        return TableScanner(TableDataset(self._dataset.name, self.physical_schema, scan), columns, None, batch_size)
+
+
+class _Mapped:
+    """The rows of a scan after a function of each batch."""
+
+    def __init__(self, scan: Readable, function: Callable[[pa.RecordBatch], pa.RecordBatch]) -> None:
+        self._scan, self._function = scan, function
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        return map(self._function, self._scan)
 
 
 class TableScanner:

@@ -37,7 +37,7 @@ def by_duckdb(orders: ds.Dataset, query: str) -> pa.Table:
 
 
 def by_polars(orders: ds.Dataset, query: str) -> pa.Table:
-    context = pl.SQLContext(orders=pl.scan_pyarrow_dataset(orders))
+    context = pl.SQLContext(orders=orders.to_polars())
     return context.execute(query).collect().to_arrow()
 
 
