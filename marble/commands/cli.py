@@ -13,7 +13,6 @@ import argparse
 import contextlib
 import ctypes
 import dataclasses
-import importlib.abc
 import logging
 import os
 import select
@@ -24,8 +23,6 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
-
-import pyarrow as pa
 
 from marble.commands.allocator import take_allocator
 from marble.commands.backup_commands import add_backup_commands
@@ -39,6 +36,7 @@ from marble.commands.status_commands import add_status_commands
 from marble.commands.terminal import harmless
 from marble.errors import InvariantError, MarbleError, UsageError
 from marble.runtime import paths
+from marble.runtime.without_pandas import leave_out_pandas
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -51,7 +49,7 @@ _ALIVE_CHECK_S: Final = 0.5
 
 def run() -> int:
     """The command ``marble``, in a process of its own."""
-    _leave_out_pandas()
+    leave_out_pandas()
     status = main()
     if _Served.orderly:
         # All is on the disk. To take apart the interpreter, object by object, takes a busy machine seconds, in which the service manager
@@ -68,25 +66,6 @@ class _Served:
 
     orderly = False
     """Whether it has stopped, and nothing is left to be done."""
-
-
-def _leave_out_pandas() -> None:
-    """No command has a use for pandas, which pyarrow imports with its first array: a third of a second, and 35 MB for each node.
-
-    pyarrow tries it once. Who needs pandas afterwards, as a tool for SQL may, imports it as ever.
-    """
-    without = _WithoutPandas()
-    sys.meta_path.insert(0, without)
-    pa.array([0])
-    sys.meta_path.remove(without)
-
-
-class _WithoutPandas(importlib.abc.MetaPathFinder):
-    """While it is asked for modules, there is no pandas."""
-
-    def find_spec(self, fullname: str, *_: object) -> None:
-        if fullname == "pandas":
-            raise ModuleNotFoundError(fullname)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -20,7 +20,7 @@ from marble.database.backend import Backend, HoldingBackend, PromptBackend
 from marble.database.rows import OtherTypeError
 from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
 from marble.database.sql_columns import OTHER_COLUMNS, alike, in_sql, scan_for_sql
-from marble.database.sql_inserts import RepeatedKeyError, insert
+from marble.database.sql_inserts import RepeatedKeyError, append, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, is_text, pieces
@@ -28,9 +28,11 @@ from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownE
 from marble.model.batches import Batches, BrokenScanError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
+from marble.sql.clock import one_time
 from marble.sql.engine import Ask, Parameters, Session, query
 from marble.sql.naming import named_tables
 from marble.sql.parameters import exact, places_in_row
+from marble.sql.pivots import PIVOT
 from marble.sql.row_order import ignores_order
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
@@ -91,6 +93,7 @@ def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_byt
     return found
 
 
+@one_time()
 def _run_change(
     backend: Backend,
     statement: Insert | Update | Delete,
@@ -105,7 +108,7 @@ def _run_change(
         table = Table(backend, _target(known, statement))
         returned = _returned(table.info, statement, ask, returned_bytes_max)
         all_tables = partial(read, backend, known, ask=ask) if inserted is None else lambda *_: inserted
-        asking = Asking(all_tables, parameters, ask, returned)
+        asking = Asking(all_tables, parameters, ask, returned, one_row_each=inserted is not None)
         try:
             index = _change(backend, table, statement, asking)
         except AlteredError:
@@ -132,6 +135,16 @@ def _change(backend: Backend, table: Table, statement: Insert | Update | Delete,
     if isinstance(statement, Update):
         return update(backend, table, statement, asking)
     return insert(backend, table, statement, asking)
+
+
+def ingest(backend: Backend, info: TableInfo, rows: pa.RecordBatch) -> None:
+    """Add `rows` to a table, as a plain ``insert`` does."""
+    try:
+        append(backend, Table(backend, info), pa.table(rows), Asking(lambda *_: pa.table(rows), None, query))
+    except AlteredError:
+        raise UsageError(
+            f"table {info.name!r} was altered during the ingestion: ingest the remaining rows again"
+        ) from None
 
 
 def described(backend: Backend, text: str, parameters: Parameters, ask: Ask) -> pa.Schema:
@@ -303,7 +316,8 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
                 if attempt == ATTEMPTS or not (is_past or isinstance(failure, BrokenScanError)):
                     raise failure from None
                 continue
-        if ask is query:
+        # A pivot leaves a temporary type in its connection.
+        if ask is query and PIVOT.search(text) is None:
             _give_back(backend, asker)  # Only now: the next query may take it at once.
         return found
     raise InvariantError("the last attempt returns or raises")

@@ -29,7 +29,7 @@ def adjustment(
     `field_of`: the column of the table that a name means.
     """
     compared, addends = statement.rows.compared, {}
-    if compared is None:
+    if compared is None or any(name in info.key for name in columns):
         return None
     for name, sum_ in zip(columns, statement.rows.sums, strict=True):
         if sum_ is None or field_of(sum_[0]).name != name or not pt.is_integer(info.schema.field(name).type):

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -27,7 +27,7 @@ from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, UsageError
-from marble.model.conditions import ConditionKind
+from marble.model.conditions import ConditionKind, same_values
 from marble.model.features import needs_upgrade
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
@@ -47,6 +47,7 @@ class Asking:
     """How the queries of one statement are answered: over all tables of the database, or with its `parameters` over what is given.
 
     ``returned`` gathers what the statement is to answer, if it says so, and ``made`` the indexes of its steps.
+    ``one_row_each``: each inserted row stands for one execution of the statement, so a later row replaces an earlier one.
     """
 
     all_tables: Callable[[str, Parameters], pa.Table]
@@ -54,6 +55,7 @@ class Asking:
     ask: Ask
     returned: Returned | None = None
     made: list[int] = dataclasses.field(default_factory=list)
+    one_row_each: bool = False
 
 
 def name_among(wanted: str, known: Sequence[str], what: str) -> str:
@@ -128,10 +130,6 @@ def changeable(info: TableInfo, wanted: Sequence[str], what: str) -> list[str]:
     if len(set(columns)) < len(columns):
         raise UsageError(f"{what}: a column stands twice in {columns}")
     for name in columns:
-        if name in info.key:
-            raise UsageError(
-                f"{what}: {name!r} is in the key, which names the row: insert a new row and delete the old one"
-            )
         if name in info.options.filled:
             raise UsageError(f"{what}: marble itself fills column {name!r}")
     return columns
@@ -155,13 +153,15 @@ class _Change:
         _check_keys_are_kept(self._table)
         found = self._asking.all_tables(self._rows.query(*map(quoted, names)), self._asking.parameters)
         # A value that does not fit is refused before the first step.
-        new_values(self._info, self._columns, found.columns[len(names) :])
+        values = with_defaults(self._info, self._columns, self._rows, found.columns[len(names) :])
+        new = new_values(self._info, self._columns, values)
         if found.num_rows == 0:
             return None
         keys = pa.table(
             [stored(found.column(i), self._info.schema.field(name), "") for i, name in enumerate(names)],
             names=list(names),
         )
+        _check_same_keys(self._info, keys, new)
         parts = self._divided(key_batch(self._info, keys))
         if found.num_rows <= ENTRY_ROWS_MAX:
             return self._change(parts, ENTRY_BYTES_MAX)
@@ -219,7 +219,9 @@ class _Change:
         nbytes, there = rows.nbytes, key_batch(self._info, rows.select(list(self._info.key)))
         change = TableChange(EntryKind.DELETE, self._info, there)
         if self._columns:
-            rows = with_values(self._info, rows, self._columns, values)
+            rows = with_values(
+                self._info, rows, self._columns, with_defaults(self._info, self._columns, self._rows, values)
+            )
             change = TableChange(EntryKind.WRITE, self._info, rows)
         condition = TableCondition(ConditionKind.UNCHANGED, self._info, there, index)
         return Plan([change], [condition], [rows], nbytes)
@@ -372,8 +374,39 @@ def with_values(
     info: TableInfo, rows: pa.RecordBatch, columns: Sequence[str], values: Sequence[pa.ChunkedArray]
 ) -> pa.RecordBatch:
     """`rows` with `new_values`, as they are to be written."""
-    new = dict(zip(rows.schema.names, rows.columns, strict=True)) | new_values(info, columns, values)
-    return row_batch(info, one_batch(pa.table(new)))
+    new = new_values(info, columns, values)
+    _check_same_keys(info, pa.table(rows), new)
+    changed = {name: column for name, column in new.items() if name not in info.key}
+    return row_batch(info, one_batch(pa.table(dict(zip(rows.schema.names, rows.columns, strict=True)) | changed)))
+
+
+def _check_same_keys(info: TableInfo, rows: pa.Table, new: Mapping[str, pa.ChunkedArray]) -> None:
+    """Raise UsageError if `new` values would change a key. Assigning a key column its own value is fine, and common in generated SQL."""
+    for name in info.key:
+        if name in new and not same_values(rows[name].combine_chunks(), new[name].combine_chunks()):
+            raise UsageError(
+                f"table {info.name!r}: {name!r} is in the key, and cannot get another value: insert a new row and delete the old one"
+            )
+
+
+def with_defaults(
+    info: TableInfo, columns: Sequence[str], rows: Rows, values: Sequence[pa.ChunkedArray]
+) -> list[pa.ChunkedArray]:
+    """`values`, with the column's default wherever the statement says ``default``."""
+    found = list(values)
+    if len(found) == len(columns):  # Else `new_values` refuses them.
+        for place in rows.defaults:
+            found[place] = pa.chunked_array(
+                [take_rows(default_of(info, columns[place]), np.zeros(len(found[place]), int))]
+            )
+    return found
+
+
+def default_of(info: TableInfo, name: str) -> pa.Array:
+    """The default of a column, as an array of one value. It is null unless the column was added with a default."""
+    if info.lineage is not None and name in info.lineage.defaults.schema.names:
+        return info.lineage.defaults.column(name)
+    return pa.nulls(1, info.schema.field(name).type)
 
 
 def last_of(indexes: Sequence[int | None]) -> int | None:

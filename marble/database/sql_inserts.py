@@ -1,6 +1,7 @@
-"""Rows that SQL inserts: over those that are there, or with a say in what becomes of these.
+"""Executes ``insert``: plain, ``or replace``, ``or ignore`` and ``on conflict``.
 
-Rule 1: with ``on conflict``, a row is written as a new one only where none is, and an old one is changed only as it was read.
+Invariant: a new row is written only if its key is absent, and an existing row is changed only as it was read. Writes that do not depend
+on the existing row need neither condition: merges, and replacements of all columns.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.key_codec import KeyCodec
-from marble.database.arguments import key_batch, one_batch, row_batch
+from marble.database.arguments import absence, key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.entries import fits, piece_bytes_max
 from marble.database.sql_attempts import attempted, first_row
@@ -23,28 +26,32 @@ from marble.database.sql_changes import (
     Plan,
     Read,
     changeable,
+    default_of,
     judged,
     last_of,
     make,
     name_among,
     read_parts,
+    with_defaults,
     with_values,
 )
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
 from marble.errors import REFUSALS, ConditionError, OutcomeUnknownError, UsageError
-from marble.model.conditions import ConditionKind
+from marble.model.conditions import ConditionKind, explained, failed, text_of
 from marble.model.requests import TableChange, TableCondition
-from marble.model.schema import expired_rows
+from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import expired_until
 from marble.sql.calls import begin_change
 from marble.sql.engine import Parameters
 from marble.sql.parameters import parameter_names, values_for
-from marble.sql.statements import Conflict, Insert, check_all_used
+from marble.sql.statements import Conflict, Insert, check_all_used, listed_values
 from marble.sql.value_lists import alike_rows
 from marble.types import EntryKind
+
+_REMEDY: Final = "To change existing rows, use `insert or replace` or `on conflict`"
 
 
 class RepeatedKeyError(UsageError):
@@ -53,17 +60,162 @@ class RepeatedKeyError(UsageError):
 
 def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) -> int | None:
     """Write the rows of a query, and return the index at which they are there; None if there was nothing to write."""
-    options = table.info.options
-    if asking.returned is not None and (options.filled or options.merge):
+    info, conflict = table.info, statement.conflict
+    if asking.returned is not None and (info.options.filled or info.options.merge):
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
-    if statement.conflict is None:
-        return _write(table, _inserted(table, statement, asking, asking.parameters), asking)
-    change = _Conflicting(backend, table, statement.conflict, asking)
-    return change.of_all(_inserted(table, statement, asking, values_for(statement.query, asking.parameters)))
+    if conflict is None:
+        return append(backend, table, _inserted(table, statement, asking, asking.parameters), asking)
+    if conflict.replaces:
+        return _replace(backend, table, _inserted(table, statement, asking, asking.parameters), asking)
+    change = _Conflicting(backend, table, conflict, asking)
+    rows = _inserted(table, statement, asking, values_for(statement.query, asking.parameters))
+    if rows.num_rows == 0:
+        return None
+    batch = _completed(info, _as_batch(rows))
+    if (repeats := _repeats(info, batch)).true_count and conflict.rows is not None:
+        raise RepeatedKeyError(
+            f"insert into {info.name}: several rows have the same key, and each may change only once: give one for each"
+        )
+    return change.of_all(filter_rows(batch, pc.invert(repeats)))
+
+
+def append(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> int | None:
+    """Execute a plain ``insert`` of `rows`. A duplicate key raises ConditionError, unless the table has merge operators."""
+    info = table.info
+    if rows.num_rows == 0:
+        return None
+    if info.options.merge:
+        return _write(table, rows, asking)
+    batch = _completed(info, _as_batch(rows))
+    check_distinct(info, batch)
+    steps = _steps(backend, table, batch)
+    # The condition of a step covers neither later steps nor rows that this call has gathered.
+    if len(steps) > 1 or isinstance(backend, GatheringBackend):
+        for step in steps:
+            _check_absent(backend, info, step)
+    _separate(backend, steps)
+    indexes: list[int | None] = []
+    for step in steps:
+        plans = [Plan([TableChange(EntryKind.WRITE, info, part)], [absence(info, part)], [part]) for part in step]
+        try:
+            indexes.append(make(backend, plans, asking))
+        except ConditionError as error:
+            if indexes:
+                raise OutcomeUnknownError(
+                    f"insert into {info.name}: some rows are written, then another writer took a key of the rest: {error}"
+                ) from error
+            raise ConditionError(f"duplicate key: {error}. {_REMEDY}", row=error.row) from None
+    return last_of(indexes)
+
+
+def check_distinct(info: TableInfo, rows: pa.RecordBatch) -> None:
+    """Raise ConditionError if two of `rows` have the same key."""
+    if (repeats := _repeats(info, rows)).true_count:
+        key = _key_text(info, filter_rows(rows, repeats))
+        raise ConditionError(
+            f"duplicate key: table {info.name!r}, key {key}: several new rows have it. Keep one of them"
+        )
+
+
+def _check_absent(backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> None:
+    """Raise ConditionError if the table has a row with one of the keys in `parts`."""
+    for read in read_parts(backend, info, parts):
+        if (found := filter_rows(read.rows, _living(info, read.rows, by_clock=True))).num_rows:
+            error = explained(failed(0, info, found.select(info.key), found, "there is a row"), [info])
+            raise ConditionError(f"duplicate key: {error}. {_REMEDY}", row=error.row)
+
+
+def _key_text(info: TableInfo, rows: pa.RecordBatch) -> str:
+    values = [text_of(rows.column(name)[0]) for name in info.key]
+    return values[0] if len(values) == 1 else f"({', '.join(values)})"
+
+
+def _replace(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> int | None:
+    """Execute ``insert or replace`` as DuckDB does: a row keeps the columns that `rows` lack, and the first of equal keys wins."""
+    info = table.info
+    if info.options.merge:
+        raise UsageError(
+            f"insert or replace into {info.name}: the table has merge operators, so its rows cannot be replaced: "
+            "use a plain `insert` to merge, or delete the rows first"
+        )
+    if rows.num_rows == 0:
+        return None
+    batch = _as_batch(rows)
+    named = [name for name in batch.schema.names if name not in (*info.key, *info.options.filled)]
+    kept = [field for field in info.schema if field.name not in (*info.key, *info.options.filled, *named)]
+    # Only a new row needs a value for a required column, and which rows are new is not known yet.
+    if all(field.nullable for field in kept):
+        batch = _completed(info, batch)
+    else:
+        key_batch(info, batch.select([name for name in info.key if name in batch.schema.names]))
+    if not asking.one_row_each:
+        batch = filter_rows(batch, pc.invert(_repeats(info, batch)))
+    if not kept:
+        return _write(table, pa.table(batch), asking)
+    return _Conflicting(backend, table, Conflict((), tuple(named), replaces=True), asking).of_all(batch)
+
+
+def _as_batch(rows: pa.Table) -> pa.RecordBatch:
+    return one_batch(rows.combine_chunks())
+
+
+def _completed(info: TableInfo, rows: pa.RecordBatch) -> pa.RecordBatch:
+    """`rows` in all columns of the table. A missing column gets its default, or null."""
+    defaults = () if info.lineage is None else info.lineage.defaults.schema.names
+    skipped = {*rows.schema.names, *info.key, *info.options.filled, *dict(info.options.merge), *defaults}
+    for field in info.schema:
+        if field.name not in skipped:
+            rows = rows.append_column(field.name, pa.nulls(rows.num_rows, field.type))
+    return row_batch(info, rows)
+
+
+def _repeats(info: TableInfo, rows: pa.RecordBatch) -> pa.BooleanArray:
+    """Which of `rows` have the key of an earlier one."""
+    keys = KeyCodec(info.key_schema).encode(key_batch(info, rows.select(list(info.key)))).to_pylist()
+    # Codes are assigned in order of first appearance.
+    codes = pa.array(keys, pa.large_binary()).dictionary_encode().indices.to_numpy()
+    return pa.array(np.diff(np.maximum.accumulate(codes), prepend=-1) == 0)
+
+
+def _steps(backend: Backend, table: Table, rows: pa.RecordBatch) -> list[Sequence[pa.RecordBatch]]:
+    """`rows` as atomic steps, each with one batch per partition. There is one step unless the rows exceed the size limits."""
+    info, limit = table.info, table._entry_bytes_max
+    parts = backend.divide(info, rows) if isinstance(backend, DividingBackend) else [rows]
+    # The condition repeats the keys in the log entry.
+    fit = all(fits(part, limit, part.select(info.key).nbytes) for part in parts)
+    if fit and rows.nbytes <= ENTRY_BYTES_MAX and rows.num_rows <= ENTRY_ROWS_MAX:
+        return [parts]
+    return [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
+
+
+def _separate(backend: Backend, steps: Sequence[object]) -> None:
+    if len(steps) > 1 and isinstance(backend, GatheringBackend):
+        backend.apart()
+
+
+def _living(info: TableInfo, rows: pa.RecordBatch, *, by_clock: bool) -> pa.BooleanArray:
+    """Which of the `rows` of a look-up exist. `by_clock`: leave out those that have expired since the log's last entry."""
+    known = rows.column(info.key[0]).is_valid()
+    until = expired_until(info.schema, info.options, time.time_ns() // 1000) if by_clock else None
+    return known if until is None else pc.and_not(known, expired_rows(rows, info, until))
 
 
 def _inserted(table: Table, statement: Insert, asking: Asking, parameters: Parameters) -> pa.Table:
-    """The rows of the statement's query, which has these `parameters`, in the columns of the table."""
+    """The rows of the statement's query, which has these `parameters`, in the columns that it names."""
+    cells = listed_values(statement.query) if "default" in statement.query.lower() and not statement.by_name else ()
+    is_default = [[cell.lower() == "default" for cell in row] for row in cells]
+    if not any(map(any, is_default)):
+        return _queried(table, statement, asking, parameters)
+    with_nulls = (", ".join("null" if cell.lower() == "default" else cell for cell in row) for row in cells)
+    rows = _queried(table, replace(statement, query=f"values ({'), ('.join(with_nulls)})"), asking, parameters)
+    for place, (name, wanted) in enumerate(zip(rows.schema.names, zip(*is_default, strict=True), strict=True)):
+        choices = pa.concat_arrays([*rows[name].chunks, default_of(table.info, name)])
+        rows = rows.set_column(place, name, take_rows(choices, np.where(wanted, len(rows), np.arange(len(rows)))))
+    return rows
+
+
+def _queried(table: Table, statement: Insert, asking: Asking, parameters: Parameters) -> pa.Table:
+    """As `_inserted`, of a query that does not say ``default``."""
 
     def ask(part: str) -> pa.Table:
         return asking.all_tables(part, values_for(part, asking.parameters))
@@ -82,9 +234,7 @@ def _inserted(table: Table, statement: Insert, asking: Asking, parameters: Param
 
 def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
     # All are checked before the first is written.
-    batches = [row_batch(table.info, batch) for batch in pieces(rows.schema, rows.to_batches()) if batch.num_rows]
-    if not batches:
-        return None
+    batches = [_completed(table.info, batch) for batch in pieces(rows.schema, rows.to_batches()) if batch.num_rows]
     answers = [] if asking.returned is None else [asking.returned.of(one_batch(pa.Table.from_batches(batches)))]
     begin_change()
     try:
@@ -99,7 +249,7 @@ def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
 
 
 def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
-    """`rows` with the columns of the table."""
+    """`rows` with the names and types of the columns that the statement means."""
     names = table.schema.names
     if statement.by_name:
         given: Sequence[str] = rows.schema.names
@@ -114,17 +264,9 @@ def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
     }
     if len(columns) < len(given):
         raise UsageError(f"insert into {table.name}: a column stands twice in {list(given)}")
-    options, lineage = table.info.options, table.info.lineage
-    with_defaults = () if lineage is None else lineage.defaults.schema.names
-    filled = {*options.filled, *(name for name, _ in options.merge), *with_defaults}
-    fields = [table.schema.field(name) for name in columns]
-    for field in table.schema:
-        # What marble fills by itself, it fills; all else that is not named is null, as SQL says.
-        if field.name not in columns and field.name not in filled and field.name not in table.key:
-            columns[field.name] = pa.chunked_array([pa.nulls(rows.num_rows, field.type)])
-            fields.append(field)
-    arrays = [stored(columns[field.name], field, f"table {table.name!r}") for field in fields]
-    return pa.table(arrays, names=[field.name for field in fields])
+    return pa.table(
+        {name: stored(column, table.schema.field(name), f"table {table.name!r}") for name, column in columns.items()}
+    )
 
 
 class _Conflicting:
@@ -132,7 +274,7 @@ class _Conflicting:
 
     def __init__(self, backend: Backend, table: Table, conflict: Conflict, asking: Asking) -> None:
         self._backend = backend
-        self._entry_bytes_max = table._entry_bytes_max
+        self._table = table
         self._info = info = table.info
         self._conflict = conflict
         self._what = f"insert into {info.name}"
@@ -141,7 +283,7 @@ class _Conflicting:
             raise UsageError(
                 f"{self._what}: rows conflict by their key alone: write `on conflict ({', '.join(info.key)})`"
             )
-        self._columns: Sequence[str] = ()
+        self._columns: Sequence[str] = conflict.columns
         if conflict.rows is not None:
             check_told_apart(info, (*conflict.columns, *conflict.rows.named))
             self._columns = changeable(info, conflict.columns, self._what)
@@ -152,20 +294,10 @@ class _Conflicting:
         self._log_was_quiet = True
         """Whether it may have been: until an attempt of this has moved its time on."""
 
-    def of_all(self, rows: pa.Table) -> int | None:
+    def of_all(self, rows: pa.RecordBatch) -> int | None:
         """Write `rows`: all of them, or none, unless there are many."""
-        if rows.num_rows == 0:
-            return None
-        batch = self._once(row_batch(self._info, one_batch(rows.combine_chunks())))
-        parts = self._backend.divide(self._info, batch) if isinstance(self._backend, DividingBackend) else [batch]
-        steps = [parts]
-        limit = self._entry_bytes_max
-        # The keys are in the entry once more.
-        fit = all(fits(part, limit, part.select(self._info.key).nbytes) for part in parts)
-        if batch.nbytes > ENTRY_BYTES_MAX or batch.num_rows > ENTRY_ROWS_MAX or not fit:
-            steps = [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
-        if len(steps) > 1 and isinstance(self._backend, GatheringBackend):
-            self._backend.apart()
+        steps = _steps(self._backend, self._table, rows)
+        _separate(self._backend, steps)
         return last_of(
             [attempted(self._backend, partial(self._write, step), first_row(self._info, step)) for step in steps]
         )
@@ -177,29 +309,10 @@ class _Conflicting:
             self._log_was_quiet = False
             raise
 
-    def _living(self, there: pa.RecordBatch) -> pa.BooleanArray:
-        """Which rows are `there` for the next entry. A read goes by the time of the last one, which may be long ago."""
-        info, known = self._info, there.column(self._info.key[0]).is_valid()
-        until = expired_until(info.schema, info.options, time.time_ns() // 1000) if self._log_was_quiet else None
-        return known if until is None else pc.and_not(known, expired_rows(there, info, until))
-
-    def _once(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        """The first row of each key. Raises UsageError for others if they would be changed, since one statement changes a row once."""
-        first: dict[bytes, int] = {}
-        for place, key in enumerate(KeyCodec(self._info.key_schema).encode(batch.select(self._info.key)).to_pylist()):
-            first.setdefault(key, place)
-        if len(first) == batch.num_rows:
-            return batch
-        if self._conflict.rows is not None:
-            raise RepeatedKeyError(
-                f"{self._what}: several rows have the same key, and each may change only once: give one for each"
-            )
-        return take_rows(batch, [*first.values()])
-
     def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
         """What is to be done with these rows."""
         reads = read_parts(self._backend, self._info, parts)
-        known = [self._living(read.rows) for read in reads]
+        known = [_living(self._info, read.rows, by_clock=self._log_was_quiet) for read in reads]
         return [
             plan for plan in map(self._plan, reads, known, self._changed(reads, known), strict=True) if plan.changes
         ]
@@ -209,8 +322,8 @@ class _Conflicting:
         info, rows = self._info, read.asked
         written, conditions = [], []
         if (new := filter_rows(rows, pc.invert(known))).num_rows:
-            written.append(new)
-            conditions.append(TableCondition(ConditionKind.ABSENT, info, key_batch(info, new.select(list(info.key)))))
+            written.append(_completed(info, new))
+            conditions.append(absence(info, written[0]))
         if changed is not None:
             written.append(changed)
             old = key_batch(info, changed.select(list(info.key)))
@@ -220,11 +333,15 @@ class _Conflicting:
 
     def _changed(self, reads: Sequence[Read], known: Sequence[pa.BooleanArray]) -> list[pa.RecordBatch | None]:
         """What becomes of the `known` rows in each partition, for which others were given."""
-        if self._conflict.rows is None:
+        if self._conflict.rows is None and not self._conflict.replaces:
             return [None] * len(reads)
         there = [*map(filter_rows, (read.rows for read in reads), known, strict=True)]
         given = [*map(filter_rows, (read.asked for read in reads), known, strict=True)]
-        return [
-            with_values(self._info, rows, self._columns, values) if rows.num_rows else None
-            for rows, values in judged(self._info, self._conflict.rows, there, self._asking, given)
-        ]
+        if self._conflict.rows is None:
+            found = [*zip(there, (pa.table(rows).select(self._columns).columns for rows in given), strict=True)]
+        else:
+            found = [
+                (rows, with_defaults(self._info, self._columns, self._conflict.rows, new))
+                for rows, new in judged(self._info, self._conflict.rows, there, self._asking, given)
+            ]
+        return [with_values(self._info, rows, self._columns, new) if rows.num_rows else None for rows, new in found]

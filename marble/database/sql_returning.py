@@ -48,6 +48,8 @@ class Returned:
     def of(self, rows: pa.RecordBatch) -> pa.Table:
         """What is wanted of `rows` of the table, which are about to be written or deleted."""
         found = self._asked(pa.table(rows_in_sql(rows.select(self._schema.names), self._schema)))
+        if found.num_rows != rows.num_rows:
+            raise UsageError("`returning` gives one result for each row: return lists, and expand them afterwards")
         if self._bytes_max is not None and sum(each.nbytes for each in (found, *self._found)) > self._bytes_max:
             raise UsageError(f"`returning` gives more than {self._bytes_max:,} bytes: ask for the rows afterwards")
         return found

@@ -22,8 +22,7 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
-from marble.sql.engine import Limits
-from marble.sql.limited import limited_query
+from marble.sql.processes import QueryProcesses, limited_query
 from marble.transport.security.tokens import Access, Principal
 
 ROWS_SHOWN: Final = 100
@@ -59,21 +58,19 @@ class PageData:
         The node's tables.
     partitions
         Gives the way to partitions for who brings this ``Authorization`` header.
-    limits
-        What a query may take. None: there are no queries.
+    queries
+        Runs the queries. None: there are no queries.
     """
 
     def __init__(
         self,
         backend: ViewedTables,
         partitions: Callable[[str | None], AbstractContextManager[Partitions]],
-        limits: Limits | None = None,
+        queries: QueryProcesses | None = None,
     ) -> None:
         self._backend = backend
         self._partitions = partitions
-        self._limits = limits and Limits(
-            min(QUERY_TIMEOUT_S, limits.timeout_s), limits.memory_bytes, limits.result_bytes
-        )
+        self._queries = queries
 
     def answer(
         self, path: str, asked: Mapping[str, str], caller: Principal, authorization: str | None
@@ -82,7 +79,7 @@ class PageData:
         # Also while the cluster has no leader.
         tables = [info for info in self._backend.machine.tables() if caller.may(Access.READ, info.name)]
         if path == "/api/tables":
-            return {"tables": [self._described(info) for info in tables], "sql": self._limits is not None}
+            return {"tables": [self._described(info) for info in tables], "sql": self._queries is not None}
         if path == "/api/query":
             with self._partitions(authorization) as partitions:
                 return self._query(partitions, tables, asked.get("sql", ""))
@@ -110,16 +107,12 @@ class PageData:
         from marble.database.sql import read
         from marble.sql.statements import is_query
 
-        limits = self._limits
-        if limits is None:
+        if self._queries is None:
             raise UsageError("this node answers no queries: add [node.sql] to its config")
-        if not is_query(text):
-            raise UsageError("this page only reads: write a query that begins with select")
-
-        def ask(text: str, parameters: Any, datasets: Mapping[str, object]) -> pa.Table:
-            return limited_query(text, parameters, datasets, limits, lambda: False)
-
-        return _as_text(read(cast(Backend, backend), tables, text, None, ask))
+        with self._queries.serving(timeout_s=QUERY_TIMEOUT_S):
+            if not is_query(text):
+                raise UsageError("this page only reads: write a query that begins with select")
+            return _as_text(read(cast(Backend, backend), tables, text, None, limited_query))
 
 
 def _places(partitions: Partitions, table: TableInfo) -> list[dict[str, Any]]:

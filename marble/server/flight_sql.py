@@ -11,9 +11,10 @@ import base64
 import fnmatch
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final, cast
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial, wraps
+from typing import Any, Concatenate, Final, cast
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -22,7 +23,7 @@ import marble.transport.wire.flight_sql as wire
 from marble.config.sql import SqlConfig
 from marble.database import Backend
 from marble.database.rows import check_valid
-from marble.database.sql import described, read, run, run_each
+from marble.database.sql import described, ingest, read, run, run_each
 from marble.database.sql_attempts import UPDATE_ATTEMPTS, one_turn
 from marble.database.values import pieces
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
@@ -32,9 +33,9 @@ from marble.node.status import versions
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.ingestion import fitted, looked_ahead, target_of
 from marble.server.sql_caller import Act, Caller
-from marble.sql.engine import Limits, Parameters
-from marble.sql.limited import limited_query
+from marble.server.sql_transactions import ROLLBACK, Transactions, check_read_only
 from marble.sql.parameters import exact, parameter_names, parameter_schema, unknown_values
+from marble.sql.processes import Limits, QueryProcesses, limited_query
 from marble.sql.statements import columns_of, has_rows, is_query
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as tables_wire
@@ -71,6 +72,8 @@ _KEYS_SCHEMA: Final = pa.schema(
 ACTIONS: Final = {
     "CreatePreparedStatement": "Flight SQL: keep a statement.",
     "ClosePreparedStatement": "Flight SQL: give a statement back.",
+    "BeginTransaction": "Flight SQL: begin a transaction, in which statements may only read.",
+    "EndTransaction": "Flight SQL: end a transaction.",
     "SetSessionOptions": "Flight: choose the catalog; there is one, without a name.",
     "CloseSession": "Flight: nothing is kept of a session.",
 }
@@ -79,6 +82,19 @@ ACTIONS: Final = {
 def limits_of(config: SqlConfig) -> Limits:
     """What queries may take, in the engine's words."""
     return Limits(config.timeout_ms / 1000, config.memory_bytes_max, config.result_bytes_max)
+
+
+def _in_query_processes[**P, T](
+    method: Callable[Concatenate[FlightSql, Any, P], T],
+) -> Callable[Concatenate[FlightSql, Any, P], T]:
+    """Keep all of DuckDB's work for a client's call out of the node's process, and end it if the call is cancelled."""
+
+    @wraps(method)
+    def serve(self: FlightSql, context: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with self._queries.serving(context.is_cancelled):
+            return method(self, context, *args, **kwargs)
+
+    return serve
 
 
 class FlightSql:
@@ -90,20 +106,26 @@ class FlightSql:
         The node and its tables.
     act
         Makes changes.
-    config
-        What queries may take.
+    queries
+        Runs the statements.
     partitions
         Where the rows of tables with partitions are.
     """
 
-    def __init__(self, backend: LocalBackend, act: Act, config: SqlConfig, partitions: CallerPartitions) -> None:
+    def __init__(self, backend: LocalBackend, act: Act, queries: QueryProcesses, partitions: CallerPartitions) -> None:
         self._backend = backend
         self._act = act
         self._partitions = partitions
-        self._limits = limits_of(config)
+        self._queries = queries
+        self._transactions = Transactions()
+
+    def stop(self) -> None:
+        """Kill the query processes. Idempotent."""
+        self._queries.stop()
 
     # -- what a client calls -------------------------------------------------------------------------------------------
 
+    @_in_query_processes
     def get_flight_info(self, context: Any, descriptor: flight.FlightDescriptor) -> flight.FlightInfo:
         """Schema and ticket of what a command answers. A change is made here and now: drivers may never use the ticket."""
         name, command = wire.unpack(descriptor.command)
@@ -124,10 +146,12 @@ class FlightSql:
             schema = self._catalog(context, name, command).schema
         return flight.FlightInfo(schema, descriptor, [flight.FlightEndpoint(ticket, [])], -1, -1)
 
+    @_in_query_processes
     def get_schema(self, context: Any, descriptor: flight.FlightDescriptor) -> flight.SchemaResult:
         """Schema of what a command answers."""
         return flight.SchemaResult(self._schema(context, *wire.unpack(descriptor.command)))
 
+    @_in_query_processes
     def do_get(self, context: Any, ticket: bytes) -> flight.RecordBatchStream:
         """The rows of a statement, or what there is."""
         name, command = wire.unpack(ticket)
@@ -143,6 +167,7 @@ class FlightSql:
             return flight.RecordBatchStream(pieces(rows.schema, rows.to_batches()).read_all())
         return flight.RecordBatchStream(self._catalog(context, name, command))
 
+    @_in_query_processes
     def do_put(self, context: Any, command: bytes, reader: Any, writer: Any) -> None:
         """A change, values for a prepared statement, or rows for a table."""
         name, asked = wire.unpack(command)
@@ -153,7 +178,7 @@ class FlightSql:
         elif name == "CommandStatementIngest":
             result = wire.make("DoPutUpdateResult", record_count=self._ingest(context, asked, reader))
         elif name == "CommandStatementUpdate":
-            _without_transaction(asked)
+            check_read_only(asked, asked.query)
             result = wire.make("DoPutUpdateResult", record_count=self._changed(context, asked.query, None))
         elif name == "CommandPreparedStatementUpdate":
             text, bound = _unpacked(asked.prepared_statement_handle)
@@ -166,16 +191,27 @@ class FlightSql:
             raise Unsupported(f"marble takes no rows for {name}")
         writer.write(pa.py_buffer(result.SerializeToString()))
 
+    @_in_query_processes
     def do_action(self, context: Any, action: flight.Action) -> Iterator[bytes]:
-        """Make a handle for a statement, or forget one."""
+        """Prepare a statement, or begin or end a transaction or a session."""
         if action.type == "ClosePreparedStatement":
+            return iter(())
+        if action.type == "BeginTransaction":
+            begun = self._transactions.begin(context.peer())
+            return iter([wire.pack(wire.make("ActionBeginTransactionResult", transaction_id=begun))])
+        if action.type == "EndTransaction":
+            name, ended = wire.unpack(bytes(action.body or b""))
+            if name != "ActionEndTransactionRequest":
+                raise ProtocolError(f"EndTransaction takes an ActionEndTransactionRequest, not a {name}")
+            if ended.action == ROLLBACK:
+                self._transactions.check_rollback(ended.transaction_id, context.peer())
             return iter(())
         if action.type == "CloseSession":
             return iter([wire.make("CloseSessionResult", status=1).SerializeToString()])
         if action.type == "SetSessionOptions":
             return iter([_set_options(bytes(action.body or b""))])
         _, asked = wire.unpack(bytes(action.body or b""))
-        _without_transaction(asked)
+        check_read_only(asked, asked.query)
         # Drivers ask in the way that `is_update` says, older ones in that of a query if there is a schema.
         made = wire.make(
             "ActionCreatePreparedStatementResult",
@@ -195,11 +231,6 @@ class FlightSql:
     def _caller(self, context: Any) -> Caller:
         return Caller(context, self._backend, self._act, self._partitions)
 
-    def _asker(self, context: Any) -> Callable[[str, Parameters, Mapping[str, object]], pa.Table]:
-        return lambda text, parameters, tables: limited_query(
-            text, parameters, tables, self._limits, context.is_cancelled
-        )
-
     def _changed(self, context: Any, text: str, rows: pa.Table | None) -> int:
         """Run a statement, and return how many rows it wrote; -1 where that is not known."""
         return self._run_counting(context, text, rows)[1]
@@ -212,11 +243,11 @@ class FlightSql:
         with one_turn(self._backend) as turn:
             for left in reversed(range(UPDATE_ATTEMPTS)):
                 with self._caller(context) as caller:
-                    backend, ask = cast(Backend, caller), self._asker(context)
+                    backend = cast(Backend, caller)
                     if rows:
-                        found = run_each(backend, text, rows, ask, RETURNED_BYTES_MAX)
+                        found = run_each(backend, text, rows, limited_query, RETURNED_BYTES_MAX)
                     else:
-                        found = [run(backend, text, None, ask, RETURNED_BYTES_MAX)]
+                        found = [run(backend, text, None, limited_query, RETURNED_BYTES_MAX)]
                     returns = not is_query(text) and has_rows(text)
                     if returns:
                         _handle("", pa.concat_tables(found))  # It must fit before anything is done.
@@ -242,7 +273,7 @@ class FlightSql:
         """Text and parameters of a command to run a statement."""
         if name == "CommandPreparedStatementQuery":
             return _unpacked(command.prepared_statement_handle)
-        _without_transaction(command)
+        check_read_only(command, command.query)
         return command.query, None
 
     def _described(self, context: Any, text: str, rows: pa.Table | None) -> pa.Schema:
@@ -250,28 +281,33 @@ class FlightSql:
         parameters = exact([column[0] for column in rows.columns]) if rows else unknown_values(parameter_names(text))
         if not is_query(text):
             with self._caller(context) as caller:
-                return described(cast(Backend, caller), text, parameters, self._asker(context))
+                return described(cast(Backend, caller), text, parameters, limited_query)
         with self._caller(context) as caller:
-            ask = partial(read, cast(Backend, caller), caller.tables(), parameters=parameters, ask=self._asker(context))
+            ask = partial(read, cast(Backend, caller), caller.tables(), parameters=parameters, ask=limited_query)
             return columns_of(text, ask)
 
     def _ingest(self, context: Any, asked: Any, reader: Any) -> int:
-        """Write a stream of rows to a table. Each batch takes effect as a whole."""
-        _without_transaction(asked)
+        """Insert a stream of rows into a table. Each batch takes effect as a whole."""
+        check_read_only(asked, None)
         target = target_of(asked, reader.schema, self._caller(context).tables(), self._backend.machine.tables())
         info, count = target.info, 0
         rows = fitted(reader, info, self._backend.node.options.entry_bytes_max)
         if target.creation is not None:
-            rows = looked_ahead(rows)
+            rows = looked_ahead(rows, info)
             if context.is_cancelled():
                 # What the caller could not send looks like the end of the rows.
                 raise UnavailableError(f"the rows for table {info.name!r} were broken off, and nothing was changed")
+            self._transactions.ingested(context.peer())
             info = self._made(context, info.name, target.creation, target.replaces)
         with self._caller(context) as caller:
-            for batch in rows:
-                caller.write(info, batch)
-                caller.flush()
-                count += batch.num_rows
+            try:
+                for batch in rows:
+                    ingest(cast(Backend, caller), info, batch)
+                    caller.flush()
+                    count += batch.num_rows
+            finally:
+                if caller.has_changed or isinstance(sys.exception(), OutcomeUnknownError):
+                    self._transactions.ingested(context.peer())
         return count
 
     def _made(self, context: Any, name: str, creation: bytes, replaces: bool) -> TableInfo:
@@ -363,7 +399,7 @@ def sql_info(wanted: Sequence[int]) -> pa.Table:
         3: (1, False),  # read only
         4: (1, True),  # SQL
         5: (1, False),  # Substrait
-        8: (3, 0),  # transactions: none
+        8: (3, 1),  # transactions, without savepoints
         9: (1, False),  # CancelQuery: a call that is cancelled ends its query
         502: (1, False),  # create and drop tables in SQL
         504: (0, '"'),
@@ -404,11 +440,6 @@ def _like(asked: Any, field: str) -> Callable[[str], bool]:
     # A plain regular expression would try all ways in which the wildcards can fit.
     wildcards = pattern.translate(str.maketrans({"%": "*", "_": "?", "*": "[*]", "?": "[?]", "[": "[[]"}))
     return lambda name: least <= len(name) and fnmatch.fnmatchcase(name, wildcards)
-
-
-def _without_transaction(asked: Any) -> None:
-    if asked.transaction_id:
-        raise Unsupported("there are no transactions over several statements")
 
 
 # -- statements in handles ---------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from typing import Any
 
 import pyarrow.flight as flight
 
-from marble.config import SqlConfig
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.model.known_cluster import check_meant
 from marble.model.partitioning import partition_of
@@ -22,6 +21,7 @@ from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.service import TablesService
+from marble.sql.processes import QueryProcesses
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.files import Credentials
 from marble.transport.wire.calls import CallHeaders
@@ -45,7 +45,7 @@ class GroupServices:
         backend: LocalBackend,
         watch: Monitoring,
         credentials: Callable[[], Credentials],
-        sql: SqlConfig | None = None,
+        sql: QueryProcesses | None = None,
         partitions: CallerPartitions | None = None,
     ) -> None:
         self._backend = backend

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from marble.database.divisions import division_beside
 from marble.database.rows import check_valid, conform_rows
+from marble.database.sql_inserts import check_distinct
 from marble.database.values import as_column, pieces, storable, with_leaves
 from marble.errors import UsageError
 from marble.lsm import payload
@@ -147,7 +148,7 @@ def _check_size(row: pa.RecordBatch, table: TableInfo, entry_bytes_max: int) -> 
             raise UsageError(f"table {table.name!r}: a row has {row.nbytes:,} bytes, more than fit in max_entry_size")
 
 
-def looked_ahead(rows: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def looked_ahead(rows: Iterator[pa.RecordBatch], table: TableInfo) -> Iterator[pa.RecordBatch]:
     """`rows`, of which the first ones are here already: whatever is wrong with them has been raised."""
     first: list[pa.RecordBatch] = []
     nbytes = 0
@@ -156,4 +157,6 @@ def looked_ahead(rows: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         nbytes += batch.nbytes
         if nbytes >= AHEAD_BYTES_MAX:
             break
+    if first and not table.options.merge:
+        check_distinct(table, pa.concat_batches([batch.select(table.key) for batch in first]))
     return itertools.chain(first, rows)

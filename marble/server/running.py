@@ -36,6 +36,7 @@ from marble.server.group_services import GroupServices
 from marble.server.node_client import Replicas
 from marble.server.partition_clients import PartitionClients
 from marble.server.service import TablesService
+from marble.sql.processes import QueryProcesses
 from marble.transport.link.tuning import options_for
 from marble.transport.port.flight import FlightTransport
 from marble.transport.port.relay import Authority
@@ -194,13 +195,13 @@ class RunningServer:
 
             partitions = _partitions(backend, watched, token)
             stack.callback(partitions.stop)
-            limits = None if sql is None else limits_of(sql)
-            asking_s = VIEW_TIMEOUT_S if limits is None else limits.timeout_s
+            queries = None if sql is None else QueryProcesses(limits_of(sql))
+            asking_s = VIEW_TIMEOUT_S if queries is None else queries.limits.timeout_s
             callers = stack.enter_context(CallerPartitions(backend, watched.relay_credentials, asking_s))
             viewers = stack.enter_context(CallerPartitions(backend, watched.relay_credentials, VIEW_TIMEOUT_S))
-            groups = GroupServices(backend, monitoring, watched.relay_credentials, sql, callers)
+            groups = GroupServices(backend, monitoring, watched.relay_credentials, queries, callers)
             watched.rights_lost = groups.end_streams
-            monitoring.show(PageData(backend, viewers.of, limits))
+            monitoring.show(PageData(backend, viewers.of, queries))
 
             node.start()
             if node.fast_path is not None:

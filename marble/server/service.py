@@ -36,7 +36,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.config import SqlConfig, addresses_of
+from marble.config import addresses_of
 from marble.database import check_scan
 from marble.database.rows import conform_keys
 from marble.errors import (
@@ -61,6 +61,7 @@ from marble.server.flight_sql import ACTIONS as SQL_ACTIONS
 from marble.server.flight_sql import FlightSql
 from marble.server.plain_writes import PlainWrites
 from marble.server.write_streams import WriteStreams, abroad, chunks_of
+from marble.sql.processes import QueryProcesses
 from marble.transport.link.pool import GroupClients
 from marble.transport.port.acks import Acks
 from marble.transport.port.authentication import demand, demand_lasting, may
@@ -176,7 +177,7 @@ class TablesService:
         watch: Monitoring,
         credentials: Callable[[], Credentials],
         clients: GroupClients,
-        sql: SqlConfig | None = None,
+        sql: QueryProcesses | None = None,
         partitions: CallerPartitions | None = None,
     ) -> None:
         self._backend = backend
@@ -213,6 +214,8 @@ class TablesService:
             self._group_ended = group_ended
             self._stopped.set_result(None)
         self.end_streams()
+        if self._sql is not None:
+            self._sql.stop()
         self._writes.stop()
         self._client_streams.stop()
         if not group_ended:

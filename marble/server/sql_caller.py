@@ -22,7 +22,7 @@ from marble.database.backend import Backend, Consistency
 from marble.database.partitions import Partitions
 from marble.database.sql_columns import Read
 from marble.database.window import outcome
-from marble.errors import REFUSALS, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import REFUSALS, ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -73,7 +73,7 @@ class Caller:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stack.close()
-        if self._index is not None and isinstance(error, (*REFUSALS, UsageError)):
+        if self.has_changed and isinstance(error, (*REFUSALS, UsageError, ConditionError)):
             told = UsageError if isinstance(error, UsageError) else OutcomeUnknownError
             raise told(f"the call has changed some of its rows, and could not go on: {error}") from error
 
@@ -177,6 +177,11 @@ class Caller:
             self._rows_done += sum(change.batch.num_rows for change in changes if change.batch)
             done.set_result(index)
         return done
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether any change of the call has taken effect."""
+        return self._index is not None
 
     @property
     def rows_written(self) -> int:

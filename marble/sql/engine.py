@@ -12,13 +12,13 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 
 from marble.errors import UnavailableError, UsageError
-from marble.sql import calls
+from marble.sql import calls, clock
+from marble.sql.delegation import delegated
 
 if TYPE_CHECKING:
     import duckdb
@@ -35,32 +35,19 @@ SETTINGS: Final = {
     "python_enable_replacements": "false",
 }
 
+_WITHOUT_FILES: Final = {"enable_external_access": "false", "temp_directory": ""}
+
 _lock = threading.Lock()
-_engines: dict[tuple[int, Limits | None], Any] = {}
-"""By process, since a forked child has none of its parent's threads, and by what its queries may take."""
+_engines: dict[int, Any] = {}
+"""By process, since a forked child has none of its parent's threads."""
+
+_restricted = False
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """What queries of strangers may take. They see no files either.
-
-    - ``timeout_s``: for each.
-    - ``memory_bytes``: of all together.
-    - ``result_bytes``: of the answer of each.
-    """
-
-    timeout_s: float
-    memory_bytes: int
-    result_bytes: int
-
-    @property
-    def settings(self) -> dict[str, str]:
-        """For DuckDB."""
-        return {
-            "enable_external_access": "false",
-            "memory_limit": f"{self.memory_bytes}B",
-            "temp_directory": "",
-        }
+def restrict() -> None:
+    """Deny this process's queries all files and all changes of settings. Call it before the first query."""
+    global _restricted
+    _restricted = True
 
 
 def load_duckdb() -> Any:
@@ -74,17 +61,17 @@ def load_duckdb() -> Any:
     return duckdb
 
 
-def _cursor(limits: Limits | None = None) -> tuple[duckdb.DuckDBPyConnection, object]:
+def _cursor() -> tuple[duckdb.DuckDBPyConnection, object]:
     """A new connection, and its engine."""
     module = load_duckdb()
     with _lock:
-        key = os.getpid(), limits
+        key = os.getpid()
         engine = _engines.get(key)
         if engine is None:
-            engine = module.connect(config=SETTINGS | ({} if limits is None else limits.settings))
+            engine = module.connect(config=SETTINGS | (_WITHOUT_FILES if _restricted else {}))
             # Else the day of a moment would be another one on another machine.
             engine.execute("set global timezone = 'UTC'")
-            engine.execute(f"set global lock_configuration = {limits is not None}")
+            engine.execute(f"set global lock_configuration = {_restricted}")
             _engines[key] = engine
         return engine.cursor(), engine
 
@@ -93,7 +80,7 @@ def _forget_broken_engines() -> None:
     """After an internal error DuckDB refuses all queries of that engine. The next one gets a new engine."""
     for key, engine in [*_engines.items()]:
         try:
-            if key[0] == os.getpid():
+            if key == os.getpid():
                 with engine.cursor() as probe:
                     probe.execute("select 1")
         except load_duckdb().FatalException:
@@ -129,9 +116,9 @@ def _refusals() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def connection(limits: Limits | None = None) -> Iterator[duckdb.DuckDBPyConnection]:
+def connection() -> Iterator[duckdb.DuckDBPyConnection]:
     """A connection with views of its own. What DuckDB raises comes out as a UsageError."""
-    own, _ = _cursor(limits)
+    own, _ = _cursor()
     try:
         with calls.under_way(own), _refusals():
             yield own
@@ -157,14 +144,14 @@ class Session:
     @property
     def is_usable(self) -> bool:
         """False in a forked child, and when a query has broken the engine."""
-        return _engines.get((os.getpid(), None)) is self._engine
+        return _engines.get(os.getpid()) is self._engine
 
     def query(self, text: str, parameters: Parameters) -> pa.Table:
         """The rows of a query."""
-        values = given(parameters)
+        values, time = given(parameters), clock.statement_time.get()
 
         def ask() -> pa.Table:
-            with _refusals():
+            with _refusals(), clock.pinned(self._own, text, time):
                 # Not on the main thread: DuckDB calls Python for this, and would make an error of its own of Ctrl-C.
                 for name, table in self._untold.items():
                     self._own.register(name, table)
@@ -186,6 +173,7 @@ def query(text: str, parameters: Parameters, tables: Mapping[str, object]) -> pa
         return session.query(text, parameters)
 
 
+@delegated
 def type_name(type_: pa.DataType) -> str:
     """What SQL calls the type that it has such values in."""
     with connection() as own:

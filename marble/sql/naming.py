@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from marble.errors import UsageError
+from marble.sql.delegation import delegated
 from marble.sql.statements import explained, remembered, syntax_tree
 
 _OWN_SCHEMAS: Final = ("main", "temp")
@@ -24,7 +25,9 @@ _CATALOG_NAMES: Final = ("duckdb_", "pg_", "pragma_", "sqlite_")
 _INDIRECT: Final = ("query", "query_table")
 """Functions that read the tables whose names they are given."""
 
-_NOT_PLAIN: Final = re.compile(rf"\b(with|show|describe|desc)\b|query|{'|'.join((*_CATALOG_SCHEMAS, *_CATALOG_NAMES))}")
+_NOT_PLAIN: Final = re.compile(
+    rf"\b(with|show|describe|desc)\b|query|pivot|{'|'.join((*_CATALOG_SCHEMAS, *_CATALOG_NAMES))}"
+)
 """What a query has that reads more than it names, or asks which tables there are."""
 
 
@@ -72,6 +75,7 @@ def named_tables(text: str, names: Collection[str]) -> Named:
 
 
 @remembered
+@delegated
 def _read(text: str) -> Named:
     try:
         tree = syntax_tree(explained(text))
@@ -82,7 +86,7 @@ def _read(text: str) -> Named:
     repeats = lists = False
     for node, scope in _sources(tree):
         kind = node["type"]
-        if kind == "RECURSIVE_CTE_NODE":
+        if kind in ("RECURSIVE_CTE_NODE", "PIVOT"):
             repeats = True
         elif kind == "TABLE_FUNCTION":
             name = str((node.get("function") or {}).get("function_name", "")).lower()
@@ -111,7 +115,7 @@ def _sources(tree: dict[str, Any]) -> Iterator[tuple[dict[str, Any], _Scope]]:
         if isinstance(node, list):
             pending.extend((each, scope) for each in node)
         elif isinstance(node, dict):
-            if node.get("type") in ("BASE_TABLE", "SHOW_REF", "TABLE_FUNCTION", "RECURSIVE_CTE_NODE"):
+            if node.get("type") in ("BASE_TABLE", "SHOW_REF", "TABLE_FUNCTION", "RECURSIVE_CTE_NODE", "PIVOT"):
                 yield node, scope
             if node.get("type") == "RECURSIVE_CTE_NODE":
                 scope = _Scope({str(node["cte_name"]).lower(): 0}, 1, scope)

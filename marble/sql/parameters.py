@@ -16,8 +16,10 @@ import pyarrow as pa
 
 from marble.errors import UsageError
 from marble.model.decimals import EXACT
+from marble.sql.delegation import delegated
 from marble.sql.engine import Parameters, connection, given, load_duckdb, value_of
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement, readable, remembered, syntax_tree
+from marble.sql.syntax_nodes import walk
 
 DIGITS_MAX: Final = 38
 """Of DuckDB's decimals."""
@@ -31,6 +33,7 @@ _BARE_ROW: Final = re.compile(r"values\s*\(\s*(\?|\$\d+)\s*(,\s*(\?|\$\d+)\s*)*\
 
 
 @remembered
+@delegated
 def parameter_names(text: str) -> Sequence[str]:
     """``1``, ``2`` and so on, or names, in order."""
     with connection() as own:
@@ -130,6 +133,7 @@ def unknown_values(names: Sequence[str]) -> Parameters:
     return [None] * len(names) if all(name.isdigit() for name in names) else dict.fromkeys(names)
 
 
+@delegated
 def parameter_schema(text: str, tables: Mapping[str, pa.Schema]) -> pa.Schema:
     """A field for each parameter of a statement over `tables`, of text where nothing tells its type.
 
@@ -195,14 +199,7 @@ def _beside(tree: Any, columns: Mapping[str, pa.DataType]) -> Iterator[tuple[str
 
 def nodes_of(tree: Any) -> Iterator[tuple[dict[str, Any], list[dict[str, Any]]]]:
     """All parts of a syntax tree, each with the expressions that stand next below it."""
-    pending = [tree]
-    while pending:
-        node = pending.pop()
-        if isinstance(node, list):
-            pending.extend(node)
-        elif isinstance(node, dict):
-            pending.extend(node.values())
-            yield node, list(_operands(list(node.values())))
+    return ((node, list(_operands(list(node.values())))) for node in walk(tree))
 
 
 def _type_of(names: list[str], columns: Mapping[str, pa.DataType]) -> pa.DataType | None:

@@ -10,6 +10,7 @@ import re
 from typing import Any, Final
 
 from marble.errors import UsageError
+from marble.sql.delegation import delegated
 from marble.sql.engine import query
 from marble.sql.parameters import nodes_of
 from marble.sql.statements import KNOWN_CHARS_MAX, remembered, syntax_tree
@@ -42,6 +43,7 @@ def ignores_order(text: str) -> bool:
 
 
 @remembered
+@delegated
 def _read(text: str) -> bool:
     try:
         [statement] = syntax_tree(text)["statements"]

@@ -16,7 +16,10 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble.errors import UsageError
+from marble.sql.delegation import delegated
 from marble.sql.engine import Parameters, connection, load_duckdb, value_of
+from marble.sql.pivots import PIVOT, with_static_pivots
+from marble.sql.syntax_nodes import check_known, impure_table_functions, walk
 
 QUERY_CHARS_MAX: Final = 1 << 20
 """A longer one has values in it that should be parameters, or rows of a table."""
@@ -32,8 +35,13 @@ TREE_CHARS_MAX: Final = 512
 """The same of changes, whose trees are remembered: these take hundreds of bytes for a character."""
 
 
-_CHANCE: Final = frozenset({"random", "uuid", "uuidv4", "uuidv7", "gen_random_uuid"})
+_CHANCE: Final = frozenset(
+    {"random", "uuid", "uuidv4", "uuidv7", "gen_random_uuid"}
+    | {"current_connection_id", "current_query_id", "current_transaction_id", "txid_current"}
+)
 """Functions that give another value each time."""
+
+_QUERY_FIRST: Final = "run that query first and pass its result as a parameter, as in `where id = any(?)`"
 
 _AT: Final = re.compile(r"\bat\b", re.IGNORECASE)
 _NO_COLUMN: Final = re.compile(rb"\s*(time\s+zone\b|\()", re.IGNORECASE)
@@ -76,6 +84,7 @@ class Rows:
     - ``compared``: columns, one of `COMPARISONS`, and with what they compare so, if the condition says nothing else.
     - ``sums``: for each of ``values`` the column and the integer whose sum it is; None if it is anything else.
     - ``is_whole_named``: whether the table's name stands alone in the values or the condition, where it may mean the whole row.
+    - ``defaults``: the positions in ``values`` at which the statement says ``default``. The value there is a null.
     """
 
     table: str
@@ -86,6 +95,7 @@ class Rows:
     compared: tuple[tuple[str, str, object], ...] | None = None
     sums: tuple[tuple[str, int] | None, ...] = ()
     is_whole_named: bool = False
+    defaults: tuple[int, ...] = ()
 
     def query(self, *columns: str) -> str:
         """The rows' `columns`, as SQL writes them, and the values behind these."""
@@ -96,12 +106,14 @@ class Rows:
 class Conflict:
     """What becomes of rows that have the keys of new ones: they stay, or ``columns`` get the values of ``rows``.
 
-    ``target`` are the columns that are said to conflict, if any are.
+    ``target`` are the columns that are said to conflict, if any are. With ``replaces``, as in ``insert or replace``, an existing row
+    takes the values of the columns that the statement names.
     """
 
     target: tuple[str, ...]
     columns: tuple[str, ...] = ()
     rows: Rows | None = None
+    replaces: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +153,7 @@ def remembered[T](read: Callable[[str], T], chars_max: int = KNOWN_CHARS_MAX) ->
     return lambda text: known(text) if len(text) <= chars_max else read(text)
 
 
+@delegated
 def read_statement(text: str, parameters: Parameters) -> Select | Insert | Delete | Update:
     """The one statement of `text`. Raises UsageError for what marble does not do, with what to do instead."""
     duckdb = load_duckdb()
@@ -199,21 +212,34 @@ def is_query(text: str) -> bool:
 
 def has_rows(text: str) -> bool:
     """Whether `text`, which must be one statement, is answered with rows: those of a query, or what a change returns."""
-    return is_query(text) or _Words(load_duckdb(), text).has("returning")
+    return is_query(text) or _has_returning(text)
+
+
+@remembered
+@delegated
+def _has_returning(text: str) -> bool:
+    return _Words(load_duckdb(), text).has("returning")
 
 
 def columns_of(query: str, ask: Callable[[str], pa.Table]) -> pa.Schema:
     """Those of the answer to `query`. `ask` runs queries, and reads no rows for this if it can be helped."""
-    query = readable(query)
-    words = _Words(load_duckdb(), query)
-    if not any(map(words.comes, ("select", "with", "values", "from", "("))):
-        return ask(query).schema
-    body = words.until((";",))
+    body, is_subquery = _body_of(query)
+    if not is_subquery:
+        return ask(body).schema
     schema = ask(f"from (\n{body}\n) limit 0").schema
     if not any(map(_NUMBERED.search, schema.names)):
         return schema
     names = ask(f"describe {body}")["column_name"].to_pylist()
     return pa.schema([field.with_name(name) for field, name in zip(schema, names, strict=True)])
+
+
+@remembered
+@delegated
+def _body_of(query: str) -> tuple[str, bool]:
+    """`query` without its semicolon, and whether it can be used as a subquery."""
+    words = _Words(load_duckdb(), readable(query))
+    is_subquery = any(map(words.comes, ("select", "with", "values", "from", "pivot", "unpivot", "(")))
+    return words.until((";",)), is_subquery
 
 
 def _kind_of(text: str) -> str:
@@ -224,10 +250,17 @@ def _kind_of(text: str) -> str:
 
 
 @remembered
+@delegated
 def _parsed_kind(text: str) -> str:
     text = readable(text)
     with connection() as own:
         statements = own.extract_statements(text)
+        if [each.type.name for each in statements] == ["MULTI"] and PIVOT.search(text):
+            statements = own.extract_statements(with_static_pivots(text))
+            if statements[0].type.name == "MULTI":
+                raise UsageError(
+                    "this form of pivot is not supported: list the values, as in `on city in ('Oslo', 'Rome')`"
+                )
     if len(statements) != 1:
         raise UsageError(f"give one statement at a time, not {len(statements)}")
     kind = str(statements[0].type.name)
@@ -237,9 +270,9 @@ def _parsed_kind(text: str) -> str:
 
 
 def syntax_tree(query: str) -> dict[str, Any]:
-    """What DuckDB's parser makes of a query. Raises UsageError for anything else."""
+    """What DuckDB's parser makes of a query. Raises UsageError for anything else, and for syntax that marble does not know."""
     with connection() as own:
-        (row,) = own.execute("select json_serialize_sql(?)", [query]).fetchall()
+        (row,) = own.execute("select json_serialize_sql(?)", [with_static_pivots(query)]).fetchall()
     try:
         tree: dict[str, Any] = json.loads(row[0])
     except RecursionError:
@@ -248,6 +281,7 @@ def syntax_tree(query: str) -> dict[str, Any]:
         ) from None
     if tree["error"]:
         raise UsageError(tree["error_message"])
+    check_known(tree)
     return tree
 
 
@@ -330,6 +364,15 @@ class _Words:
         self._next = here
         return found
 
+    def has_from_clause(self) -> bool:
+        """Whether ``from`` comes somewhere, in no brackets and not as part of ``is distinct from``."""
+        here = self._next
+        while self.until(("distinct", "from"), ("from",)) is not None and self.take("distinct", "from"):
+            pass
+        found = self.comes("from")
+        self._next = here
+        return found
+
     def number_parameters(self) -> int:
         """Write ``$1`` for ``?1``, and the next number for ``?``, so that parts can be asked by themselves. Returns the highest."""
         highest = 0
@@ -348,8 +391,8 @@ class _Words:
 
 
 def _insert(words: _Words, parameters: Parameters) -> Insert:
-    ignores = words.take("insert", "or", "ignore", "into")
-    if not (ignores or words.take("insert", "into") or words.take("insert", "or", "replace", "into")):
+    ignores, replaces = words.take("insert", "or", "ignore", "into"), words.take("insert", "or", "replace", "into")
+    if not (ignores or replaces or words.take("insert", "into")):
         raise UsageError("write `insert into TABLE select ...`: `with` belongs behind the table, before `select`")
     table = _table(words)
     what = f"insert into {table}"
@@ -361,13 +404,14 @@ def _insert(words: _Words, parameters: Parameters) -> Insert:
         words.take("by", "position")
     if not words.has("on", "conflict"):
         query = words.until(("returning",), (";",))
-        return Insert(table, columns, by_name, query, Conflict(()) if ignores else None, _returning(words))
+        implied = Conflict((), replaces=replaces) if ignores or replaces else None
+        return Insert(table, columns, by_name, query, implied, _returning(words, table))
     count = words.number_parameters()
     if isinstance(parameters, Sequence):
         check_all_used(parameters, count, what)
     query = words.until(("on", "conflict"))
     conflict = _conflict(words, table, parameters, f"{what}, on conflict")
-    return Insert(table, columns, by_name, query, conflict, _returning(words))
+    return Insert(table, columns, by_name, query, conflict, _returning(words, table))
 
 
 def check_all_used(parameters: Parameters, count: int, what: str) -> None:
@@ -377,6 +421,7 @@ def check_all_used(parameters: Parameters, count: int, what: str) -> None:
 
 
 @remembered
+@delegated
 def listed_values(query: str) -> Sequence[Sequence[str]]:
     """The cells of each row, with numbers for their parameters, if `query` is a list of ``values`` and no more; else none."""
     words, rows, brackets = _Words(load_duckdb(), query), list[list[str]](), 0
@@ -425,10 +470,12 @@ def _delete(words: _Words, parameters: Parameters) -> Delete:
         raise UsageError("write `delete from TABLE where ...`")
     table = _table(words)
     what = f"delete from {table}"
+    if words.comes("using"):
+        raise UsageError(f"{what}: `delete ... using` is not supported: {_QUERY_FIRST}")
     condition = words.until(("returning",), (";",))
     if condition and not condition.lower().startswith("where"):
         raise UsageError(f"{what}: only `where` may follow")
-    return Delete(table, _rows(table, (), condition, parameters, what), _returning(words))
+    return Delete(table, _rows(table, (), condition, parameters, what), _returning(words, table))
 
 
 def _update(words: _Words, parameters: Parameters) -> Update:
@@ -438,13 +485,41 @@ def _update(words: _Words, parameters: Parameters) -> Update:
     what = f"update {table}"
     if not words.take("set"):
         raise UsageError(f"{what}: `set` must follow")
+    if words.has_from_clause():
+        raise UsageError(
+            f"{what}: `update ... from` is not supported: write `insert into {table} select ... on conflict do update set ...`"
+        )
     columns, values = _assignments(words, what)
     condition = words.until(("returning",), (";",))
-    return Update(table, columns, _rows(table, values, condition, parameters, what), _returning(words))
+    return Update(table, columns, _rows(table, values, condition, parameters, what), _returning(words, table))
 
 
-def _returning(words: _Words) -> str | None:
-    return words.until((";",)) if words.take("returning") else None
+def _returning(words: _Words, table: str) -> str | None:
+    if not words.take("returning"):
+        return None
+    expressions = words.until((";",))
+    _check_per_row(_parsed(f"select {expressions} from {quoted(table)}", "returning"), "returning")
+    return expressions
+
+
+def _check_per_row(query: dict[str, Any], what: str) -> None:
+    """Raise UsageError unless `query` computes one result from each row of its table, and from nothing else."""
+    expressions = [query["select_list"], query["where_clause"]]
+    # DuckDB also makes a subquery of `id = any(?)`. One that reads no table is a constant, or depends only on the row.
+    inner = [node for each in _of_class(expressions, "SUBQUERY") for node in walk(each["subquery"])]
+    if any(node.get("type") in ("BASE_TABLE", "SHOW_REF") or node.get("sample") for node in inner) or (
+        impure_table_functions(expressions)
+    ):
+        raise UsageError(
+            f"{what}: a subquery over a table is not supported, since a change is computed from each row alone: {_QUERY_FIRST}"
+        )
+    nested = {*map(id, inner)}
+    for node in _of_class(expressions, "WINDOW", "FUNCTION"):
+        if id(node) not in nested and (
+            node["class"] == "WINDOW" or node["function_name"].lower() in ("unnest", "unlist")
+        ):
+            name = "a window function" if node["class"] == "WINDOW" else "unnest"
+            raise UsageError(f"{what}: {name} is not supported, since a change is computed from each row alone")
 
 
 def _assignments(words: _Words, what: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -464,15 +539,13 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     """What the change `what` is for. Raises UsageError if it depends on more than each row by itself."""
     node = _parsed(Rows(table, values, condition, None, ()).query("1"), what)
     where = node["where_clause"]
-    if any(_of_class([node["select_list"], where], "SUBQUERY", "WINDOW")):
-        raise UsageError(
-            f"{what}: what is changed, and into what, is computed from each row alone, since other rows may change meanwhile: ask for the "
-            "rest first, and give it as parameters"
-        )
+    _check_per_row(node, what)
     if any(each["function_name"].lower() in _CHANCE for each in _of_class(where, "FUNCTION")):
         raise UsageError(
             f"{what}: the condition is tried again where a row has changed, and chance would decide otherwise: ask for the rows first"
         )
+    defaults = tuple(place for place, each in enumerate(node["select_list"][1:]) if each["class"] == "DEFAULT")
+    values = tuple("null" if place in defaults else value for place, value in enumerate(values))
     stars = [*_of_class(node, "STAR")]
     if any(map(_may_mean_row_number, stars)):
         raise UsageError(
@@ -485,11 +558,11 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
     if isinstance(parameters, Sequence) and len(used) < len(parameters):
         # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
-        return Rows(table, values, condition, None, named, is_whole_named=is_whole_named)
+        return Rows(table, values, condition, None, named, is_whole_named=is_whole_named, defaults=defaults)
     equal = where and _equal(where, table, parameters)
     compared = where and _compared(where, table, parameters)
     sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
-    return Rows(table, values, condition, equal, named, compared, sums, is_whole_named)
+    return Rows(table, values, condition, equal, named, compared, sums, is_whole_named, defaults)
 
 
 def _may_mean_row_number(star: dict[str, Any]) -> bool:
@@ -516,13 +589,7 @@ def _parsed(query: str, what: str) -> dict[str, Any]:
 
 def _of_class(tree: Any, *classes: str) -> Iterator[dict[str, Any]]:
     """The expressions of these classes that stand somewhere in `tree`."""
-    if isinstance(tree, dict):
-        if tree.get("class") in classes:
-            yield tree
-        tree = list(tree.values())
-    if isinstance(tree, list):
-        for each in tree:
-            yield from _of_class(each, *classes)
+    return (node for node in walk(tree) if node.get("class") in classes)
 
 
 def _equal(
@@ -532,6 +599,8 @@ def _equal(
     if node["type"] == "CONJUNCTION_AND":
         parts = [_equal(child, table, parameters) for child in node["children"]]
         return None if None in parts else tuple(each for part in parts for each in part or ())
+    if (listed := _in_list(node, table, parameters)) is not None:
+        return (listed,)
     sides: Sequence[dict[str, Any]] = ()
     if node["type"] == "COMPARE_EQUAL":
         sides = (node["left"], node["right"])
@@ -543,6 +612,31 @@ def _equal(
         return None
     values = [_value(each, parameters) for each in sides[1:]]
     return None if None in values else ((column, tuple(values)),)
+
+
+def _in_list(node: dict[str, Any], table: str, parameters: Parameters) -> tuple[str, tuple[object, ...]] | None:
+    """The column and values of ``COLUMN = any(?)`` or ``COLUMN in ?``, if the parameter is a list without nulls."""
+    match node:
+        case {"function_name": "contains", "arguments": [{"expression": items}, {"expression": operand}]}:
+            pass
+        case {
+            "subquery_type": "ANY",
+            "comparison_type": "COMPARE_EQUAL",
+            "child": operand,
+            "subquery": {
+                "node": {
+                    "select_list": [{"function_name": "unnest", "arguments": [{"expression": items}]}],
+                    "from_table": {"type": "EMPTY"},
+                } as query
+            },
+        } if not any(map(query.get, ("where_clause", "modifiers", "group_expressions", "having", "qualify"))):
+            pass
+        case _:
+            return None
+    column, values = _column(operand, table), _value(items, parameters)
+    if column is None or not isinstance(values, list | tuple) or not values or any(each is None for each in values):
+        return None
+    return column, tuple(values)
 
 
 def _compared(node: dict[str, Any], table: str, parameters: Parameters) -> tuple[tuple[str, str, object], ...] | None:

@@ -17,8 +17,6 @@ import pytest
 
 import marble
 from marble.errors import UsageError
-from marble.sql.engine import Limits
-from marble.sql.limited import limited_query
 
 ORDERS = pa.schema([("id", pa.int64()), ("city", pa.string()), ("price", pa.float64())])
 
@@ -207,16 +205,16 @@ def test_a_closed_database_is_forgotten(tmp_path: Path) -> None:
         ("update orders set price = row_number() over () where id = 1", "from each row alone"),
         ("delete from orders where price < (select max(price) from orders)", "from each row alone"),
         ("update orders set price = case when id < 3 then 'much' else '1' end where id > 0", "is double"),
-        ("update orders set price = unnest([1, 2]) where id = 1", "give one for each"),
+        ("update orders set price = unnest([1, 2]) where id = 1", "unnest is not supported"),
         ("update orders set price = 'much' where id = 1", "column 'price' is double"),
-        ("update orders set price = s.n from Stock s where id = 1", "syntax error"),
+        ("update orders set price = s.n from Stock s where id = 1", "`update ... from` is not supported"),
         ("update orders o set price = 1 where id = 1", "`set` must follow"),
         ("update orders set (price, city) = (1, 'x') where id = 1", "one column after the other"),
         ("update orders set price = 1 where id = 1 returning prize", "prize"),
         ("delete from orders where random() < 2", "ask for the rows first"),
         ("delete from orders returning count(*)", "afterwards"),
         ("update orders set price = 1 where id = 1 returning city::int", "Could not convert"),
-        ("delete from orders using Stock where id = 1", "only `where` may follow"),
+        ("delete from orders using Stock where id = 1", "`delete ... using` is not supported"),
         ("delete from orders where id = 1 limit 1", "only `where` may follow|syntax error"),
         ("delete from orders where id = $2", r"no parameter \$2"),
         ("delete from orders where id = 'x'", "column 'id' is int64, and string came"),
@@ -328,36 +326,6 @@ def test_without_duckdb_the_error_says_how_to_get_it(db: marble.Database, monkey
     monkeypatch.setitem(sys.modules, "duckdb", None)
     with pytest.raises(UsageError, match=r"pip install 'marbledb\[sql\]'"):
         db.sql("select 1")
-
-
-@pytest.mark.parametrize("cancelled", [False, True])
-def test_a_query_ends_in_time_or_with_its_caller(cancelled: bool) -> None:
-    endless = "select count(*) from range(10_000_000_000) a where hash(a.range) = 1"
-    says = "was cancelled" if cancelled else "took longer than 0.2 s"
-    with pytest.raises(marble.UnavailableError, match=says):
-        limited_query(endless, None, {}, Limits(0.2, 1 << 27, 1 << 20), lambda: cancelled)
-
-
-def test_strangers_queries_see_no_files_and_change_no_limits() -> None:
-    limits = Limits(60, 1 << 27, 1 << 20)
-    for text, says in (
-        ("select * from read_text('/etc/hostname')", "disabled|Permission"),
-        ("select * from '/tmp/x.csv'", "disabled|Permission|does not exist"),
-        ("set memory_limit = '10GB'", "Only SELECT"),
-        ("explain analyze create table x (a int)", "Only SELECT"),
-        ("select * from register_external_resource('a', 'b')", "register_external_resource is disabled at a node"),
-        ("select 1 where exists (from duckdb_logs())", "duckdb_logs is disabled at a node"),
-        ("with x as (select * from query('select 1')) select * from x", "query is disabled at a node"),
-        ("select * from range(100_000_000) order by hash(range)", "(?i)memory"),
-    ):
-        with pytest.raises(UsageError, match=says):
-            limited_query(text, None, {}, limits, lambda: False)
-
-
-def test_strangers_may_compute() -> None:
-    limits = Limits(60, 1 << 27, 1 << 20)
-    for text in ("select * from range(3)", "explain select 1", "from unnest([1, 2])", "values (1)", "show tables"):
-        assert limited_query(text, None, {}, limits, lambda: False).num_columns > 0
 
 
 def test_duckdb_fetches_nothing_from_networks(db: marble.Database) -> None:

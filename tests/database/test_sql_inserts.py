@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 
+import duckdb
 import pyarrow as pa
 import pytest
 from server.cluster import eventually
@@ -80,7 +82,7 @@ def test_a_row_that_comes_meanwhile_is_seen(db: marble.Database, monkeypatch: py
     ("text", "says"),
     [
         ("insert into stock values ('a', 1, 'x') on conflict (n) do nothing", r"write `on conflict \(item\)`"),
-        ("insert into stock values ('a', 1, 'x') on conflict do update set item = 'b'", "'item' is in the key"),
+        ("insert into stock values ('pen', 1, 'x') on conflict do update set item = 'b'", "'item' is in the key"),
         ("insert into stock values ('a', 1, 'x'), ('a', 2, 'x') on conflict do update set n = 1", "the same key"),
         ("insert into stock values ('pen', 1, 'x') on conflict do update set n = 1.5", "column 'n' is int64"),
         ("insert into stock values ('a', 1, 'x') returning itom", "itom"),
@@ -113,7 +115,7 @@ def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
 
     monkeypatch.setattr(LocalBackend, "write", all_but_the_last)
     with pytest.raises(error, match="no leader"):
-        db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
+        db.sql("insert or replace into stock select range::text, range, null from range(?)", [count])
     assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)
 
 
@@ -150,3 +152,78 @@ def test_a_row_whose_time_is_over_is_no_conflict_although_nothing_was_written_si
 def test_parameters_are_numbered_as_duckdb_does(db: marble.Database, text: str, parameters: list[object]) -> None:
     db.sql(f"insert into stock (item, n) {text}", parameters)
     assert rows(db)[0] == ("ink", 99, "a")
+
+
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_inserts_do_what_they_do_in_duckdb(partitions: int | None) -> None:
+    chance, outcomes = random.Random(16), set()
+    schema = pa.schema([("id", pa.int64()), pa.field("needed", pa.int64(), False), ("n", pa.int64())])
+    with marble.open(":memory:") as db, duckdb.connect() as real:
+        db.create_table("t", schema, ["id"], partitions=partitions).alter(
+            add={"tag": pa.string()}, default={"tag": "new"}
+        )
+        real.execute("create table t (id bigint primary key, needed bigint not null, n bigint, tag text default 'new')")
+        for number in range(70):
+            names = ["id", *(name for name in ("needed", "n", "tag") if chance.random() < 0.7)]
+            chance.shuffle(names)
+            cells = {"needed": [str(number)], "n": [str(number), "null", "default"], "tag": ["'x'", "null", "default"]}
+            cells["id"] = [str(key) for key in range(number // 5, number // 5 + 6)]
+            given = [", ".join(chance.choice(cells[name]) for name in names) for _ in range(chance.randint(1, 3))]
+            verb = chance.choice(["insert", "insert or replace"])
+            text = f"{verb} into t ({', '.join(names)}) values ({'), ('.join(given)}) returning *"
+            try:
+                expected = real.sql(text).to_arrow_table().sort_by("id").to_pylist()
+            except duckdb.ConstraintException as error:
+                outcomes.add((verb, "key" if "uplicate" in str(error) else "null"))
+                with pytest.raises(marble.ConditionError if "needed" in names else UsageError):
+                    db.sql(text)
+            else:
+                outcomes.add((verb, "done"))
+                assert db.sql(text).sort_by("id").to_pylist() == expected, text
+            assert db.sql("from t").to_pylist() == real.sql("from t order by id").to_arrow_table().to_pylist(), text
+    assert len(outcomes) == 5
+
+
+@pytest.mark.parametrize(
+    ("query", "says", "row"),
+    [
+        ("values ('cup', 1), ('pen', 9)", 'key "pen": there is a row', {"item": "pen", "n": 2, "place": "b"}),
+        ("values ('cup', 1), ('cup', 9)", 'key "cup": several new rows', None),
+        (
+            "select if(range = 99999, 'ink', range::text), 0 from range(100000)",
+            'key "ink"',
+            {"item": "ink", "n": 1, "place": "a"},
+        ),
+        ("select (range % 99999)::text, 0 from range(100000)", 'key "0": several new rows', None),
+    ],
+)
+def test_a_duplicate_key_is_named_and_changes_nothing(db: marble.Database, query: str, says: str, row: object) -> None:
+    with pytest.raises(marble.ConditionError, match=f"duplicate key: table 'stock', {says}") as caught:
+        db.sql(f"insert into stock (item, n) {query}")
+    assert caught.value.row == row
+    assert rows(db) == [("ink", 1, "a"), ("pen", 2, "b")]
+
+
+@pytest.mark.parametrize(("count", "error"), [(10, marble.ConditionError), (100_000, marble.OutcomeUnknownError)])
+def test_an_insert_never_overwrites_a_row_that_comes_meanwhile(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
+) -> None:
+    stock, change, other = (
+        db.table("stock"),
+        type(db._partitions).change,
+        {"item": str(count - 1), "n": -1, "place": ""},
+    )
+    monkeypatch.setattr(type(db._partitions), "change", lambda *given: stock.write(other) and change(*given))
+    with pytest.raises(error, match="there is a row"):
+        db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
+    assert stock.get(other["item"]) == other
+    assert (stock.count_rows() > 3) == (error is marble.OutcomeUnknownError)
+
+
+def test_an_insert_into_a_table_with_merge_operators_merges(db: marble.Database) -> None:
+    totals = db.create_table("totals", STOCK, ["item"], merge={"n": "sum", "place": "last"})
+    db.sql("insert into totals values ('pen', 1, 'a'), ('pen', 2, 'b')")
+    db.sql("insert into totals (item, n) values ('pen', 4)")
+    with pytest.raises(UsageError, match="cannot be replaced"):
+        db.sql("insert or replace into totals values ('pen', 0, 'c')")
+    assert totals.get("pen") == {"item": "pen", "n": 7, "place": "b"}

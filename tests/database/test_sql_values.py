@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import re
 import uuid
 from collections.abc import Iterator
 from decimal import Decimal
-from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -17,14 +17,14 @@ import pytest
 import marble
 from marble.database.sql import run
 from marble.errors import UsageError
-from marble.sql.engine import Limits, query, value_of
-from marble.sql.limited import limited_query
+from marble.sql.engine import query, value_of
+from marble.sql.processes import Limits, QueryProcesses, limited_query
 
 ID = uuid.UUID(int=1)
 NS = 1_700_000_000_123_456_789
 DAY = dt.datetime(2026, 1, 1)
 CHANGES = [
-    "insert into t values (1, {}, 0)",
+    "insert or replace into t values (1, {}, 0)",
     "update t set v = {} where id = 1",
     "update t set v = {} where n = 0",
     "insert into t (id) values (1) on conflict do update set v = {}",
@@ -170,7 +170,7 @@ def test_every_price_is_the_float_that_python_has_for_it(db: marble.Database, sc
     prices = pa.array([Decimal(each).scaleb(-2) for each in cents], pa.decimal128(38, scale))
     table.write(pa.table({"id": cents, "v": prices, "n": cents}))
     assert table.scan().to_table()["v"].to_pylist() == [each / 100 for each in cents]
-    db.sql("insert into t values (1, 19.99, 0)")
+    db.sql("insert or replace into t values (1, 19.99, 0)")
     assert db.sql("select id from t where v = 19.99 order by id")["id"].to_pylist() == [1, 1999]
 
 
@@ -249,6 +249,8 @@ def test_no_row_of_values_is_rounded_to_the_type_of_another(
     db: marble.Database, ending: str, type_: pa.DataType, cells: list[str], parameters: object, expected: list[object]
 ) -> None:
     table_of(db, type_)
+    if not ending:
+        db.table("t").delete([1])
     rows = ", ".join(f"({3 - at}, {cell})" for at, cell in enumerate(cells))
     assert db.sql(f"insert into t (id, V) values {rows}{ending} returning v", parameters).num_rows == 3
     assert db.table("t").get_many([3, 2, 1])["v"].to_pylist() == expected
@@ -265,13 +267,13 @@ def test_no_row_of_values_is_rounded_to_the_type_of_another(
 )
 def test_a_list_of_values_is_known_for_one_however_it_is_written(db: marble.Database, rows: str) -> None:
     table = table_of(db, pa.float64())
-    db.sql(f"insert into t (id, v,) {rows}")
+    db.sql(f"insert or replace into t (id, v,) {rows}")
     assert table.get_many([1, 2])["v"].to_pylist() == [5, 19.99]
 
 
 def test_values_in_brackets_are_no_list_of_columns(db: marble.Database) -> None:
     table = table_of(db, pa.float64())
-    db.sql("insert into t (values (1, 5, null), (2, '19.99', null))")
+    db.sql("insert or replace into t (values (1, 5, null), (2, '19.99', null))")
     assert table.get_many([1, 2])["v"].to_pylist() == [5, 19.99]
 
 
@@ -287,14 +289,16 @@ def test_a_value_without_a_parameter_is_refused(db: marble.Database, ending: str
 
 def test_nanoseconds_are_not_rounded_to_the_type_of_another_row(db: marble.Database) -> None:
     table = table_of(db, pa.timestamp("ns"))
-    db.sql("insert into t (id, v) values (1, timestamp '1970-01-01 00:00:01'), (2, '1970-01-01 00:00:00.123456789')")
+    db.sql(
+        "insert or replace into t (id, v) values (1, timestamp '1970-01-01 00:00:01'), (2, '1970-01-01 00:00:00.123456789')"
+    )
     assert table.get_many([1, 2])["v"].cast(pa.int64()).to_pylist() == [10**9, 123456789]
 
 
-def test_the_last_of_such_rows_with_one_key_counts(db: marble.Database) -> None:
+def test_the_first_of_such_rows_with_one_key_counts(db: marble.Database) -> None:
     table = table_of(db, pa.float64())
-    db.sql("insert into t values (1, 1, 0), (1, '2.5', 0), (1, 3, 0)")
-    assert table.get(1)["v"] == 3
+    db.sql("insert or replace into t values (2, 1, 0), (1, '2.5', 0), (1, 3, 0)")
+    assert table.get(1)["v"] == 2.5
 
 
 def test_one_of_many_parameters_is_found_without_going_through_all() -> None:
@@ -318,7 +322,7 @@ def test_nested_values_of_one_row_round_none_of_another(
     db: marble.Database, type_: pa.DataType, values: list[object]
 ) -> None:
     table = table_of(db, type_)
-    db.sql("insert into t (id, v) values " + ", ".join(f"({key}, ?)" for key in range(len(values))), values)
+    db.sql("insert or replace into t (id, v) values " + ", ".join(f"({key}, ?)" for key in range(len(values))), values)
     assert table.scan().to_table()["v"].to_pylist() == values
 
 
@@ -327,7 +331,7 @@ def test_nested_values_of_one_row_round_none_of_another(
 )
 def test_text_may_stand_beside_a_time(db: marble.Database, type_: pa.DataType, value: object) -> None:
     table = table_of(db, type_)
-    db.sql(f"insert into t (id, v) values (1, '{value}'), (2, ?), (3, ?)", [value, str(value)])
+    db.sql(f"insert or replace into t (id, v) values (1, '{value}'), (2, ?), (3, ?)", [value, str(value)])
     assert table.scan().to_table()["v"].to_pylist() == [value] * 3
 
 
@@ -340,7 +344,7 @@ def test_no_integer_becomes_a_negative_one(db: marble.Database) -> None:
 
 def test_a_dict_may_leave_out_what_another_has(db: marble.Database) -> None:
     table = table_of(db, pa.struct([("a", pa.int64()), ("b", pa.string())]))
-    db.sql("insert into t (id, v) values (1, ?), (2, ?)", [{"a": 1, "b": "x"}, {"a": 2}])
+    db.sql("insert or replace into t (id, v) values (1, ?), (2, ?)", [{"a": 1, "b": "x"}, {"a": 2}])
     assert table.get(2)["v"] == {"a": 2, "b": None}
 
 
@@ -359,15 +363,18 @@ def test_all_columns_are_those_of_the_table(db: marble.Database) -> None:
 
 @pytest.mark.parametrize("limited", [False, True])
 def test_an_internal_error_of_the_engine_ends_only_its_query(db: marble.Database, limited: bool) -> None:
-    limits = Limits(60, 1 << 28, 1 << 20)
-    ask = partial(limited_query, limits=limits, cancelled=lambda: False) if limited else query
+    queries, ask = QueryProcesses(Limits(60, 1 << 28, 1 << 20)), limited_query if limited else query
     table_of(db, pa.timestamp("s")).write(pa.table({"id": [1], "v": pa.array([10**15], pa.timestamp("s")), "n": [0]}))
     db.create_table("other", pa.schema([("id", pa.int64())]), key=["id"])
-    for _ in range(2):  # The second time with a connection that was kept.
-        assert run(db._partitions, "select id from other", None, ask).num_rows == 0
-        with pytest.raises(UsageError):
-            run(db._partitions, "select v::varchar from t", None, ask)
-    assert run(db._partitions, "select id from t", None, ask).num_rows == 1
+    with contextlib.ExitStack() as stack:
+        stack.callback(queries.stop)
+        if limited:
+            stack.enter_context(queries.serving())
+        for _ in range(2):  # The second time with a connection that was kept.
+            assert run(db._partitions, "select id from other", None, ask).num_rows == 0
+            with pytest.raises(UsageError):
+                run(db._partitions, "select v::varchar from t", None, ask)
+        assert run(db._partitions, "select id from t", None, ask).num_rows == 1
 
 
 def test_returning_says_that_it_takes_no_parameters(db: marble.Database) -> None:

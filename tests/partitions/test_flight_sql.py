@@ -144,6 +144,7 @@ def test_a_wrong_row_of_parameters_tells_of_those_that_were_done(cursor: adbc.Cu
 
 @pytest.mark.long(sample=1)
 def test_ingestion(cursor: adbc.Cursor, db: marble.Database) -> None:
+    cursor.execute("delete from orders where id = 1")
     assert cursor.adbc_ingest("orders", MANY, mode="append") == 1000
     assert db.table("orders").count_rows() == 1001
     assert cursor.adbc_ingest("orders", MANY, mode="replace") == 1000
@@ -203,12 +204,12 @@ def test_updates_of_several_writers_all_count(db: marble.Database, cluster: Clus
     assert found.column("price").to_pylist() == [39.5, 33.5, 31.0]
 
 
-def running_queries() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == "marble-query"]
+def running_queries(cluster: Cluster) -> list[object]:
+    return [process for server in cluster.servers.values() for process in server._running.service._sql._queries._busy]
 
 
 @pytest.mark.long(sample=1)
-def test_limits_hold(cursor: adbc.Cursor) -> None:
+def test_limits_hold(cursor: adbc.Cursor, cluster: Cluster) -> None:
     with pytest.raises(adbc.Error, match="more than 1,048,576 bytes"):
         ask(cursor, "select o.*, repeat('x', 1000) from orders o, range(100_000)")
     endless = "select count(*) from orders, range(10_000_000_000) r where hash(r.range) = 1"
@@ -219,10 +220,10 @@ def test_limits_hold(cursor: adbc.Cursor) -> None:
 
     caller = threading.Thread(target=run)
     caller.start()
-    eventually(running_queries, "a query that runs")
+    eventually(lambda: running_queries(cluster), "a query that runs")
     cursor.adbc_cancel()
     caller.join()
-    eventually(lambda: not running_queries(), "the query's end")
+    eventually(lambda: not running_queries(cluster), "the query's end")
 
 
 @pytest.fixture

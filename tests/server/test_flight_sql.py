@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import itertools
+import math
 import random
 import struct
 import threading
+import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,6 +32,7 @@ import marble.transport.wire.flight_sql as wire
 from marble.config import SqlConfig
 from marble.errors import ProtocolError, UsageError
 from marble.model.schema import TableInfo
+from marble.server import sql_transactions
 from marble.server.ingestion import fitted, looked_ahead
 from marble.transport.wire.errors import Unsupported
 
@@ -106,6 +111,92 @@ def test_changes(connection: adbc.Connection) -> None:
         assert [row[0] for row in cursor.fetchall()] == [2, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("partitions", [None, 3])
+def test_a_duplicate_key_changes_nothing(connection: adbc.Connection, cluster: Cluster, partitions: int | None) -> None:
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=partitions)
+        table.write(ROWS)
+        for last in (1, 4):
+            given = pa.table({"id": [4, 5, 6, 7, last], "name": ["x"] * 5})
+            text = f"insert into t (id) values (4), (5), (6), (7), ({last})"
+            with pytest.raises(marble.ConditionError, match=f"duplicate key: table 't', key {last}"):
+                db.sql(text)
+            with pytest.raises(adbc.Error, match="duplicate key"):
+                cursor.execute(text)
+            with pytest.raises(adbc.Error, match="duplicate key"):
+                cursor.executemany("insert into t values (?, ?)", given)
+            with pytest.raises(adbc.Error, match="duplicate key"):
+                cursor.adbc_ingest("t", given, mode="append")
+        assert table.scan().to_table() == ROWS
+        # These run row by row. Over partitions each is a step.
+        with pytest.raises(
+            adbc.Error, match="changed some of its rows.*duplicate key" if partitions else "duplicate key"
+        ):
+            cursor.executemany("insert into t values (? + 0, ?)", [(4, "first"), (4, "second")])
+        assert table.get(4) == ({"id": 4, "name": "first"} if partitions else None)
+
+
+def test_ingested_rows_are_merged_in_a_table_with_merge_operators(
+    connection: adbc.Connection, cluster: Cluster
+) -> None:
+    given = pa.table({"id": [1, 1], "n": [1, 2]})
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
+        table = db.create_table("totals", given.schema, ["id"], merge={"n": "sum"})
+        assert [cursor.adbc_ingest("totals", given, mode="append") for _ in range(2)] == [2, 2]
+        assert table.get(1)["n"] == 6
+
+
+def test_a_transaction_reads_and_leaves_nothing_to_roll_back(connection: adbc.Connection, cluster: Cluster) -> None:
+    """Without `autocommit=True`, a DB-API connection is always in a transaction."""
+    with adbc.connect(f"grpc://{cluster.config.endpoints[1]}") as default, default.cursor() as cursor:
+        for change in (
+            lambda: cursor.execute("insert into people values (4, 'd')"),
+            lambda: cursor.execute("update people set name = ? returning id", ["x"]),
+            lambda: cursor.executemany("delete from people where id = ?", [(1,)]),
+            lambda: (cursor.adbc_statement.set_sql_query("delete from people"), cursor.adbc_statement.execute_update()),
+        ):
+            with pytest.raises(adbc.Error, match="connect with autocommit=True"):
+                change()
+            default.rollback()
+            with default.cursor() as reader:
+                assert ask(reader, "from people") == [(1, "a"), (2, None), (3, "ç")]
+            default.commit()
+
+
+@pytest.mark.parametrize("mode", ["append", "replace"])
+@pytest.mark.parametrize("connection", ["leader"], indirect=True)
+def test_a_rollback_fails_after_an_ingestion(connection: adbc.Connection, cluster: Cluster, mode: str) -> None:
+    """The driver does not say that an ingestion belongs to a transaction, so the node cannot refuse it."""
+    url = f"grpc://{cluster.config.endpoints[1]}"
+    with adbc.connect(url) as default, adbc.connect(url) as other, default.cursor() as cursor:
+        with pytest.raises(adbc.Error, match="duplicate key"):
+            cursor.adbc_ingest("people", pa.table({"id": [4, 4], "name": ["d", "e"]}), mode=mode)
+        default.rollback()
+        cursor.adbc_ingest("people", pa.table({"id": [4], "name": ["d"]}), mode=mode)
+        with pytest.raises(adbc.Error, match="cannot roll back: ingested rows"):
+            default.rollback()
+        other.rollback()
+    with adbc.connect(url) as default, default.cursor() as cursor:
+        cursor.adbc_ingest("people", pa.table({"id": [5], "name": ["e"]}), mode="append")
+        default.commit()
+        default.rollback()
+        assert ask(cursor, "select name from people where id > 3") == [("d",), ("e",)]
+
+
+def test_a_rollback_fails_if_the_node_cannot_vouch_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sql_transactions, "CONNECTIONS_MAX", 1)
+    node = sql_transactions.Transactions()
+    begun = node.begin("a")
+    with pytest.raises(UsageError, match="does not know the transaction"):
+        sql_transactions.Transactions().check_rollback(begun, "a")
+    node.ingested("a")
+    with pytest.raises(UsageError, match="ingested rows"):
+        node.check_rollback(begun, "a, reconnected")
+    node.ingested("b")
+    with pytest.raises(UsageError, match="does not know the transaction"):
+        node.check_rollback(begun, "a")
+
+
 def test_updates_by_key(connection: adbc.Connection) -> None:
     with connection.cursor() as cursor:
         cursor.execute("update people set name = 'x' where id = 2")
@@ -126,7 +217,8 @@ FOLLOWING = [
     "insert into {t} values ($1, $2) on conflict do update set n = n + excluded.n",
     "insert into {t} values ($1 + 1, $2) on conflict do nothing",
     "insert into {t} select max(id) + 1, count(*) + $1 from {t} where id >= 0 * $2",
-    "insert into {t} select b.id + 1, a.n + b.n from {t} a, {t} b where a.id = $1 and b.id = $2",
+    "insert or replace into {t} values ($1, $2)",
+    "insert or replace into {t} select b.id + 1, a.n + b.n from {t} a, {t} b where a.id = $1 and b.id = $2",
 ]
 
 
@@ -171,7 +263,7 @@ def test_rows_of_parameters_are_inserted_together(
     asked: list[str] = []
     query = flight_sql.limited_query
     monkeypatch.setattr(flight_sql, "limited_query", lambda text, *rest: asked.append(text) or query(text, *rest))
-    rows = [("x" * 100, n) for n in range(3, 10_003)]
+    rows = [("x" * 100, n) for n in range(3 if conflict else 4, 10_003)]
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
         people = db.table("people")
         since = people.write(ROWS)
@@ -181,7 +273,7 @@ def test_rows_of_parameters_are_inserted_together(
         cursor.executemany(f"insert into people values ($2, $1) {conflict}", rows)
         assert len(asked) <= 2
         assert cursor.rowcount == len(rows) - ("nothing" in conflict)
-        assert people.get(3)["name"] == ("ç" if "nothing" in conflict else "x" * 100)
+        assert people.get(3)["name"] == ("x" * 100 if "update" in conflict else "ç")
         assert people.count_rows() == 10_002
         with people.changes(since=since, timeout_s=0) as changes:
             assert len({index for batch in changes for index in batch["_marble_index"].to_pylist()}) == 1
@@ -216,6 +308,21 @@ def test_parameters_keep_their_nanoseconds(connection: adbc.Connection, cluster:
         assert cursor.fetchall() == [(1,)]
         with pytest.raises(adbc.Error, match="pass it as text"):
             cursor.execute("select ?", pa.record_batch({"day": pa.array([4_000_000], pa.date32())}))
+
+
+@pytest.mark.parametrize("connection", ["leader"], indirect=True)
+def test_parameters_of_every_type_reach_the_query(connection: adbc.Connection) -> None:
+    moment = dt.datetime(2026, 3, 29, 2, 30, 0, 1, tzinfo=dt.UTC)
+    values = [True, -(2**63), 0.1, math.inf, "ç\0", b"\0\xff", Decimal("1.50"), moment, moment.date(), moment.time()]
+    values += [moment.replace(tzinfo=None), dt.timedelta(days=1, microseconds=1), uuid.UUID(int=1), None]
+    values += [[moment, None], {"tuple": [1], "b": b""}]
+    columns = [pa.array([value]) for value in values]
+    columns += [pa.array([moment], pa.timestamp("ns", "Europe/Oslo")), pa.array([1000], pa.duration("ns"))]
+    columns += [pa.array([2**64 - 1], pa.uint64()), pa.array([1], pa.timestamp("ns"))]
+    text = "select " + ", ".join(f"typeof(${n}) || ' ' || ${n}::text as v{n}" for n in range(1, len(columns) + 1))
+    with marble.open(":memory:") as db, connection.cursor() as cursor:
+        cursor.execute(text, pa.record_batch(columns, [str(n) for n in range(len(columns))]))
+        assert cursor.fetch_arrow_table().to_pylist() == db.sql(text, [column[0] for column in columns]).to_pylist()
 
 
 def test_returning(connection: adbc.Connection) -> None:
@@ -336,6 +443,7 @@ NULL_KEY = pa.table({"id": pa.array([1, None], pa.int64()), "name": ["x", "y"]})
         (pa.table({"id": [[1]], "name": ["x"]}), "'id' of type .* cannot be in the key"),
         (pa.table({"id": [1], "_marble_x": ["x"]}), "cannot be the name of a column"),
         (pa.table({"id": [1], "name": pa.nulls(1)}), "give the column a type"),
+        (pa.table({"id": [1, 1], "name": ["x", "y"]}), "duplicate key"),
         (NULL_KEY, "'id' is in the key and is null"),
         (pa.table({"id": [1], "name": ["x" * (17 << 20)]}), "larger than max"),  # The driver gives up.
     ],
@@ -351,7 +459,7 @@ def test_a_row_that_fits_no_entry_is_refused_before_a_table_goes() -> None:
     people = TableInfo(1, "people", SCHEMA, ("id",))
     rows = pa.table([[1, 2], ["x" * 3000, "x" * 5000]], schema=SCHEMA)
     with pytest.raises(UsageError, match=r"a row has 5,0.. bytes, more than fit in max_entry_size"):
-        looked_ahead(fitted([SimpleNamespace(data=batch) for batch in rows.to_batches()], people, 4096))
+        looked_ahead(fitted([SimpleNamespace(data=batch) for batch in rows.to_batches()], people, 4096), people)
 
 
 def test_a_replacement_keeps_the_options_that_fit(cluster: Cluster, connection: adbc.Connection) -> None:
@@ -429,10 +537,6 @@ def test_what_there_is(connection: adbc.Connection) -> None:
             assert ask(cursor, text) == [("people",)]
 
 
-def running_queries() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == "marble-query"]
-
-
 def ask(cursor: adbc.Cursor, text: str) -> list[tuple[object, ...]]:
     cursor.execute(text)
     found: list[tuple[object, ...]] = cursor.fetchall()
@@ -442,17 +546,6 @@ def ask(cursor: adbc.Cursor, text: str) -> list[tuple[object, ...]]:
 def test_answers_have_limits(connection: adbc.Connection) -> None:
     with connection.cursor() as cursor, pytest.raises(adbc.Error, match="ask for fewer rows"):
         ask(cursor, "select * from range(1_000_000)")
-
-
-def test_a_query_that_is_cancelled_ends(cluster: Cluster, connection: adbc.Connection) -> None:
-    endless = "select count(*) from range(10_000_000_000) a where hash(a.range) = 1"
-    with connection.cursor() as cursor:
-        timer = threading.Timer(1.0, cursor.adbc_cancel)
-        timer.start()
-        with pytest.raises(adbc.Error, match=r"(?i)cancel"):
-            ask(cursor, endless)
-        timer.join()
-    eventually(lambda: not running_queries(), "the end of the query at the node")
 
 
 def test_what_marble_has_not_is_unimplemented(cluster: Cluster, connection: adbc.Connection, tmp_path: Path) -> None:

@@ -120,7 +120,8 @@ def test_who_may_read_partitions_no_more_is_told_so(node: Node) -> None:
 
 def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
     with marble.connect(node.url, token=ADMIN) as ops:
-        table = ops.create_table("t", SCHEMA, key=["id"])
+        # With a merge operator, the same key may come again.
+        table = ops.create_table("t", SCHEMA.append(pa.field("n", pa.int64())), key=["id"], merge={"n": "count"})
 
         def batches() -> Iterator[pa.RecordBatch]:
             while not table.count_rows():  # The driver holds some back.

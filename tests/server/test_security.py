@@ -223,6 +223,7 @@ def test_sql_lends_nobody_the_node_s_rights_to_partitions(cluster: Any, replicas
         try:
             for number, server in enumerate(servers):
                 with connect_sql(server, ca, DIVIDER) as writer, writer.cursor() as cursor:
+                    cursor.execute("delete from parts")
                     cursor.execute("insert into parts select range, 'x' from range(100)")
                     cursor.execute("update parts set name = ? where id in (1, 2, 3, 4)", [f"y{number}"])
                     cursor.execute("select name, count(*) from parts group by all order by all")
@@ -231,7 +232,8 @@ def test_sql_lends_nobody_the_node_s_rights_to_partitions(cluster: Any, replicas
                     cursor.execute("select count(*) from parts")
                     assert cursor.fetchall() == [(100,)]
                     for text in (
-                        "insert into parts values (1, 'z')",
+                        "insert into parts values (100, 'z')",
+                        "insert or replace into parts values (1, 'z')",
                         "update parts set name = 'z' where id = 1",
                         "delete from parts where id in (1, 2, 3, 4)",
                         "delete from parts",
@@ -239,7 +241,7 @@ def test_sql_lends_nobody_the_node_s_rights_to_partitions(cluster: Any, replicas
                         with pytest.raises(adbc.Error, match="'viewer' has read access to parts"):
                             cursor.execute(text)
                     with pytest.raises(adbc.Error, match="'viewer' has read access to parts"):
-                        cursor.adbc_ingest("parts", pa.table([[1], ["z"]], schema=SCHEMA), mode="append")
+                        cursor.adbc_ingest("parts", pa.table([[100], ["z"]], schema=SCHEMA), mode="append")
                 with connect_sql(server, ca, READER) as stranger, stranger.cursor() as cursor:
                     with pytest.raises(adbc.Error, match="parts does not exist"):
                         cursor.execute("select * from parts")

@@ -43,6 +43,8 @@ MESSAGES: Final = {
     "ActionCreatePreparedStatementResult": "prepared_statement_handle:bytes=1 dataset_schema:bytes=2 parameter_schema:bytes=3 "
     "is_update:bool=4",
     "ActionClosePreparedStatementRequest": "prepared_statement_handle:bytes=1",
+    "ActionBeginTransactionResult": "transaction_id:bytes=1",
+    "ActionEndTransactionRequest": "transaction_id:bytes=1 action:int32=2",
     "DoPutPreparedStatementResult": "prepared_statement_handle:bytes=1",
     "DoPutUpdateResult": "record_count:int64=1",
     # Of Flight itself, and never packed:
