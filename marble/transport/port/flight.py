@@ -171,20 +171,17 @@ class FlightTransport(Messaging):
             failed=lambda error: self._failed(error),
             is_named=self._peers.is_named,
         )
-        messages = MessageReceiver(
-            MessageCodec(self._codec, self.options.message_bytes_max),
-            self._deliver,
-            self._mailbox.look_again,
-            self.metrics,
-        )
-        self._incoming = IncomingStreams(
-            self._codec, self._handshake, self._peers, messages, self.options, self.metrics
-        )
+        self._incoming = self._make_incoming()
         self._watch = LinkWatchdog(
             node_id, lambda: list(self._peers.links.values()), self._clock, lambda error: self._failed(error)
         )
         _live.add(self)
         atexit.register(self.stop, 1.0)  # At exit pyarrow would wait for every open call; this runs before that.
+
+    def _make_incoming(self) -> IncomingStreams:
+        codec = MessageCodec(self._codec, self.options.message_bytes_max)
+        messages = MessageReceiver(codec, self._deliver, self._mailbox.look_again, self.metrics)
+        return IncomingStreams(self._codec, self._handshake, self._peers, messages, self.options, self.metrics)
 
     @property
     def port(self) -> int:
