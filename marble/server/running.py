@@ -37,6 +37,7 @@ from marble.server.node_client import Replicas
 from marble.server.partition_clients import PartitionClients
 from marble.server.service import TablesService
 from marble.sql.processes import QueryProcesses
+from marble.transport.link.options import TransportOptions
 from marble.transport.link.tuning import options_for
 from marble.transport.port.flight import FlightTransport
 from marble.transport.port.relay import Authority
@@ -60,6 +61,16 @@ STOP_SHARE: Final = 0.6
 
 MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """What a message between nodes holds beside entries, generously."""
+
+
+def _transport_options(config: RaftClusterConfig) -> TransportOptions:
+    return options_for(
+        config.transport,
+        heartbeat_ms=config.heartbeat_interval_ms,
+        election_ms=config.election_timeout_ms,
+        # The leader may have other limits. The columns beside a payload take at most as much again.
+        entry_bytes_max=2 * ENTRY_BYTES_MAX + MESSAGE_OVERHEAD_BYTES,
+    )
 
 
 def _storage(files: SystemFiles, memory: MemoryShares | None) -> tuple[TableFiles, StorePolicy]:
@@ -168,13 +179,7 @@ class RunningServer:
                 options.cluster_id,
                 options.node_id,
                 advertised=advertised,
-                options=options_for(
-                    config.transport,
-                    heartbeat_ms=config.heartbeat_interval_ms,
-                    election_ms=config.election_timeout_ms,
-                    # The leader may have other limits. The columns beside a payload take at most as much again.
-                    entry_bytes_max=2 * ENTRY_BYTES_MAX + MESSAGE_OVERHEAD_BYTES,
-                ),
+                options=_transport_options(config),
                 metrics=metrics,
                 security=watched,
                 trusted_network=config.trusted_network,

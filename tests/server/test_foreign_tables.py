@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
@@ -185,14 +186,19 @@ def changing(table: marble.Table, key: int) -> bytes:
 def test_stamps_in_the_session_of_another_client_make_no_repeats_of_his_writes(
     server: marble.RaftServer, db: marble.Database
 ) -> None:
-    """Sessions are numbered by the log, so that it takes no more than a wrong number."""
+    """Log indexes are no ids of sessions. Even the real ids do not tell which stamps come next."""
     mine, theirs = db.table("mine"), db.table("theirs")
     last = theirs.write({"id": 2, "text": "before"})
+
+    def write_in(sessions: Iterable[int]) -> None:
+        for session, sequence in itertools.product(sessions, range(1, 6)):
+            with contextlib.suppress(marble.MarbleError):
+                act(calls.client, "transaction", changing(mine, 9), WAIT_S, Stamp(session, sequence))
+
     with calls_of(server, TENANT) as calls:
-        for session in range(1, last):
-            for sequence in range(1, 6):
-                with contextlib.suppress(marble.MarbleError):
-                    act(calls.client, "transaction", changing(mine, 9), WAIT_S, Stamp(session, sequence))
+        write_in(range(1, last))
+        assert mine.get(9) is None
+        write_in(list(server.backend.machine._sessions._sessions))
     assert mine.get(9) is not None
     theirs.write({"id": 2, "text": "after"})
     transact(db, "after")
