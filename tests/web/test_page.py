@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 from server.cluster import Cluster, eventually, free_endpoints, rows
-from server.test_http import StillNode
+from server.test_http import GUARDED, TOKEN, StillNode
 from web.browser import asked_for, be_a_phone, chromium, prefer
 
 from marble.config import HttpConfig
 from marble.errors import UnavailableError
 from marble.runtime.metrics import Metrics
+from marble.transport.security.files import Security
 from marble.web.http import HttpServer
 from marble.web.observer import Observer
 
@@ -172,17 +173,15 @@ class OneNode:
         self.node = StillNode()
         self.node.metrics = Metrics()
         self.endpoint = free_endpoints(1)[0]
-        self.allowed = "Bearer right"
-        self.authorize = False
+        self.security = Security()
         self.server: HttpServer | None = None
 
     def start(self) -> None:
         observer = Observer(self.node, 1, self.directory)
-        authorize = (lambda header: header == self.allowed) if self.authorize else None
 
         def listen() -> HttpServer | None:
             try:
-                return HttpServer(observer, HttpConfig(self.endpoint), authorize)
+                return HttpServer(observer, HttpConfig(self.endpoint), lambda: self.security)
             except UnavailableError:
                 return None
 
@@ -218,14 +217,14 @@ def test_it_says_when_nobody_answers_and_goes_on_when_somebody_does(browser: Any
 
 
 def test_it_asks_for_a_token(browser: Any, one: OneNode) -> None:
-    one.authorize = True
+    one.security = GUARDED
     one.start()
     browser.get(f"http://{one.endpoint}/")
     shown = "return !document.querySelector('#token').hidden"
     eventually(lambda: browser.execute_script(shown), "the question")
     assert state(browser) == "lost"
     browser.execute_script(
-        "document.querySelector('#token-text').value = 'right'; document.querySelector('#token').requestSubmit()"
+        f"document.querySelector('#token-text').value = '{TOKEN}'; document.querySelector('#token').requestSubmit()"
     )
     eventually(lambda: state(browser) == "live", "an answer")
     assert browser.execute_script(shown) is False
