@@ -39,7 +39,7 @@ from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore import contents, segment
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
-from marble.replica.backup import PIECE_BYTES, Progress, fetch_identity
+from marble.replica.backup import PIECE_BYTES, Progress, fetch_identity, may_lack_partitions
 from marble.replica.checkpoint import checked_listing
 from marble.replica.cluster_backup import (
     Cluster,
@@ -263,7 +263,8 @@ class Repository:
                     )
 
         # Earlier versions took any stopped node, and recorded no indexes for it.
-        unchecked = not any(index for given in found.given for index in given.applied.values())
+        catalog = found.given[-1]
+        unchecked = may_lack_partitions(json.loads(catalog.identity)) and not any(catalog.applied.values())
         try:
             return back_up_cluster(recorded, parent, name, told, check_held if unchecked else None, moment_us, only)
         except (CorruptionError, UnavailableError) as error:  # No other node is there to be asked.

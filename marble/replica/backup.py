@@ -115,7 +115,7 @@ def inspect_directory(files: Files) -> Stored:
     """Raises UsageError if it lacks partitions, so that a backup of it could not be restored."""
     identity, snapshots = read_identity(files), read_snapshots(files)
     with disk_errors(), contextlib.closing(Log.open(files, LogOptions(cache_bytes_max=0), writable=False)) as log:
-        if _may_lack_partitions(identity) and (found := read_refounding(files, log, snapshots.get(0, []))) is not None:
+        if may_lack_partitions(identity) and (found := read_refounding(files, log, snapshots.get(0, []))) is not None:
             _check_held(found.catalog.tables(), identity, log, snapshots)
         return Stored(
             dict.fromkeys(snapshots, 0) | {group: state.last_index for group, state in log.groups.items()},
@@ -324,7 +324,7 @@ def _check_held(
     tables: Iterable[TableInfo], identity: Mapping[str, Any], log: Log, snapshots: Mapping[int, Sequence[SnapshotInfo]]
 ) -> None:
     """Raise UsageError if these are the data of one node, and it lacks a partition of `tables`."""
-    if _may_lack_partitions(identity):
+    if may_lack_partitions(identity):
         lacking = partition_lacking(tables, identity["node_id"], log, snapshots)
         if lacking is not None:
             raise UsageError(
@@ -333,7 +333,8 @@ def _check_held(
             )
 
 
-def _may_lack_partitions(identity: Mapping[str, Any]) -> bool:
+def may_lack_partitions(identity: Mapping[str, Any]) -> bool:
+    """Whether this is the identity of one node of a cluster, not of an embedded database or of a backup of all nodes."""
     return bool(identity["format"] != CLUSTER_FORMAT and identity["cluster_id"] != EMBEDDED)
 
 

@@ -224,6 +224,24 @@ def test_timelines_of_earlier_versions_are_told_apart(run: Run, kept: str) -> No
     assert ids_in("c") == [1]
 
 
+def test_a_backup_that_an_earlier_version_took_of_too_few_partitions_is_not_restored(
+    make_cluster: Callable[..., Cluster], run: Run, kept: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(2)
+    with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
+        db.create_table("t", SCHEMA, ["id"], partitions=2, replicas=1).write(pa.table({"id": range(20)}))
+    cluster.stop()
+    with monkeypatch.context() as earlier:
+        earlier.setattr("marble.replica.backup._check_held", lambda *_: None)
+        backup(cluster.directory / "1", kept)
+    (path,) = Path("kept/backups").iterdir()
+    found = json.loads(path.read_text())
+    found["given"][0]["applied"] = dict.fromkeys(found["given"][0]["applied"], 0)
+    path.write_bytes(seal(found))
+    status, said = run("restore", kept, "back", "--cluster-id", "embedded")
+    assert (status, "lacks partitions of table 't'" in said, Path("back").exists()) == (2, True, False)
+
+
 @pytest.mark.parametrize("kind", ["backup", "checkpoint", "repository"])
 def test_a_moment_after_the_backup_began_is_refused(
     make_cluster: Callable[..., Cluster], run: Run, kept: str, kind: str
