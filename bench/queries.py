@@ -26,6 +26,7 @@ import pyarrow.parquet
 from report import machine
 
 import marble
+from marble.database.dataset import TableDataset
 
 SCHEMA: Final = pa.schema([("id", pa.int64()), ("city", pa.string()), ("price", pa.float64())])
 BATCH_ROWS: Final = 50_000
@@ -80,7 +81,10 @@ def by_duckdb(dataset: pa.dataset.Dataset | Path) -> Ask:
 
 
 def by_polars(dataset: pa.dataset.Dataset | Path) -> Ask:
-    frame = pl.scan_parquet(dataset) if isinstance(dataset, Path) else pl.scan_pyarrow_dataset(dataset)
+    if isinstance(dataset, TableDataset):
+        frame = dataset.to_polars()
+    else:
+        frame = pl.scan_parquet(dataset) if isinstance(dataset, Path) else pl.scan_pyarrow_dataset(dataset)
     context = pl.SQLContext(orders=frame)
     return lambda query: context.execute(query).collect().to_arrow()
 

@@ -14,11 +14,11 @@ class SqlConfig:
     Parameters
     ----------
     timeout_ms
-        A query that takes longer is ended.
+        A query that takes longer is killed.
     memory_bytes_max
-        What all queries of the node together may take.
+        The memory that all running queries may use together. The operating system enforces it.
     result_bytes_max
-        What one query may answer, as Arrow.
+        The size of one query's result, as Arrow data.
 
     Raises
     ------

@@ -504,8 +504,8 @@ class Database:
         Parameters
         ----------
         query
-            ``select`` and what else DuckDB answers with rows; ``insert into TABLE select ...`` or ``values ...``, which writes as
-            `Table.write` does; or ``update TABLE set ...`` and ``delete from TABLE``, with any ``where`` over the row itself.
+            ``select`` and what else DuckDB answers with rows; ``insert into TABLE select ...`` or ``values ...``, also with
+            ``or replace`` or ``on conflict``; or ``update TABLE set ...`` and ``delete from TABLE``, with a ``where`` over the row.
         parameters
             Values for ``?`` or ``$1``, in order, or for ``$name``, by name.
 
@@ -519,6 +519,8 @@ class Database:
         ------
         UsageError
             DuckDB is not installed or refuses the statement, or it is a change that could not be kept exact: it says why.
+        ConditionError
+            A plain ``insert`` has a key that exists, or has one key twice. Or other writers kept changing the statement's rows.
         """
         from marble.database.sql import run  # DuckDB is an extra
         from marble.sql.calls import statement

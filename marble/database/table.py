@@ -899,7 +899,9 @@ class Table:
         consistency: Consistency = "linearizable",
         dictionary_columns: Sequence[str] = (),
     ) -> TableDataset:
-        """The table as a `pyarrow.dataset.Dataset`, which DuckDB, Polars, DataFusion and others query without reading all of it.
+        """The table as a `pyarrow.dataset.Dataset`, which DuckDB, DataFusion and others query without reading all of it.
+
+        For Polars, call its ``to_polars()``.
 
         The columns and filters that they ask for are those of a `scan`. Each query reads the state of its own moment.
 

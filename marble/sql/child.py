@@ -39,7 +39,7 @@ from marble.sql.syntax_nodes import PURE_TABLE_FUNCTIONS, impure_table_functions
 RESULT_BATCH_ROWS: Final = 65_536
 
 _NO_MEMORY: Final = re.compile("Out of Memory Error|bad_alloc|MemoryError|malloc of size")
-"""How a failed allocation reads after it has passed through DuckDB or Arrow."""
+"""How a failed allocation reads after it has passed through DuckDB or Arrow. Later lines of an error quote the query."""
 
 _result_bytes_max: int
 _node: Channel
@@ -77,7 +77,7 @@ def _answer(module: str, name: str, arguments: Sequence[object]) -> tuple[str, o
     try:
         return "result", getattr(importlib.import_module(module), name)(*arguments)
     except Exception as error:
-        if isinstance(error, MemoryError) or _NO_MEMORY.search(str(error)):
+        if isinstance(error, MemoryError) or _NO_MEMORY.search(str(error).partition("\n")[0]):
             raise MemoryError from None
         return "error", error if isinstance(error, MarbleError) else UsageError(str(error))
 

@@ -64,6 +64,7 @@ _PROGRAM: Final = (
 _ALLOCATORS: Final = {
     "ARROW_DEFAULT_MEMORY_POOL": "system",
     "DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:0,muzzy_decay_ms:0",
+    "MALLOC_ARENA_MAX": "1",
     "OPENBLAS_NUM_THREADS": "1",
 }
 """RLIMIT_DATA counts mapped memory, used or not. With these settings little is mapped ahead, and what is freed is unmapped."""
@@ -339,7 +340,7 @@ class _Scan:
                 nbytes += batch.nbytes
                 if nbytes >= REPLY_BYTES or time.monotonic() >= until:
                     return pa.Table.from_batches(batches), True
-        except (MarbleError, pa.ArrowException) as error:
+        except (MarbleError, pa.ArrowException, OSError) as error:
             return str(error), False
         return pa.Table.from_batches(batches) if batches else pa.table({}), False
 
