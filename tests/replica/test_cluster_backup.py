@@ -173,9 +173,7 @@ def test_what_one_node_has_is_not_taken_for_all() -> None:
     disk = Faulty(0)
     for path in ring()[1].files._names:
         disk.put(f"one/{path}", ring()[1].files.read(path))
-    with pytest.raises(
-        UsageError, match="partition 1 of table 'p' is on others: use a backup of the running cluster"
-    ):
+    with pytest.raises(UsageError, match="partition 1 of table 'p' is on others: use a backup of the running cluster"):
         restore_directory(disk.below("one"), disk, NEW, "third", {}, None, str)
     with pytest.raises(UsageError, match="partition 1 of table 'p' is on others"):
         back_up_directory(disk.below("one"), disk, NEW, str)
