@@ -17,7 +17,6 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from marble._core.expression import RowFilter, columns_in, conjuncts
-from marble.model.selection import take_rows
 
 _NULL_IS_UNKNOWN: Final = 3
 """Arrow's ``SetLookupOptions::INCONCLUSIVE``, which is SQL's rule for ``in``. pyarrow has no name for it."""
@@ -59,11 +58,9 @@ class DataFusionFilter:
 
     def apply(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Return the rows of `batch` that pass the filter."""
-        number = "_marble_row"
-        ranked = pa.record_batch(
-            {name: _ranked(batch[name]) for name in self.columns} | {number: np.arange(len(batch))}
-        )
-        return take_rows(batch, RowFilter(self._exact, ranked.schema, [number]).apply(ranked)[number])
+        originals = {f"_marble_{place}": column for place, column in enumerate(batch.columns)}
+        both = pa.record_batch({name: _ranked(batch[name]) for name in self.columns} | originals)
+        return RowFilter(self._exact, both.schema, originals).apply(both).rename_columns(batch.schema.names)
 
 
 def _with_exact_constants(expression: pc.Expression) -> pc.Expression:
@@ -95,6 +92,12 @@ def _ranked(values: pa.Array) -> pa.Array:
     """Floats as integers in IEEE 754's total order, except that both zeros are equal. Other types are returned as they are."""
     if not pt.is_floating(values.type):
         return values
-    bits = values.cast(pa.float64()).fill_null(0.0).to_numpy().view(np.int64)
-    magnitude = bits & np.iinfo(np.int64).max
-    return pa.array(np.where(bits < 0, -magnitude, magnitude), mask=values.is_null().to_numpy(zero_copy_only=False))
+    if not len(values):
+        return pa.array([], pa.int64())
+    values = values.cast(pa.float64())
+    validity, data = values.buffers()
+    bits = np.frombuffer(data, np.int64, values.offset + len(values))
+    # A negative float is its magnitude with the sign bit set, which reads as the smallest integer plus the magnitude.
+    if bits.min(initial=0) < 0:
+        bits = np.where(bits < 0, np.iinfo(np.int64).min - bits, bits)
+    return pa.Array.from_buffers(pa.int64(), len(values), [validity, pa.py_buffer(bits)], offset=values.offset)

@@ -96,7 +96,9 @@ class _Translator:
                 values = values.explode()
             if values.dtype != dtype or values.has_nulls() or values.is_empty():
                 return None
-            return values.to_arrow().cast(self._arrow.field(name).type)
+            converted = values.to_arrow().cast(self._arrow.field(name).type)
+            # Arrow's cast to date64 drops the time of day without an error.
+            return converted if pl.Series(converted).equals(values) else None
         except pl.exceptions.PolarsError, pa.ArrowException:
             # The column cannot hold the constant, such as half a second in a column of seconds.
             return None

@@ -38,7 +38,7 @@ from marble.sql.syntax_nodes import PURE_TABLE_FUNCTIONS, impure_table_functions
 
 RESULT_BATCH_ROWS: Final = 65_536
 
-_NO_MEMORY: Final = re.compile("Out of Memory Error|bad_alloc|MemoryError|malloc of size")
+_NO_MEMORY: Final = re.compile("Out of Memory Error|bad_alloc|MemoryError|malloc of size|memory allocation failed")
 """How a failed allocation reads after it has passed through DuckDB or Arrow. Later lines of an error quote the query."""
 
 _result_bytes_max: int

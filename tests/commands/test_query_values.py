@@ -58,7 +58,11 @@ def data(tmp_path: Path) -> Path:
         ("from (select id, code as qty from stock) where qty = ?", ["7.0"], []),
         ("select ? || id from stock where id = 1", ["1."], ['"1.1"']),
         ("select id from stock where id = $1 or contains(code, $1)", ["7"], ["1", "2"]),
-        ("insert into stock (id, x) values (1, ?), (2, ?) returning x", ["6.626e-34", "1e16"], ["6.626e-34", "1e+16"]),
+        (
+            "insert into stock (id, x) values (91, ?), (92, ?) returning x",
+            ["6.626e-34", "1e16"],
+            ["6.626e-34", "1e+16"],
+        ),
         ("select id from stock where u = ?", [str(ID)], ["1"]),
         ("select id from stock group by id having max(u) = ?", [str(ID)], ["1"]),
         ("select count(*) from (values ($1::blob)) v(u) where u = $2", [ID.hex, ID.hex], ["1"]),

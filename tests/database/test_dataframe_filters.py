@@ -7,6 +7,7 @@ import itertools
 import math
 import operator
 from collections.abc import Iterator
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import datafusion
@@ -30,6 +31,7 @@ ROWS = pa.table(
         "y": pa.array(FLOATS[::-1], pa.float32()),
         "n": pa.array([1, 2, None, 4, 5, 6, 7, None], pa.int8()),
         "name": ["a", "ab", None, "é", "", "b", "Z", "abc"],
+        "wide_day": pa.array([dt.date(2020, 1, day + 1) for day in range(8)], pa.date64()),
         "day": [dt.date(2020, 1, day + 1) for day in range(8)],
     }
 )
@@ -47,7 +49,7 @@ def table(request: pytest.FixtureRequest) -> Iterator[marble.Table]:
 
 def predicates() -> Iterator[pl.Expr]:
     constants = [("x", 0.0), ("x", math.nan), ("y", 0.5), ("y", math.nan), ("n", 4), ("n", 1000), ("n", 4.5)]
-    constants += [("name", "ab"), ("day", dt.date(2020, 1, 3))]
+    constants += [("name", "ab"), ("day", dt.date(2020, 1, 3)), ("wide_day", dt.datetime(2020, 1, 3, 1))]
     for name in ("seen", "coarse", "fine"):
         local = TWO.astimezone(ZoneInfo(ROWS.schema.field(name).type.tz))
         constants += [(name, local), (name, local + dt.timedelta(milliseconds=500))]
@@ -126,3 +128,16 @@ def test_duckdb(table: marble.Table) -> None:
                 for name in ("ours", "memory")
             )
             assert found == expected, condition
+
+
+def test_polars_pushes_down_a_key_with_a_time_zone(table: marble.Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    scan, read = marble.Table.scan, []
+
+    def recorded(*given: Any, **options: Any) -> marble.Scan:
+        read.append(scan(*given, **options).to_table())
+        return scan(*given, **options)
+
+    monkeypatch.setattr(marble.Table, "scan", recorded)
+    wanted = (pl.col("seen") == TWO.astimezone(ZoneInfo("Europe/Oslo"))) & pl.col("x").is_nan()
+    assert table.dataset().to_polars().filter(wanted).select("id").collect().rows() == [(2,)]
+    assert [(rows.num_rows, set(rows.column_names)) for rows in read] == [(1, {"seen", "id", "x"})]
