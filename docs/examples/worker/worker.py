@@ -26,11 +26,28 @@ TEXT, NUMBER = pa.string(), pa.int64()
 SALES = pa.schema({"id": TEXT, "time": TEXT, "city": TEXT, "cents": NUMBER})
 SUMS = {"sales": NUMBER, "cents": NUMBER}
 TOTALS = pa.schema({"source": NUMBER, "minute": TEXT, "city": TEXT, **SUMS})
-OFFSETS = pa.schema({"source": NUMBER, "offset": NUMBER})
+OFFSETS = pa.schema({"source": NUMBER, "topic_id": TEXT, "offset": NUMBER})
 
 Sales = Iterable[Mapping[str, Any]]
 
 PASSING = (marble.ConditionError, marble.OutcomeUnknownError, marble.UnavailableError)
+
+
+def parse(value: bytes | None) -> Mapping[str, Any] | None:
+    """The sale in a message, or None. One bad message must not stop each worker in turn."""
+    if value is None:  # a tombstone
+        return None
+    try:
+        sale = json.loads(value)
+        time_, city, cents = sale["time"] or "", sale["city"] or "", sale["cents"] or 0
+        if len(str.encode(time_) + str.encode(city)) > 1000:
+            raise ValueError("time and city are too long")
+        if type(cents) is not int or abs(cents) > 10**12:
+            raise ValueError("cents is not an amount")
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        logging.warning("skipped a message that is no sale: %r: %r", value[:200], error)
+        return None
+    return {"time": time_, "city": city, "cents": cents}
 
 
 class Totals:
@@ -49,7 +66,7 @@ class Totals:
         self.offsets = db.create_table(
             "offsets",
             OFFSETS,
-            key=["source"],
+            key=["source", "topic_id"],  # a topic that is created again has new offsets
             together_with=self.totals,  # so that one transaction changes both
             exist_ok=True,
         )
@@ -60,13 +77,21 @@ class Totals:
         with contextlib.suppress(marble.UnavailableError):
             self.db.partitions("totals", prefer=wanted)
 
-    def offset(self, source: int) -> int:
+    def offset(self, source: int, topic_id: str = "") -> int:
         """From where on to read."""
-        row = self.offsets.get(source)
+        row = self.offsets.get((source, topic_id))
         return 0 if row is None else int(row["offset"])
 
-    def add(self, source: int, offset: int, end: int, sales: Sales, anew: bool = False) -> int:
-        """Count the sales from `offset` to `end`, unless somebody else has. Returns `end`."""
+    def add(
+        self,
+        source: int,
+        offset: int,
+        end: int,
+        sales: Sales,
+        anew: bool = False,
+        topic_id: str = "",
+    ) -> int:
+        """Count the sales from `offset` to `end`, unless another worker has. Returns `end`."""
         rows: dict[tuple[str, str], dict[str, Any]] = {}  # few, however many sales there are
         for sale in sales:
             minute, city = (sale["time"] or "")[:16], sale["city"] or ""  # a key has no null
@@ -76,19 +101,20 @@ class Totals:
             row["cents"] += times * (sale["cents"] or 0)
         with self.db.transaction() as t:
             if offset:
-                t.require(self.offsets, source, equals={"offset": offset})
+                t.require(self.offsets, (source, topic_id), equals={"offset": offset})
             else:
-                t.require(self.offsets, source, absent=True)
+                t.require(self.offsets, (source, topic_id), absent=True)
             if anew:  # these are all that there are
                 t.delete_range(self.totals, prefix=source)
-            t.write(self.offsets, {"source": source, "offset": end})
+            t.write(self.offsets, {"source": source, "topic_id": topic_id, "offset": end})
             t.write(self.totals, [*rows.values()])
         return end
 
 
 def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
-    """Count what comes by Kafka, which says who reads which partitions."""
-    from confluent_kafka import Consumer, KafkaException, TopicPartition
+    """Count the messages of a topic. Kafka assigns its partitions to the workers."""
+    from confluent_kafka import Consumer, KafkaException, TopicCollection, TopicPartition
+    from confluent_kafka.admin import AdminClient
 
     settings = {
         "bootstrap.servers": brokers,
@@ -97,31 +123,50 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
         "auto.offset.reset": "earliest",
         "session.timeout.ms": 6000,  # so soon others take over
     }
+    admin = AdminClient({"bootstrap.servers": brokers})
     offsets: dict[int, int] = {}
+    cluster = topic_id = ""
+
+    def present_id() -> str:
+        if cluster.startswith("mockCluster"):  # librdkafka's broker for tests tells no topic's id
+            return cluster
+        found = admin.describe_topics(TopicCollection([topic]), request_timeout=10)
+        return str(found[topic].result().topic_id)
+
+    def count(number: int, messages: list[Any]) -> None:
+        if messages[0].offset() < offsets[number]:
+            _, end = consumer.get_watermark_offsets(TopicPartition(topic, number), 10)
+            if end < offsets[number] and present_id() == topic_id:
+                raise SystemExit(f"Kafka has lost messages of partition {number}")
+            offsets.clear()  # they are there: go on from the stored offsets
+            return
+        sales = [sale for message in messages if (sale := parse(message.value()))]
+        end = messages[-1].offset() + 1
+        offsets[number] = totals.add(number, offsets[number], end, sales, topic_id=topic_id)
+
     with contextlib.closing(Consumer(settings)) as consumer:
         consumer.subscribe([topic], on_assign=lambda *_: offsets.clear())
         while True:
             try:
-                if not offsets and (mine := [each.partition for each in consumer.assignment()]):
-                    totals.lead(mine)
-                    offsets |= {number: totals.offset(number) for number in mine}
-                    consumer.assign([TopicPartition(topic, *each) for each in offsets.items()])
                 found: dict[Any, list[Any]] = {}
                 for message in consumer.consume(1000, timeout=0.1):
                     if message.error():
                         raise KafkaException(message.error())
                     found.setdefault(message.partition(), []).append(message)
-                for number, messages in found.items() if offsets else ():
-                    if messages[0].offset() < offsets[number]:
-                        _, end = consumer.get_watermark_offsets(TopicPartition(topic, number), 10)
-                        if end < offsets[number]:
-                            raise SystemExit(f"Kafka has lost messages of partition {number}")
-                        offsets.clear()  # they are there: go on from the stored offsets
-                        break
-                    sales = [json.loads(message.value()) for message in messages]
-                    end = messages[-1].offset() + 1
-                    offsets[number] = totals.add(number, offsets[number], end, sales)
-            except PASSING as error:
+                if offsets and present_id() != topic_id:  # after the fetch, which it vouches for
+                    offsets.clear()
+                for number, messages in found.items():
+                    if number in offsets:
+                        count(number, messages)
+                if not offsets and (mine := [each.partition for each in consumer.assignment()]):
+                    totals.lead(mine)
+                    cluster = admin.list_topics(topic, timeout=10).cluster_id or ""
+                    topic_id = present_id()
+                    offsets |= {number: totals.offset(number, topic_id) for number in mine}
+                    consumer.assign([TopicPartition(topic, *each) for each in offsets.items()])
+            except (KafkaException, *PASSING) as error:
+                if isinstance(error, KafkaException) and error.args[0].fatal():
+                    raise
                 logging.warning("goes on from the stored offsets: %s", error)
                 offsets.clear()
 
@@ -151,7 +196,7 @@ def follow_table(totals: Totals, name: str) -> None:
                 if changes.index:  # else it is a part of a snapshot, which counts as a whole
                     offset = totals.add(number, offset, changes.index, sales, anew)
                     sales, anew = [], False
-            if changes.index and changes.index > offset:  # old changes are not kept for ever
+            if changes.index and changes.index != offset:  # old changes are not kept for ever
                 totals.add(number, offset, changes.index, sales, anew)
 
     def attempt(number: int) -> None:
