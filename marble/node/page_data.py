@@ -5,16 +5,17 @@ Rule 1: whoever asks sees the tables that their token may read. Everything becom
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+import textwrap
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol, cast, runtime_checkable
 
 import pyarrow as pa
-import pyarrow.types as pt
 
 from marble.database import Backend
 from marble.database.partitions import Partitions, bytes_there
-from marble.database.shown_values import as_python
+from marble.database.printed_values import printed
 from marble.database.single_rows import Part
 from marble.database.values import is_number
 from marble.errors import UsageError
@@ -40,6 +41,7 @@ class ViewedTables(Protocol):
     machine: TableMachine
 
     def view(self, table: TableInfo, consistency: str) -> TableView: ...
+    def status(self) -> dict[str, Any]: ...
 
 
 @runtime_checkable
@@ -88,12 +90,22 @@ class PageData:
             raise UsageError("there is no such table")
         if info.partitioning is None:
             if path == "/api/partitions":
-                return {"partitions": []}
+                return {"partitions": [], "rows": self._backend.view(info, "local").row_count}
             return _as_text(self._backend.view(info, "local").scan(limit=ROWS_SHOWN).read_all())
         with self._partitions(authorization) as partitions:
             if path == "/api/partitions":
-                return {"partitions": _places(partitions, info)}
+                places = _places(partitions, info, self._offline(info))
+                counts = [place["rows"] for place in places]
+                return {"partitions": places, "rows": None if None in counts else sum(counts)}
             return _as_text(partitions.scan(info, ScanRequest(limit=ROWS_SHOWN, consistency="local")).read_all())
+
+    def _offline(self, table: TableInfo) -> set[int]:
+        """The partitions of `table` that the node's status calls offline."""
+        ids = {each.id for each in self._backend.machine.tables() if each.lies_with(table)}
+        faults = self._backend.status().get("partition_faults", ())
+        return {
+            number for fault in faults if fault["offline"] and fault["table"] in ids for number in fault["partitions"]
+        }
 
     def _described(self, info: TableInfo) -> dict[str, Any]:
         columns = [{"name": field.name, "type": str(field.type)} for field in info.schema]
@@ -112,43 +124,46 @@ class PageData:
         with self._queries.serving(timeout_s=QUERY_TIMEOUT_S):
             if not is_query(text):
                 raise UsageError("this page only reads: write a query that begins with select")
-            return _as_text(read(cast(Backend, backend), tables, text, None, limited_query))
+            try:
+                rows = read(cast(Backend, backend), tables, text, None, limited_query)
+            except UsageError as error:
+                raise UsageError(_shortened(str(error))) from None
+        return _as_text(rows) | {"count": rows.num_rows}
 
 
-def _places(partitions: Partitions, table: TableInfo) -> list[dict[str, Any]]:
-    """Where the partitions of `table` are, and how large."""
+def _shortened(error: str) -> str:
+    """DuckDB's message without its list of overloads and its copy of the query."""
+    cause = re.split(r"\s*Candidate functions:|\n\nLINE \d", error)[0]
+    return textwrap.shorten(cause, TEXT_CHARS_MAX, placeholder=" …")
+
+
+def _places(partitions: Partitions, table: TableInfo, offline: Collection[int]) -> list[dict[str, Any]]:
+    """Where the partitions of `table` are, and how large. An `offline` one is not asked: it may still name its last leader."""
+    voters = () if table.partitioning is None else table.partitioning.voters
+
+    def unknown(number: int) -> dict[str, Any]:
+        nothing = {"leader": None, "moves": False, "rows": None, "bytes": None}
+        return {"number": number, "nodes": voters[number], "offline": number in offline} | nothing
 
     def ask(number: int, part: Part) -> dict[str, Any]:
         status: Mapping[str, Any] = part.backend.status()
-        wanted = () if table.partitioning is None else table.partitioning.voters[number]
-        return {
-            "number": number,
+        return unknown(number) | {
             "nodes": status["members"],
             "leader": status["leader_id"] or None,
-            "moves": set(status["members"]) != set(wanted),
+            "moves": set(status["members"]) != set(voters[number]),
             "rows": part.backend.row_count(part.info) if isinstance(part.backend, CountedTables) else None,
             "bytes": bytes_there(part, status),
         }
 
-    def silent(number: int) -> dict[str, Any]:
-        nodes = () if table.partitioning is None else table.partitioning.voters[number]
-        return {"number": number, "nodes": nodes, "leader": None, "moves": False, "rows": None, "bytes": None}
-
-    return partitions.ask_all(table, ask, silent)
+    return partitions.ask_all(
+        table, lambda number, part: unknown(number) if number in offline else ask(number, part), unknown
+    )
 
 
 def _as_text(rows: pa.Table) -> dict[str, Any]:
-    shown = rows.slice(0, ROWS_SHOWN)
-    columns = [_column_as_text(column) for column in shown.columns]
     return {
-        "columns": [{"name": field.name, "number": is_number(field.type)} for field in rows.schema],
-        "rows": [list(row) for row in zip(*columns, strict=True)],
-        "count": rows.num_rows,
+        "columns": [
+            {"name": field.name, "type": str(field.type), "number": is_number(field.type)} for field in rows.schema
+        ],
+        "rows": printed(rows.slice(0, ROWS_SHOWN), TEXT_CHARS_MAX),
     }
-
-
-def _column_as_text(column: pa.ChunkedArray) -> list[str | None]:
-    is_moment = pt.is_timestamp(column.type) or pt.is_date(column.type) or pt.is_time(column.type)
-    values = as_python(column.cast(pa.string()) if is_moment else column)
-    texts = (None if value is None else str(value) for value in values)
-    return [text if text is None or len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…" for text in texts]

@@ -1,4 +1,4 @@
-"""The HTTP port of a node: health for supervisors, metrics for Prometheus, a page for people. Reads only.
+"""The HTTP port of a node: health for supervisors, metrics for Prometheus, a page for people. Nothing here changes data.
 
 Rule 1: nothing from the network is trusted, and nothing of it costs more than `HttpLimits` says: connections, bytes of a
 request, seconds from the first byte to the last. One connection carries one request.
@@ -7,13 +7,13 @@ refuses requests that were made for another host name: a page of a stranger, who
 Rule 3: everything that the page needs comes from this port; its Content-Security-Policy forbids the rest.
 
 =================  ==========================================================================================================
-``/``              the page, with ``/page.js``, ``/data.js``, ``/view.js``, ``/page.css`` and ``/icon.svg``
+``/``              the page, with ``/page.js``, ``/data.js``, ``/api.js``, ``/view.js``, ``/page.css`` and ``/icon.svg``
 ``/healthz``       200 while the process works, else 503; JSON with the components
 ``/readyz``        200 while clients can be served, else 503; the same JSON
 ``/metrics``       Prometheus' text
 ``/api/status``    JSON for the page; ``?after=SECONDS`` leaves out the moments that it has already
 ``/api/tables``    the same of the tables; ``/api/rows?table=NAME`` has the first rows, ``/api/query?sql=TEXT`` those of a query,
-                   ``/api/partitions?table=NAME`` where the partitions are
+                   ``/api/partitions?table=NAME`` the partitions and the number of rows. A long query is the body of a POST
 =================  ==========================================================================================================
 
 Threads: ``marble-http-N`` accepts, ``marble-http-N-call`` (one for each connection) answers; from `HttpServer.start` to
@@ -85,6 +85,7 @@ _STATIC: Final = {
     "/page.css": ("page.css", "text/css; charset=utf-8"),
     "/page.js": ("page.js", "text/javascript; charset=utf-8"),
     "/data.js": ("data.js", "text/javascript; charset=utf-8"),
+    "/api.js": ("api.js", "text/javascript; charset=utf-8"),
     "/view.js": ("view.js", "text/javascript; charset=utf-8"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),
 }
@@ -106,7 +107,9 @@ class HttpLimits:
     connections_max: int = 32
     """Each has a thread. One more is told so and closed."""
     request_bytes_max: int = 8192
-    """Request line and headers together; there is no body."""
+    """Request line and headers together."""
+    query_bytes_max: int = 1 << 20
+    """The body of a POST, which is read after its sender is authenticated."""
     request_s_max: float = 5.0
     """From the connection to the end of the answer."""
 
@@ -311,8 +314,8 @@ class _Bounded:
             raise _TooLargeError
         return line
 
-    def read(self, nbytes: int = -1) -> bytes:
-        return b""
+    def read(self, nbytes: int) -> bytes:
+        return bytes(self._file.read(nbytes))
 
     def close(self) -> None:
         self._file.close()
@@ -369,11 +372,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             status, kind, body = _failure(500, "the node could not answer: its log says why")
         self._send(status, kind, body)
 
-    do_HEAD = do_GET  # noqa: N815
+    do_HEAD = do_POST = do_GET  # noqa: N815
 
     def _answer(self, path: str, query: str) -> tuple[int, str, bytes]:
         if not self._is_for_us():
             return _failure(421, "this port answers for localhost and addresses only")
+        if self.command == "POST" and path != "/api/query":
+            return _failure(405, "only /api/query takes a POST")
         observer = self.server.observer
         if path in HEALTH_PATHS:
             checks, names = observer.health(), False
@@ -386,7 +391,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             body, kind = self.server.static[path]
             return 200, kind, body
         if path in DATA_PATHS and self.server.data is not None:
-            answer = self.server.data.answer(path, _asked(query), self._caller(), self.headers.get("Authorization"))
+            caller = self._caller()
+            asked = {"sql": self._body()} if self.command == "POST" else _asked(query)
+            answer = self.server.data.answer(path, asked, caller, self.headers.get("Authorization"))
             return 200, JSON_TYPE, _json(answer)
         if path not in ("/metrics", "/api/status"):
             return _failure(404, "there is /, /healthz, /readyz, /metrics and /api/status")
@@ -394,6 +401,17 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if path == "/metrics":
             return 200, prometheus.CONTENT_TYPE, prometheus.text(observer).encode()
         return 200, JSON_TYPE, _json(picture(observer, _after(query), self.server.pages, names))
+
+    def _body(self) -> str:
+        length, most = self.headers.get("Content-Length", ""), self.server.limits.query_bytes_max
+        if not (length.isdecimal() and len(length) < 16 and int(length) <= most):
+            raise UsageError(
+                f"a query needs a Content-Length of at most {most:,} bytes: shorten it, or use `marble query`"
+            )
+        try:
+            return self.rfile.read(int(length)).decode()
+        except UnicodeDecodeError:
+            raise UsageError("a query must be UTF-8") from None
 
     def _check_encrypted(self) -> None:
         if self.server.access.needs_tls and not isinstance(self.connection, ssl.SSLSocket):

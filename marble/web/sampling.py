@@ -223,7 +223,8 @@ MOMENT_FIELDS: Final = tuple(field.name for field in fields(HistoryPoint))
 def columns(moments: Iterable[HistoryPoint]) -> dict[str, list[Any]]:
     """`moments` for JSON: one list per field of `HistoryPoint`. Numbers are rounded to what a screen can show."""
     rows = [asdict(moment) for moment in moments]
-    return {name: [_rounded(row[name]) for row in rows] for name in MOMENT_FIELDS}
+    values = {name: [_rounded(row[name]) for row in rows] for name in MOMENT_FIELDS}
+    return values | {"at": [round(row["at"], 3) for row in rows]}  # Times differ by a second, however large they are.
 
 
 def _parts(status: Mapping[str, Any]) -> dict[int, str]:

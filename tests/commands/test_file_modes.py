@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from machine import machine_lacks
 
 import marble
 from marble.commands.cli import main
@@ -80,8 +81,9 @@ def test_a_replaced_file_keeps_its_mode(tmp_path: Path, words: list[str], before
     assert sorted(each.name for each in tmp_path.iterdir()) == ["db", "file.json"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_a_replaced_file_keeps_its_owner(tmp_path: Path) -> None:
+    if os.geteuid():
+        machine_lacks("only root can give a file away")
     fill(tmp_path / "db")
     file = tmp_path / "rows.csv"
     file.touch(0o640)

@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Uuid
-from confluent_kafka.admin import AdminClient, TopicDescription
+from confluent_kafka.admin import TopicDescription
 from process.test_kill import DEADLINE_S, SEED, wait_for
 
 import marble
@@ -338,7 +338,7 @@ def test_a_worker_counts_all_of_a_topic_that_is_created_again(totals: Any, monke
     topic, old, new = Topic(*[sale_of(1)] * 150), Uuid(0, 1), Uuid(0, 2)
     topic.id = str(new)
 
-    class Admin(AdminClient):
+    class Admin:
         def list_topics(self, topic: str, timeout: float) -> Any:
             return SimpleNamespace(cluster_id="production")
 
@@ -351,7 +351,7 @@ def test_a_worker_counts_all_of_a_topic_that_is_created_again(totals: Any, monke
         def consume(self, count: int, timeout: float) -> list:
             return super().consume(1, timeout=timeout)
 
-    monkeypatch.setattr("confluent_kafka.admin.AdminClient", Admin)
+    monkeypatch.setattr("confluent_kafka.admin.AdminClient", lambda _: Admin())
     assert topic.count(totals, OneByOne) == [250]
 
 

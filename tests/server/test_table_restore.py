@@ -211,10 +211,10 @@ def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name
         db.drop_table(name)
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "db"), "--table", name]) == 0
     with marble.open(tmp_path / "db") as db:
-        table = db.create_table(name, first, ["k"], exist_ok=True, **KINDS[name])
+        table, former = db.table(name), db.create_table(name, first, ["k"], exist_ok=True, **KINDS[name])
         assert table.schema == schema
         table.write({"k": 2, "total": 2, "text": "b"})
-        table.write(pa.table([[3], [3], ["c"], [False]], schema=first))
+        former.write(pa.table([[3], [3], ["c"], [False]], schema=first))
         assert table.scan().to_table().to_pydict() == {
             "k": [1, 2, 3],
             "total": [1, 2, 3],

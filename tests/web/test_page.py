@@ -158,6 +158,17 @@ def test_it_fits_a_phone_and_both_times_of_day(browser: Any, cluster: ShownClust
         prefer(browser, "light")
 
 
+@pytest.mark.parametrize("uptime_s", [3 * 3600, 2 * 86_400])
+def test_a_node_that_has_run_for_long_shows_lines(browser: Any, cluster: ShownCluster, uptime_s: int) -> None:
+    observer = cluster.servers[cluster.leader()]._started("the page").monitoring._observer
+    observer._born -= uptime_s
+    browser.get(cluster.page(cluster.leader()))
+    lines = "return [...document.querySelector('.chart').querySelectorAll('.stroke.one')].map(e => e.getAttribute('d'))"
+    # The line from before the shift is out of sight, so this one is of the shifted times.
+    eventually(lambda: any(line.count("L") >= 2 for line in browser.execute_script(lines)), "a line", timeout_s=30)
+    assert text(browser, ".chart .now")[0].isdigit()
+
+
 def test_the_range_can_be_chosen(browser: Any, cluster: ShownCluster) -> None:
     browser.get(cluster.page(cluster.leader()))
     eventually(lambda: state(browser) == "live", "an answer")
@@ -222,7 +233,7 @@ def test_it_asks_for_a_token(browser: Any, one: OneNode) -> None:
     browser.get(f"http://{one.endpoint}/")
     shown = "return !document.querySelector('#token').hidden"
     eventually(lambda: browser.execute_script(shown), "the question")
-    assert state(browser) == "lost"
+    assert state(browser) == "locked"
     browser.execute_script(
         f"document.querySelector('#token-text').value = '{TOKEN}'; document.querySelector('#token').requestSubmit()"
     )

@@ -1,9 +1,9 @@
 // Asks the node once a second, remembers the last minutes, and draws. Nothing comes from anywhere but this port.
 
+import { Unauthenticated, ask, session, setToken, token } from "/api.js";
 import { Chart, bytes, count, duration, el, filled, headline, says, seconds, subline } from "/view.js";
 
 const ASK_MS = 1000;
-const PATIENCE_MS = 4000;
 const KEEP_S = 15 * 60;
 
 const $ = (id) => document.getElementById(id);
@@ -13,7 +13,7 @@ const charts = [
   new Chart("The log's sync takes", "", [{ key: "sync_p50", name: "median", floor: 1e-3 }, { key: "sync_p99", name: "99 %" }], seconds, "nothing is written to the log"),
   new Chart("Behind", "entries", [{ key: "peer_lag", name: "slowest node", floor: 10 }, { key: "lag", name: "to apply here" }], count),
 ];
-const state = { moments: null, span: 5 * 60, uptime: 0, heard: 0, token: sessionStorage.getItem("marble-token") };
+const state = { moments: null, span: 5 * 60, uptime: 0, heard: 0 };
 
 const show = (name, words) => {
   document.body.dataset.state = name;
@@ -71,7 +71,7 @@ const drawNodes = (node, peers) => {
     const ok = peer.here ? true : peer.connected;
     const name = peer.page && !peer.here ? el("a", { href: peer.page }, `Node ${peer.node}`) : el("b", {}, `Node ${peer.node}`);
     const badge = peer.leads ? "leader" : peer.part !== "voter" ? peer.part : peer.here ? "you are here" : "";
-    const lag = peer.lag ?? (peer.here ? Math.max(0, node.commit_index - node.applied_index) : null);
+    const lag = peer.connected === false ? null : peer.lag ?? (peer.here ? Math.max(0, node.commit_index - node.applied_index) : null);
     const bar = el("i");
     if (lag !== null) bar.style.width = `${(100 * filled(lag)).toFixed(1)}%`;
     const track = el("div", { class: `track${lag === null ? " unknown" : lag > 1000 ? " behind" : ""}` }, lag === null ? null : bar);
@@ -138,21 +138,6 @@ const take = (said) => {
   drawParts(node, health, said.uptime_s);
 };
 
-const ask = async () => {
-  const after = state.moments?.at.at(-1) ?? -1;
-  const headers = state.token ? { Authorization: `Bearer ${state.token}` } : {};
-  // After a new start the node has nothing that is so late: ask for all of it then.
-  const answer = await fetch(`/api/status?after=${after}`, { headers, cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
-  if (answer.status === 401) {
-    $("token").hidden = false;
-    show("lost", "a token is needed");
-    return;
-  }
-  if (!answer.ok) throw new Error(`the node answered ${answer.status}`);
-  $("token").hidden = true;
-  take(await answer.json());
-};
-
 const lost = () => {
   const silent = state.heard ? Math.round((performance.now() - state.heard) / 1000) : 0;
   show("lost", "disconnected");
@@ -160,12 +145,29 @@ const lost = () => {
   draw();
 };
 
-const loop = async () => {
+const locked = (words) => {
+  $("token-label").textContent = words;
+  show("locked", "not signed in");
+  notice(null);
+};
+
+const refresh = async () => {
+  const used = token();
   try {
-    await ask();
+    const said = await ask("/api/status", { after: state.moments?.at.at(-1) ?? -1 });
+    if (used === token()) take(said);
   } catch (error) {
-    lost(error);
+    if (used !== token()) return;
+    if (error instanceof Unauthenticated) locked(error.message);
+    else lost();
   }
+  const isLocked = document.body.dataset.state === "locked";
+  $("token").hidden = !isLocked;
+  $("sign-out").hidden = isLocked || !token();
+};
+
+const loop = async () => {
+  await refresh();
   setTimeout(loop, ASK_MS);
 };
 
@@ -180,9 +182,11 @@ for (const minutes of [2, 5, 15]) {
 }
 $("token").addEventListener("submit", (event) => {
   event.preventDefault();
-  state.token = $("token-text").value.trim();
-  sessionStorage.setItem("marble-token", state.token);
+  setToken($("token-text").value.trim());
+  $("token-text").value = "";
 });
+$("sign-out").addEventListener("click", () => setToken(null));
+session.addEventListener("change", refresh);
 $("charts").append(...charts.map((chart) => chart.root));
 addEventListener("resize", draw);
 loop();

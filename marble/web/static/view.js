@@ -77,8 +77,9 @@ export const subline = (node, peers) => {
 };
 
 export const says = (peer, leads) => {
+  if (peer.connected === false) return ["", "not reached"];
   if (peer.leads) return [peer.here ? "writes go here" : "leads", ""];
-  if (peer.lag === null) return ["", peer.here ? "this node" : peer.connected ? "connected" : peer.connected === false ? "not reached" : "not known"];
+  if (peer.lag === null) return ["", peer.here ? "this node" : peer.connected ? "connected" : "not known"];
   if (peer.state === "snapshot") return ["a snapshot", "is on its way"];
   if (peer.lag === 0) return ["up to date", ""];
   return [`${count(peer.lag)} ${peer.lag === 1 ? "entry" : "entries"}`, leads ? "behind" : "to apply"];
