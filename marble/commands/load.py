@@ -79,7 +79,7 @@ def load(
                         f"{file}: no value in it shows what the columns hold, and all would be text for good: begin with a file that has "
                         f"rows, or say it, as --type {untyped[0]}=int64"
                     )
-                wanted = pa.schema([pa.field(field.name, with_leaves(field.type, _plain)) for field in rows.schema])
+                wanted = _schema_for(rows.schema)
             batches = _all_checked(partial(_fitted, rows, wanted, key or () if table is None else table.key, file))
             if table is None:
                 check_table(name, wanted, key or ())
@@ -148,6 +148,13 @@ def _fitted(rows: Rows, wanted: pa.Schema, key: Sequence[str], file: str) -> Ite
         data = pa.table(batch)
         columns = [as_column(column, field, file) for column, field in zip(data.columns, fields, strict=True)]
         yield from pa.table(columns, names=names).to_batches()
+
+
+def _schema_for(found: pa.Schema) -> pa.Schema:
+    """The schema of a new table for a file, with the file's metadata."""
+    return pa.schema(
+        [pa.field(each.name, with_leaves(each.type, _plain), metadata=each.metadata) for each in found], found.metadata
+    )
 
 
 def _plain(type_: pa.DataType) -> pa.DataType:

@@ -50,7 +50,7 @@ def check_written_out(name: str, path: str, directory: Path = Path()) -> None:
         return
     if re.search(r"://|^[^/]*:\d+$|^:memory:?$|^memory:$", path.strip(), re.IGNORECASE):
         raise UsageError(
-            f"{name} {path[:200]!r} is an address, no directory: use marble.connect to reach a cluster, or ':memory:' for no directory"
+            f"{name} {path[:200]!r} is an address, no directory: use marble.connect to reach a cluster, or marble.open(':memory:')"
         )
     if re.match(r"~(/|$)|\$\{?[A-Z]", path):
         raise UsageError(

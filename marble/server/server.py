@@ -28,6 +28,7 @@ import pyarrow as pa
 
 from marble._core.entry_batch import Proposal
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
+from marble.config.values import check_written_out
 from marble.database import Database
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
@@ -140,6 +141,7 @@ class RaftServer:
         sql: SqlConfig | None = None,
         memory_bytes_max: int | None = None,
     ) -> None:
+        check_written_out("data_dir", os.fspath(data_dir))
         self._listen = transport
         self._data_dir = data_dir
         self._machine = machine

@@ -22,6 +22,7 @@ from aio.running import run
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
+from marble.commands.cli import main
 from marble.errors import ConditionError, UsageError
 
 INT = pa.int64()
@@ -197,6 +198,19 @@ def test_metadata_lasts_over_restarts_and_has_a_limit(tmp_path: Path) -> None:
                 )
 
 
+def test_metadata_goes_through_export_load_and_restore(tmp_path: Path) -> None:
+    schema = pa.schema([pa.field("id", INT, metadata={"unit": "cm"})], {"owner": "sales"})
+    data, backup, file = (str(tmp_path / name) for name in ("data", "backup", "t.parquet"))
+    with marble.open(data) as db:
+        db.create_table("t", schema, ["id"]).write({"id": 1})
+        db.checkpoint(backup)
+    assert main(["export", data, "t", file]) == main(["load", data, "loaded", file, "--key", "id"]) == 0
+    assert main(["restore", backup, data, "--table", "t", "--rename", "restored"]) == 0
+    with marble.open(data) as db:
+        for name in ("loaded", "restored"):
+            assert db.table(name).schema.equals(schema, check_metadata=True)
+
+
 def test_counts_are_not_reset_by_a_copy(db: marble.Database, create: Create) -> None:
     table = create({"id": INT, "n": INT}, merge={"n": "count"})
     table.write([{"id": 1}, {"id": 1}])
@@ -270,6 +284,8 @@ def test_what_is_no_directory_is_not_made_one(path: str, tmp_path: Path, monkeyp
         marble.open(path)
     with pytest.raises(UsageError, match="directory"):
         marble.serve(marble.RaftClusterConfig("c", ["127.0.0.1:1"]), path)
+    with pytest.raises(UsageError, match="directory"):
+        marble.create_raft_server(data_dir=path)
     assert not [*tmp_path.iterdir()]
 
 
