@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.types as pt
 
-from marble.database.sql_columns import _known as type_in_sql
+from marble.database.sql_columns import type_in_sql
 from marble.database.values import loosened, with_leaves
 from marble.sql.engine import SETTINGS, load_duckdb
 

@@ -54,12 +54,13 @@ def check_told_apart(info: TableInfo, named: Sequence[str]) -> None:
 
 def in_sql(info: TableInfo) -> TableInfo:
     """`info` with the types that its columns have in SQL."""
-    known = [(field, with_leaves(field.type, _known)) for field in info.schema]
+    known = [(field, with_leaves(field.type, type_in_sql)) for field in info.schema]
     fields = [field if type_ == field.type else field.with_type(loosened(type_)) for field, type_ in known]
     return info if fields == list(info.schema) else dataclasses.replace(info, schema=pa.schema(fields))
 
 
-def _known(type_: pa.DataType) -> pa.DataType:
+def type_in_sql(type_: pa.DataType) -> pa.DataType:
+    """The nearest type that DuckDB has, for a type without children."""
     if not pt.is_decimal(type_) or (not pt.is_decimal256(type_) and 0 <= type_.scale <= type_.precision):
         return pa.float32() if pt.is_float16(type_) else type_
     whole, fraction = max(type_.precision - type_.scale, 0), max(type_.scale, 0)
@@ -122,7 +123,7 @@ def stored(column: pa.ChunkedArray, field: pa.Field, where: str) -> pa.ChunkedAr
     except OtherTypeError:
         raise OtherTypeError(
             f"{where}: column {field.name!r} must be {field.type}, got {column.type}: "
-            f"cast it, e.g. with CAST(value AS {type_name(with_leaves(field.type, _known))})"
+            f"cast it, e.g. with CAST(value AS {type_name(with_leaves(field.type, type_in_sql))})"
         ) from None
 
 
