@@ -1,12 +1,13 @@
 """How much more is written, read and kept than there is, after everything has been overwritten ten times.
 
-- Write: bytes that the process handed to the disk (``/proc/self/io``), logs and merges included, for each byte of rows written.
+- Write: bytes that the process handed to the disk (``/proc/PID/io``), logs and merges included, for each byte of rows written.
 - Space: bytes of the directory once all is quiet, for each byte of rows that live; of marble, which of its files have how much of it.
 - Read: blocks that a look-up of a key at random fetches, with a cache that holds none, and about how many bytes these have.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import sys
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import rocks_process
 from peers import Lmdb, Marble, Rocks, installed
 from work import Layout, Shape, Store
 
@@ -40,9 +42,9 @@ class Amplification:
     """What ``space`` consists of."""
 
 
-def written() -> int:
-    """Bytes that this process has had written so far."""
-    found = re.search(r"^write_bytes: (\d+)", Path("/proc/self/io").read_text(), re.MULTILINE)
+def written(pid: int) -> int:
+    """Bytes that process `pid` has had written so far."""
+    found = re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)
     assert found is not None
     return int(found[1])
 
@@ -51,25 +53,26 @@ def size(path: Path) -> int:
     return sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
 
 
-def wait_until_quiet() -> None:
-    deadline, before, since = time.monotonic() + QUIET_WAIT_S, written(), time.monotonic()
+def wait_until_quiet(pid: int) -> None:
+    deadline, before, since = time.monotonic() + QUIET_WAIT_S, written(pid), time.monotonic()
     while time.monotonic() - since < QUIET_S:
         if time.monotonic() > deadline:
             raise SystemExit("the stores go on writing")
         time.sleep(0.1)
-        now = written()
+        now = written(pid)
         if now != before:
             before, since = now, time.monotonic()
 
 
 def measure(make: Callable[[Path, Shape, Layout | None], Store], shape: Shape, path: Path) -> Amplification:
-    before = written()
+    pid = rocks_process.child().pid if make is Rocks else os.getpid()
+    before = written(pid)
     store = make(path, shape, None)
     for _ in range(OVERWRITES + 1):
         store.write(shape, 0, len(shape.batches), sync=False)
     store.flush()
-    wait_until_quiet()
-    put = written() - before
+    wait_until_quiet(pid)
+    put = written(pid) - before
     kept, parts = size(path), kept_by(store, path)
     store.close()
     blocks, nbytes = reading(make, shape, path)
@@ -117,7 +120,7 @@ def _marble_blocks(store: Marble) -> tuple[float, float]:
 def _rocks_blocks(store: Rocks) -> tuple[float, float]:
     text = store.statistics()
     tickers = {name: int(value) for name, value in re.findall(r"(\S+) COUNT : (\d+)", text)}
-    misses = tickers["rocksdb.block.cache.data.miss"] - getattr(store, "misses_before", 0)
+    misses = tickers["rocksdb.block.cache.data.miss"] - vars(store).get("misses_before", 0)
     store.misses_before = tickers["rocksdb.block.cache.data.miss"]
     return misses, 4096.0
 

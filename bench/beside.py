@@ -2,7 +2,7 @@
 
     python bench/beside.py
 
-Settings take turns; each turn begins with a disk that has everything and with memory that is backed (`report.settle`). The log takes
+Settings take turns; each turn begins with a disk that has everything and with memory that is backed (`timing.settle`). The log takes
 an entry every few milliseconds, as under a steady stream; the file is written as a flush or a compaction writes it, at the pace of
 quiet times and, once more, as fast as the disk takes it. Read the quantiles beside each other, not alone.
 """
@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
-from report import machine, settle
+from report import machine
+from timing import settle
 from work import Shape
 
 from marble._core import entry_batch

@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import peers
 from peers import Form, Marble, installed
-from work import Keys, Layout, Shape
+from rocks_process import within
+from timing import Clock, timed
+from work import Keys, Layout, Shape, get, get_many
 
 OPENED: Final = Layout("just opened", 1)
 FIRST_KEYS: Final = 20
 KEYS: Final = 1000
-WAYS: Final[dict[str, Callable[[Any, Keys], object]]] = {
-    "get": lambda store, keys: store.get(keys.listed),
-    "get_many(1000)": lambda store, keys: store.get_many(keys),
-}
+WAYS: Final = {"get": get, "get_many(1000)": get_many}
 
 
 def _some(shape: Shape, seed: int, count: int) -> Keys:
@@ -30,9 +28,9 @@ def _some(shape: Shape, seed: int, count: int) -> Keys:
 
 
 def reopened(
-    shape: Shape, directory: Callable[[], Path], rounds: int, timed: Callable[[Callable[[], object]], float]
+    shape: Shape, directory: Callable[[], Path], rounds: int, clock: Clock
 ) -> list[tuple[str, dict[str, float], float | None]]:
-    """For each way to read: seconds a key of each store, the best of so many openings. `timed` tells how long a call takes."""
+    """For each way to read: seconds a key of each store, the best of so many openings."""
     turns = []
     for make in installed().values():
         path = directory()
@@ -49,10 +47,10 @@ def reopened(
                 try:
                     asked = store.other(form) if isinstance(store, Marble) and form is not None else store
                     for warm in WAYS.values():
-                        warm(asked, few)
+                        within(asked, warm, few)
                     for when in ("first", "again"):
                         best = lines[f"{way}, {when}"]
-                        took = timed(partial(read, asked, keys)) / KEYS
+                        took = within(asked, timed, read, keys, clock)[0] / KEYS
                         best[asked.name] = min(best.get(asked.name, took), took)
                 finally:
                     store.close()

@@ -5,88 +5,30 @@ ratio is how many times as fast marble is. An asterisk stands at what misses its
 
 No turn pays for another one. Before each, the disk has everything that was written; no file is removed between turns, since
 a file system that is mounted with ``discard`` tells the disk of removed blocks in the background, for seconds; what the turn
-before has freed is sorted (`sort_freed`); and the memory that a turn of writes takes anew is backed by the machine (`back_memory`).
+before has freed is sorted (`timing.sort_freed`); and the memory that a turn of writes takes anew is backed by the machine
+(`timing.back_memory`).
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import ctypes
-import gc
-import mmap
-import os
 import platform
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
 
 import peers
 from amplification import amplification_report
-from peers import PEERS, Form, Marble, installed
+from peers import PEERS, SETUP, Form, Marble, installed
 from reopened import OPENED, reopened
+from rocks_process import within
+from timing import timed_read, timed_write
 from work import LAYOUTS, READS, WRITES, Layout, Shape, Store
 
 MARBLES = ("marble, Arrow", "marble, bytes")
-
-
-def seconds(run: Callable[[], Any], clock: Callable[[], float] = time.perf_counter) -> tuple[float, Any]:
-    started = clock()
-    result = run()
-    return clock() - started, result
-
-
-MEMORY_SHARE: Final = 6
-"""How many times its data a store may take of memory in a turn: for its own copies, and for the pages of its files."""
-MEMORY_BYTES_MAX: Final = 1 << 30
-
-
-def settle(shape: Shape) -> None:
-    """Let no store pay for what the one before it has left: dirty pages, garbage, memory that was given back."""
-    os.sync()
-    gc.collect()
-    gc.freeze()
-    sort_freed()
-    back_memory(min(MEMORY_SHARE * shape.nbytes, MEMORY_BYTES_MAX))
-
-
-SORTED_BLOCKS: Final = 32
-"""So many times 10,000 blocks are sorted."""
-SORTED_BYTES: Final = 100_000
-"""More than what malloc has at hand, less than what it asks the system for."""
-
-
-def sort_freed() -> None:
-    """Have malloc sort the blocks that were freed.
-
-    glibc's does so when it is asked for a block that it has not at hand, up to 10,000 of them for a block. So after one store has
-    handed out 100,000 values, and they are gone, the next one that needs memory waits 3 ms, were it for 32 bytes.
-    """
-    library = ctypes.CDLL(None)
-    library.malloc.restype, library.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
-    library.free.restype, library.free.argtypes = None, [ctypes.c_void_p]
-    for _ in range(SORTED_BLOCKS):
-        library.free(library.malloc(SORTED_BYTES))
-
-
-def back_memory(nbytes: int) -> None:
-    """Touch so much memory and give it back, so that who takes it next gets it from this system and not from its host.
-
-    A virtual machine whose free memory goes back to its host (free page reporting) waits for the host at the next first touch: 5
-    ms for 2 MiB were seen. It reports whole free blocks of 2 MiB, so it is those that take memory in large pages who wait, as
-    Arrow's allocator does and RocksDB's does not, and the more the longer the turn before has rested.
-    """
-    # Private, since shared memory comes in small pages.
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-    with contextlib.closing(mmap.mmap(-1, max(nbytes, mmap.PAGESIZE), flags=flags)) as memory:
-        if hasattr(mmap, "MADV_HUGEPAGE"):
-            with contextlib.suppress(OSError):  # A system without large pages.
-                memory.madvise(mmap.MADV_HUGEPAGE)
-        for at in range(0, len(memory), mmap.PAGESIZE):
-            memory[at] = 1
 
 
 @contextlib.contextmanager
@@ -118,8 +60,7 @@ def writes(shape: Shape, base: Path | None, rounds: int) -> list[tuple[str, dict
                     if isinstance(store, Marble) and form is not None:
                         store = store.other(form)
                     try:
-                        settle(shape)
-                        took, rows = seconds(lambda store=store, write=write: write.run(store, shape))
+                        took, rows = within(store, timed_write, write, shape)
                     finally:
                         store.close()
                     best[store.name] = min(best.get(store.name, 1e9), took / rows)
@@ -153,17 +94,14 @@ def reads(
             for read in READS:
                 best: dict[str, float] = {}
                 for number in range(rounds + 1):
-                    picked = read.pick(shape, number)
                     counts = set()
                     for store in opened:
                         if read.name == "get" and store.name == MARBLES[1]:
                             continue  # It is the same as the other.
-                        gc.collect()
-                        sort_freed()
-                        asked = picked
+                        seed = number
                         if store.name == MARBLES[1] and read.name.startswith("get_many"):
-                            asked = read.pick(shape, number + 1000)  # Those of the other form are in the caches by now.
-                        took, rows = seconds(lambda store=store, asked=asked, read=read: read.run(store, asked), clock)
+                            seed += 1000  # Those of the other form are in the caches by now.
+                        took, rows = within(store, timed_read, read, shape, seed, clock)
                         counts.add(rows)
                         if number:  # The first round warms the caches up.
                             best[store.name] = min(best.get(store.name, 1e9), took / rows)
@@ -223,7 +161,7 @@ def main() -> None:
     clock = time.thread_time if given.processor else time.perf_counter
     print(machine())
     for missing in PEERS.keys() - installed().keys():
-        print(f"{missing} is not installed and is left out: pip install 'marbledb[bench]'")
+        print(f"{missing} is not installed and is left out: {SETUP[missing]}")
     for shape in (Shape(given.rows), Shape(given.large_rows, 16, 512)):
         if not shape.rows:
             continue
@@ -235,7 +173,7 @@ def main() -> None:
                 show(title, reads(shape, layout, given.directory, given.rounds, clock))
         if given.only in (title := f"reads, {OPENED.name}: {what}"):
             with directories(given.directory) as directory:
-                show(title, reopened(shape, directory, given.rounds, lambda run: seconds(run, clock)[0]))
+                show(title, reopened(shape, directory, given.rounds, clock))
         if given.only in (title := f"amplification: {what}, written 10 times more"):
             print(f"\n### {title}\n")
             amplification_report(shape, given.directory)

@@ -14,13 +14,17 @@ import statistics
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
-from work import SCHEMA, Pair, Shape
+import rocks_process
+from rocks import UnsyncedPuts
+from rocks_process import Remote, within
+from timing import spent
+from work import SCHEMA, Shape
 
 import marble
 
@@ -62,29 +66,6 @@ def pipelined_writes(table: marble.Table, rows: Sequence[pa.RecordBatch]) -> Non
         waiting.popleft().result()
 
 
-def rocksdb_writes(directory: Path) -> Callable[[Sequence[Pair]], None] | None:
-    """What puts pairs into a RocksDB in `directory`, without syncs; None if there is no RocksDB."""
-    try:
-        import rocksdict
-    except ImportError:
-        return None
-    database = rocksdict.Rdict(str(directory), rocksdict.Options(raw_mode=True))
-
-    def write(pairs: Sequence[Pair]) -> None:
-        put = database.put
-        for key, value in pairs:
-            put(key, value)
-
-    return write
-
-
-def spent(work: Callable[[], object], count: int) -> tuple[float, float]:
-    """Microseconds of time and of CPU that each of `count` writes takes."""
-    cpu, began = time.process_time(), time.perf_counter()
-    work()
-    return (time.perf_counter() - began) / count * 1e6, (time.process_time() - cpu) / count * 1e6
-
-
 def shown(took: Sequence[float]) -> str:
     """Median and 99 % of seconds, in microseconds."""
     ordered = sorted(took)
@@ -104,19 +85,25 @@ def measure(root: Path, rows: int, rounds: int) -> list[str]:
         for _ in range(rounds):
             bare, own = synced_writes(root / "bare", table, batches[:few])
             lines.append(f"{shown(bare)} {shown(own)}   {statistics.median(own) / statistics.median(bare):.2f}")
-        rocksdb = rocksdb_writes(root / "rocksdb")
+        rocksdb = Remote(UnsyncedPuts, root / "rocksdb", pairs) if rocks_process.is_installed() else None
         lines += ["", f"{rows:,} writes that nobody waits for, us each: time and CPU"]
         lines.append(
             "     marble      "
-            + ("rocksdict is not installed" if rocksdb is None else "RocksDB   how many times as fast")
+            + (
+                f"rocksdict is not installed: {rocks_process.SETUP}"
+                if rocksdb is None
+                else "RocksDB   how many times as fast"
+            )
         )
         for _ in range(rounds):
             own_s, own_cpu = spent(lambda: pipelined_writes(table, batches), rows)
             line = f"{own_s:6.1f} {own_cpu:6.1f}"
             if rocksdb is not None:
-                peer_s, peer_cpu = spent(lambda: rocksdb(pairs), rows)
+                peer_s, peer_cpu = within(rocksdb, spent, rows)
                 line += f" {peer_s:6.1f} {peer_cpu:6.1f}   {peer_s / own_s:.2f}"
             lines.append(line)
+        if rocksdb is not None:
+            rocksdb.close()
     return lines
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import report
 import singles
 from beside import log_beside
+from rocks_process import within
+from timing import back_memory
 from work import WRITES, Shape
 
 
@@ -22,7 +25,12 @@ def test_log_beside_a_file(tmp_path: Path, sync_bytes: int | None) -> None:
 def test_writes_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each store writes everything in each way, and between its turn and the next no file goes."""
     turns: list[int] = []
-    monkeypatch.setattr(report, "settle", lambda shape: turns.append(len(list(tmp_path.glob("*/*")))))
+
+    def counted(*turn: Any) -> Any:
+        turns.append(len(list(tmp_path.glob("*/*"))))
+        return within(*turn)
+
+    monkeypatch.setattr(report, "within", counted)
     rounds, shape = 2, Shape(2000)
     lines = report.writes(shape, tmp_path, rounds)
     assert [name for name, _, _ in lines] == [write.name for write in WRITES]
@@ -33,8 +41,8 @@ def test_writes_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_backed_memory_is_given_back() -> None:
-    report.back_memory(0)
-    report.back_memory(3 << 20)
+    back_memory(0)
+    back_memory(3 << 20)
 
 
 def test_single_rows(tmp_path: Path) -> None:

@@ -13,7 +13,10 @@ import peers
 import pytest
 from amplification import NO_CACHE, PROBES, reading
 from peers import PEERS, Form, Marble
+from rocks_process import clock, within
 from work import LAYOUTS, RANGES, READS, WRITES, Layout, Read, Shape, Store, Write
+
+pytestmark = pytest.mark.benchmark(timer=clock)
 
 NAMES = ["marble-arrow", "marble-bytes", "rocksdict", "lmdb"]
 
@@ -21,8 +24,8 @@ NAMES = ["marble-arrow", "marble-bytes", "rocksdict", "lmdb"]
 def opened(name: str, path: Path, shape: Shape, layout: Layout | None) -> Store:
     """The peer of this name, or a skip that says what is missing."""
     peer, _, form = name.partition("-")
-    if peer != "marble":
-        pytest.importorskip(peer, reason=f"{peer} is not installed: pip install 'marbledb[bench]'")
+    if peer not in peers.installed():
+        pytest.skip(f"{peer} is not installed: {peers.SETUP[peer]}")
     store = PEERS[peer](path, shape, layout)
     return store.other(Form.BYTES) if isinstance(store, Marble) and form == "bytes" else store
 
@@ -54,7 +57,7 @@ def test_read(benchmark: Any, shape: Shape, loaded: tuple[Store, Layout], read: 
     store, layout = loaded
     benchmark.group = f"{read.name}, {layout.name}"
     picked = read.pick(shape, 1)
-    rows = benchmark(read.run, store, picked)
+    rows = benchmark(within, store, read.run, picked)
     assert rows == {"full scan": shape.rows, "range scan, 10 %": RANGES * (shape.rows // 10)}.get(read.name, rows)
     assert rows > 0
 
@@ -65,7 +68,7 @@ def test_write(benchmark: Any, shape: Shape, tmp_path: Path, name: str, write: W
     benchmark.group = write.name
     store = opened(name, tmp_path, shape, None)
     try:
-        rows = benchmark.pedantic(write.run, args=(store, shape), rounds=1)
+        rows = benchmark.pedantic(within, args=(store, write.run, shape), rounds=1)
         assert rows in (shape.rows, len(shape.singles))
     finally:
         store.close()

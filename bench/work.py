@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Final, Protocol
 
 import pyarrow as pa
@@ -25,6 +25,14 @@ class Shape:
     rows: int
     key_bytes: int = 24
     value_bytes: int = 100
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the sizes only: the receiving process generates the same data, once."""
+        return _shape, (self.rows, self.key_bytes, self.value_bytes)
+
+    def generate(self) -> None:
+        """Builds the rows now, so that no measurement includes that."""
+        _ = self.batches, self.singles
 
     @property
     def nbytes(self) -> int:
@@ -60,6 +68,11 @@ class Shape:
     def singles(self) -> list[tuple[Pair, pa.RecordBatch]]:
         """Some rows alone, which are few: a sync of its own for each takes its time."""
         return [(pair, arrow([pair])) for pair in self.pairs[: min(2000, self.rows // 10)]]
+
+
+@cache
+def _shape(rows: int, key_bytes: int, value_bytes: int) -> Shape:
+    return Shape(rows, key_bytes, value_bytes)
 
 
 def arrow(pairs: Sequence[Pair]) -> pa.RecordBatch:
@@ -151,9 +164,21 @@ def _keys(shape: Shape, seed: int) -> Keys:
     return Keys(random.Random(seed).choices(shape.keys, k=1000))
 
 
-def _get(store: Store, keys: Keys) -> int:
+def get(store: Store, keys: Keys) -> int:
     store.get(keys.listed)
     return len(keys.listed)
+
+
+def get_many(store: Store, keys: Keys) -> int:
+    return store.get_many(keys)
+
+
+def _nothing(shape: Shape, seed: int) -> None:
+    return None
+
+
+def _scan(store: Store, _: None) -> int:
+    return store.scan()
 
 
 PREFIXES: Final = 10
@@ -181,11 +206,11 @@ def _scan_ranges(store: Store, ranges: list[Pair]) -> int:
 
 
 READS: Final = (
-    Read("get", _keys, _get, 1.0, 2.0),
-    Read("get_many(1000)", _keys, lambda store, keys: store.get_many(keys), 2.5, 5.0),
-    Read("full scan", lambda shape, seed: None, lambda store, _: store.scan(), 5.0, 20.0),
+    Read("get", _keys, get, 1.0, 2.0),
+    Read("get_many(1000)", _keys, get_many, 2.5, 5.0),
+    Read("full scan", _nothing, _scan, 5.0, 20.0),
     Read("prefix scan, 1 %", _prefixes, _scan_prefixes, 5.0, 20.0),
-    Read("prefix scan, 1 %, one alone", lambda shape, seed: _prefixes(shape, seed, 1), _scan_prefixes, None, None),
+    Read("prefix scan, 1 %, one alone", partial(_prefixes, count=1), _scan_prefixes, None, None),
     Read("range scan, 10 %", _ranges, _scan_ranges, 5.0, 20.0),
 )
 
@@ -200,25 +225,19 @@ class Write:
     aim: float | None
 
 
-def _batches(sync: bool) -> Callable[[Store, Shape], int]:
-    def run(store: Store, shape: Shape) -> int:
-        store.write(shape, 0, len(shape.batches), sync=sync)
-        return shape.rows
-
-    return run
+def _batches(store: Store, shape: Shape, *, sync: bool) -> int:
+    store.write(shape, 0, len(shape.batches), sync=sync)
+    return shape.rows
 
 
-def _puts(sync: bool) -> Callable[[Store, Shape], int]:
-    def run(store: Store, shape: Shape) -> int:
-        store.put(shape.singles, sync=sync)
-        return len(shape.singles)
-
-    return run
+def _puts(store: Store, shape: Shape, *, sync: bool) -> int:
+    store.put(shape.singles, sync=sync)
+    return len(shape.singles)
 
 
 WRITES: Final = (
-    Write("batches of 1000, synced", _batches(True), 2.0, 5.0),
-    Write("batches of 1000, unsynced", _batches(False), None, None),
-    Write("single puts, synced", _puts(True), None, None),
-    Write("single puts, unsynced", _puts(False), None, None),
+    Write("batches of 1000, synced", partial(_batches, sync=True), 2.0, 5.0),
+    Write("batches of 1000, unsynced", partial(_batches, sync=False), None, None),
+    Write("single puts, synced", partial(_puts, sync=True), None, None),
+    Write("single puts, unsynced", partial(_puts, sync=False), None, None),
 )
