@@ -23,7 +23,7 @@ if(MARBLE_SANITIZE)
   add_link_options("-fsanitize=${MARBLE_SANITIZE}")
 endif()
 
-find_package(Python 3.14 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
+find_package(Python 3.15 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
 
 # pyarrow's wheel carries neither a CMake package nor unversioned libraries: ask pyarrow itself where things are. Conda has the
 # libraries and headers of Arrow beside those of pyarrow, not among them, so both are lists.

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import _thread
-import dis
 import gc
 import signal
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -78,7 +76,7 @@ class Interruptions:
 
 def _place(frame: FrameType | None, within: str) -> tuple[object, ...]:
     """Where `frame` is, and the two innermost places `within` that led there. Empty without any, and where Python drops errors."""
-    if frame is None or _is_unguarded(frame):
+    if frame is None:
         return ()
     first, ours = (frame.f_code, frame.f_lasti), []
     while frame is not None:
@@ -89,12 +87,3 @@ def _place(frame: FrameType | None, within: str) -> tuple[object, ...]:
             ours.append((code, frame.f_lasti))
         frame = frame.f_back
     return (first, *ours[:2]) if ours else ()
-
-
-def _is_unguarded(frame: FrameType) -> bool:
-    """Whether Python 3.14 forgets a `with` here, whatever its lock is: where a loop goes round, and right behind ``__enter__``."""
-    if sys.version_info >= (3, 15):
-        return False
-    code, at = frame.f_code.co_code, frame.f_lasti
-    before, here = dis.opname[code[at - 2]], dis.opname[code[at]]
-    return here == "JUMP_BACKWARD" or (before, here) == ("LOAD_SPECIAL", "CALL")

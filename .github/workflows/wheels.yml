@@ -15,7 +15,7 @@ concurrency:
 
 jobs:
   wheels:
-    name: ${{ matrix.python }} on ${{ matrix.runner }}
+    name: wheel on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     permissions:
@@ -24,17 +24,14 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: [cp314, cp315]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - run: .ci/wheels
-        env:
-          CIBW_BUILD: ${{ matrix.python }}-*
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: wheel-${{ matrix.python }}-${{ matrix.runner }}
+          name: wheel-${{ matrix.runner }}
           path: wheelhouse/*.whl
           if-no-files-found: error
 
