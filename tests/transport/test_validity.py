@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from transport.pki import Files, authority
 
-from marble.commands.certs import issue
+from marble.commands.certs import issue, make_authority
 from marble.config import SecurityConfig
 from marble.runtime.metrics import Metrics
 from marble.transport.security.files import Tls
@@ -49,10 +49,17 @@ def test_of_several_cas_the_one_counts_that_signed() -> None:
     assert validity_of(Tls(certificate + shorter, key, first[0]))["node"] == read_by_library(shorter)
 
 
+def test_a_ca_is_told_from_its_successor_of_the_same_name() -> None:
+    old, new = make_authority("ca", days=30), make_authority("ca", days=3000)
+    certificate, key = issue(old, NAMES, serves=True, days=20)
+    assert validity_of(Tls(certificate, key, new[0] + old[0]))["ca"] == read_by_library(old[0])
+
+
 def test_what_cannot_be_read_is_not_told() -> None:
     assert validity_of(None) == {}
     broken = b"-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
     assert validity_of(Tls(broken, b"", authority()[0])).keys() == {"ca"}
+    assert validity_of(Tls(broken, b"", broken + authority()[0])) == {"ca": read_by_library(authority()[0])}
 
 
 @pytest.mark.parametrize(
