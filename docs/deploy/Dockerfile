@@ -7,7 +7,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends g++ && rm -r
 WORKDIR /source
 COPY . .
 RUN python -m venv /opt/marble \
-    && /opt/marble/bin/pip install --no-cache-dir '.[server]' \
+    && /opt/marble/bin/pip install --no-cache-dir . \
     # Only builds need what is removed here.
     && find /opt/marble -depth \( -name include -o -name tests -o -name __pycache__ \) -type d -exec rm -r {} + \
     && /opt/marble/bin/pip uninstall --yes pip

@@ -505,7 +505,7 @@ class RaftServer:
         return self._started("get_health_details").monitoring.health()
 
     def get_metrics_text(self) -> str:
-        """All metrics of this node in Prometheus' text format. Raises UsageError without ``prometheus_client``."""
+        """All metrics of this node in Prometheus' text format."""
         return self._started("get_metrics_text").monitoring.metrics_text()
 
     @property

@@ -364,7 +364,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         except ForbiddenError as error:
             status, kind, body = _failure(403, str(error))
         except UsageError as error:
-            status, kind, body = _failure(501 if "marbledb[server]" in str(error) else 400, str(error))
+            status, kind, body = _failure(400, str(error))
         except MarbleError as error:
             status, kind, body = _failure(503, str(error))
         except Exception:

@@ -89,7 +89,7 @@ class Monitoring:
         return self._observer.health()
 
     def metrics_text(self) -> str:
-        """All metrics, as Prometheus reads them. Raises UsageError if ``prometheus_client`` is not installed."""
+        """All metrics, as Prometheus reads them."""
         return prometheus.text(self._observer)
 
     def picture(self, after: float = -1.0, names: bool = True) -> dict[str, Any]:

@@ -3,8 +3,6 @@
 Rule 1: counts are exact: they are those of `marble.runtime.metrics` at that moment. Gauges are of a look that is at most
 `marble.web.observer.FRESH_S` old, unless the engine is late.
 Rule 2: every metric of `marble.web.metric_definitions` is there from the start, with its help, also while there is nothing to show.
-
-Needs ``prometheus_client`` (``pip install 'marbledb[server]'``).
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ import platform
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from marble.errors import UsageError
 from marble.runtime.metrics import EDGES, Counter, Distribution, Gauge, Histogram, Instrument, Labels
 from marble.types import Role
 from marble.web.health import examine, is_ready
@@ -56,17 +53,9 @@ Sample = tuple[tuple[str, ...], float]
 
 
 def text(observer: Observer) -> str:
-    """All metrics of the node that `observer` watches, in Prometheus' text format.
+    """All metrics of the node that `observer` watches, in Prometheus' text format."""
+    from prometheus_client import CollectorRegistry, generate_latest
 
-    Raises
-    ------
-    UsageError
-        If ``prometheus_client`` is not installed.
-    """
-    try:
-        from prometheus_client import CollectorRegistry, generate_latest
-    except ImportError:
-        raise UsageError("metrics need prometheus_client: pip install 'marbledb[server]'") from None
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(observer))
     return generate_latest(registry).decode()

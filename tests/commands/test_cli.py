@@ -393,6 +393,13 @@ def test_no_command_imports_pandas() -> None:
     assert ended.stdout.splitlines()[-1] == "False"
 
 
+def test_libraries_of_single_features_are_imported_on_first_use() -> None:
+    script = "import sys, marble, marble.server, marble.client, marble.commands.cli; print(*sys.modules)"
+    ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=60, check=True)
+    later = {"cryptography", "google.protobuf", "prometheus_client", "psutil", "rich", "webencodings"}
+    assert later & set(ended.stdout.split()) == set()
+
+
 def test_marble_is_imported_without_pandas() -> None:
     script = "import sys, marble, marble.server, marble.client; print('pandas' in sys.modules)"
     ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=60, check=True)

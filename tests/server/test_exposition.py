@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import json
 import re
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -154,17 +152,6 @@ def test_over_http(tmp_path: Path) -> None:
             answer = connection.getresponse()
             assert (answer.status, answer.headers["Content-Type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
             assert value(families(answer.read().decode())["marble_term"]) >= 1
-
-
-def test_without_the_extra_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with marble.open(tmp_path, http="127.0.0.1:0") as database:
-        monkeypatch.setitem(sys.modules, "prometheus_client", None)
-        host, port = str(database.status()["page"]).removeprefix("http://").rstrip("/").split(":")
-        with contextlib.closing(http.client.HTTPConnection(host, int(port), timeout=WAIT_S)) as connection:
-            connection.request("GET", "/metrics")
-            answer = connection.getresponse()
-            assert answer.status == 501
-            assert "pip install 'marbledb[server]'" in json.loads(answer.read())["error"]
 
 
 def test_what_nobody_described_is_shown_all_the_same(tmp_path: Path) -> None:

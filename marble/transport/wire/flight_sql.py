@@ -1,6 +1,6 @@
 """The messages of Flight SQL: its own protobuf definitions, as far as marble answers them.
 
-They are described to the library `protobuf` here, field by field, so that nothing is generated. It is an extra, imported when the first
+They are described to the library `protobuf` here, field by field, so that nothing is generated. It is imported when the first
 of them comes.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from typing import Any, Final
 
-from marble.errors import ProtocolError, UsageError
+from marble.errors import ProtocolError
 from marble.transport.wire.errors import Unsupported
 
 PACKAGE: Final = "arrow.flight.protocol.sql"
@@ -66,10 +66,8 @@ def is_sql(data: bytes) -> bool:
 
 @functools.cache
 def _classes() -> dict[str, Any]:
-    try:
-        from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
-    except ImportError:
-        raise UsageError("Flight SQL needs protobuf at the node: pip install 'marbledb[sql]'") from None
+    from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
     # The syntax of version 2 tells an absent field from an empty one, and is the same on the wire.
     file = descriptor_pb2.FileDescriptorProto(name="marble/flight_sql.proto", package=PACKAGE, syntax="proto2")
     kinds = dict(descriptor_pb2.FieldDescriptorProto.Type.items())
