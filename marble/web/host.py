@@ -1,11 +1,10 @@
-"""What the machine says of this process and of the disk below a node: Linux's ``/proc``, and nothing that could hang on a network."""
+"""Statistics of this process and of the file system that holds a node's data."""
 
 from __future__ import annotations
 
 import functools
 import hashlib
 import os
-import threading
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,7 +24,14 @@ class Process:
 
 def look_at_process() -> Process:
     """This process as it is now."""
-    return Process(_threads(), descriptors.count(), _resident_bytes(), sum(os.times()[:2]))
+    import psutil
+
+    try:
+        process = psutil.Process()
+        threads, resident_bytes = process.num_threads(), process.memory_info().rss
+    except OSError, psutil.Error:  # Such as out of file descriptors, when the other metrics matter most.
+        threads = resident_bytes = 0
+    return Process(threads, descriptors.count(), resident_bytes, sum(os.times()[:2]))
 
 
 def look_at_disk(directory: str | os.PathLike[str]) -> Disk | None:
@@ -39,22 +45,6 @@ def look_at_disk(directory: str | os.PathLike[str]) -> Disk | None:
         size_bytes=found.f_blocks * found.f_frsize,
         read_only=bool(found.f_flag & os.ST_RDONLY),
     )
-
-
-def _threads() -> int:
-    # Those of gRPC are no threads of Python.
-    try:
-        return len(os.listdir("/proc/self/task"))
-    except OSError:
-        return threading.active_count()
-
-
-def _resident_bytes() -> int:
-    try:
-        with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError, ValueError, IndexError:
-        return 0
 
 
 @functools.cache
