@@ -27,7 +27,6 @@ from typing import Any, Final
 from marble.commands.allocator import take_allocator
 from marble.commands.backup_commands import add_backup_commands
 from marble.commands.certs import add_certs_commands, add_credentials_options, credentials
-from marble.commands.columns import as_line, width_of, widths_of
 from marble.commands.data_commands import add_data_commands
 from marble.commands.init import add_init_command
 from marble.commands.member_commands import add_member_commands
@@ -319,15 +318,16 @@ def _log(options: argparse.Namespace) -> int:
 
 def _print_table(rows: Iterable[Any]) -> None:
     """Print dataclasses, one a line, without holding them all: columns only ever get wider."""
+    from rich.cells import cell_len, set_cell_size
+
     widths: list[int] = []
     for row in rows:
-        cells = [str(getattr(row, field.name)) for field in dataclasses.fields(row)]
-        if not widths:
-            names = [field.name for field in dataclasses.fields(row)]
-            widths = widths_of([names, cells])
-            print(as_line(names, widths))
-        widths = [max(width, width_of(cell)) for width, cell in zip(widths, cells, strict=True)]
-        print(as_line(cells, widths))
+        names = [field.name for field in dataclasses.fields(row)]
+        cells = [str(getattr(row, name)) for name in names]
+        lines = [cells] if widths else [names, cells]
+        widths = list(map(max, widths or map(cell_len, names), map(cell_len, cells), strict=True))
+        for line in lines:
+            print("  ".join(map(set_cell_size, line, widths, strict=True)).rstrip())
 
 
 # -- simulate ----------------------------------------------------------------------------------------------------------

@@ -1,7 +1,8 @@
-"""Text in columns, as wide as a terminal shows it."""
+"""Tables as lines of plain text, laid out by `rich`: one line for each row, without borders, colours or wrapping."""
 
 from __future__ import annotations
 
+import io
 import shutil
 import sys
 import unicodedata
@@ -9,59 +10,55 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 CELL_WIDTH_MAX: Final = 60
+"""Terminal cells of a stored value that are shown."""
 
-
-def width_of(text: str) -> int:
-    """Places that `text` takes on a terminal."""
-    return sum(
-        0 if unicodedata.combining(letter) else 2 if unicodedata.east_asian_width(letter) in "WF" else 1
-        for letter in text
-    )
-
-
-def widths_of(rows: Sequence[Sequence[str]]) -> list[int]:
-    """Of each column of `rows`, which have as many cells each."""
-    return [max(map(width_of, column)) for column in zip(*rows, strict=True)]
-
-
-def as_line(cells: Sequence[str], widths: Sequence[int], numbers: Sequence[bool] | None = None) -> str:
-    """`cells` side by side; those of `numbers` stand to the right."""
-    gaps = [" " * (width - width_of(cell)) for cell, width in zip(cells, widths, strict=True)]
-    right = numbers or [False] * len(cells)
-    return "  ".join(
-        gap + cell if number else cell + gap for cell, gap, number in zip(cells, gaps, right, strict=True)
-    ).rstrip()
+_UNLIMITED: Final = 1 << 30
 
 
 def in_columns(rows: Sequence[Sequence[str]], numbers: Sequence[bool] | None = None) -> Iterator[str]:
-    """A line for each of `rows`."""
-    widths = widths_of(rows)
-    return (as_line(row, widths, numbers) for row in rows)
+    """A line for each of `rows`, with whole cells. Columns flagged in `numbers` are aligned to the right."""
+    return _rendered(rows, numbers)
 
 
 def as_lines(heads: Sequence[str], rows: Sequence[Sequence[str]], numbers: Sequence[bool]) -> Iterator[str]:
-    """`rows` below `heads`, in columns; those of `numbers` to the right. No text can move the cursor or colour the terminal."""
-    cells = [[_cell(value) for value in row] for row in (heads, *rows)]
-    widths = widths_of(cells)
-    terminal = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for number, row in enumerate(cells):
-        yield _cut(as_line(row, widths, numbers), terminal)
-        if number == 0:
-            yield _cut("  ".join("─" * width for width in widths), terminal)
+    """`rows` below underlined `heads`. Long cells are shortened, and so are lines that are wider than the terminal."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else _UNLIMITED
+    return _rendered([heads, *rows], numbers, underline=True, cell_width=CELL_WIDTH_MAX, line_width=width)
 
 
-def _cell(value: str) -> str:
-    shown = "".join(
-        letter if unicodedata.category(letter)[0] != "C" else letter.encode("unicode_escape").decode()
+def _rendered(
+    rows: Sequence[Sequence[str]],
+    numbers: Sequence[bool] | None,
+    *,
+    underline: bool = False,
+    cell_width: int | None = None,
+    line_width: int = _UNLIMITED,
+) -> Iterator[str]:
+    from rich.console import Console
+    from rich.rule import Rule
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table.grid(padding=(0, 2))
+    for column in range(len(rows[0])):
+        table.add_column(justify="right" if numbers and numbers[column] else "left", no_wrap=True, max_width=cell_width)
+    for number, row in enumerate(rows):
+        table.add_row(*(Text(_escaped(cell)) for cell in row))  # As Text, no cell is read as markup.
+        if underline and number == 0:
+            table.add_row(*(Rule() for _ in row))
+    # Given the terminal's width, rich would shorten every column, numbers too.
+    console = Console(file=io.StringIO(), width=_UNLIMITED, height=1)
+    for segments in console.render_lines(table, pad=False):
+        line = Text("".join(segment.text for segment in segments).rstrip())
+        line.truncate(line_width, overflow="ellipsis")
+        yield line.plain
+
+
+def _escaped(value: str) -> str:
+    """`value` with escapes for whatever could move the cursor, colour the terminal or begin a line."""
+    return "".join(
+        letter.encode("unicode_escape").decode()
+        if unicodedata.category(letter).startswith(("C", "Zl", "Zp"))
+        else letter
         for letter in value
     )
-    return _cut(shown, CELL_WIDTH_MAX)
-
-
-def _cut(text: str, width: int | None) -> str:
-    if width is None or width_of(text) <= width:
-        return text
-    kept = text[:width]
-    while width_of(kept) >= width:
-        kept = kept[:-1]
-    return kept + "…"

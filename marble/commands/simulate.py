@@ -8,7 +8,6 @@ Rule 2: a history that breaks is shown with all that is needed to play it again:
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import itertools
 import multiprocessing
 import sys
@@ -221,7 +220,7 @@ class _Lines(AbstractContextManager["_Lines"]):
 
 
 class _Live(_Lines):
-    """A line that changes, on a terminal. Needs ``rich``."""
+    """A line that changes, on a terminal."""
 
     def __init__(self, seeds: int | None) -> None:
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
@@ -242,6 +241,6 @@ class _Live(_Lines):
 
 
 def _display(seeds: int | None) -> _Lines:
-    if sys.stdout.isatty() and importlib.util.find_spec("rich") is not None:
+    if sys.stdout.isatty():
         return _Live(seeds)
     return _Lines()

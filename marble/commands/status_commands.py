@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib.util
 import itertools
 import json
 import os
@@ -93,7 +92,7 @@ def _watch(board: StatusBoard, options: argparse.Namespace) -> None:
     left = itertools.count() if options.count is None else range(options.count)
     pause = threading.Event()
     live = None
-    if not options.json and sys.stdout.isatty() and importlib.util.find_spec("rich") is not None:
+    if not options.json and sys.stdout.isatty():
         from rich.live import Live
 
         live = Live(screen=True, auto_refresh=False)

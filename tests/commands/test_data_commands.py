@@ -16,7 +16,7 @@ import pytest
 
 import marble
 from marble.commands.cli import main
-from marble.commands.columns import as_lines
+from marble.commands.columns import as_lines, in_columns
 from marble.commands.files import write_file
 from marble.errors import UsageError
 
@@ -225,6 +225,25 @@ def test_text_cannot_move_the_cursor() -> None:
     day = str(datetime.date(2024, 1, 2))
     lines = list(as_lines(("a", "b"), [("x\x1b[31m\n", "1"), ("東京", day)], (False, True)))
     assert lines == [f"a{' ' * 21}b", f"{'─' * 11}  {'─' * 10}", f"x\\x1b[31m\\n{' ' * 11}1", f"東京{' ' * 9}{day}"]
+
+
+def test_a_pipe_gets_one_plain_line_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"COLUMNS": "20", "FORCE_COLOR": "1", "TERM": "dumb"}.items():
+        monkeypatch.setenv(name, value)
+    long = "word " * 100 + "end"
+    rows = [("[red]a[/red] :smile:", "1", long), ("[/b]\u2028", "22", "")]
+    assert list(in_columns(rows, (False, True, False))) == [
+        f"[red]a[/red] :smile:   1  {long}",
+        f"[/b]\\u2028{' ' * 12}22",
+    ]
+
+
+def test_long_values_and_lines_end_in_an_ellipsis(monkeypatch: pytest.MonkeyPatch) -> None:
+    table = ("n", "text"), [("123456", "x" * 100)], (True, False)
+    assert list(as_lines(*table))[2] == f"123456  {'x' * 59}…"
+    monkeypatch.setenv("COLUMNS", "12")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert list(as_lines(*table)) == ["     n  text", "──────  ───…", "123456  xxx…"]
 
 
 def test_changes_of_a_directory_are_printed(capfd: pytest.CaptureFixture[str], data: str) -> None:

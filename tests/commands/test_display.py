@@ -5,8 +5,6 @@ from __future__ import annotations
 import io
 import itertools
 
-import pytest
-
 from marble.commands.demo.display import Display, PlainDisplay, RichDisplay, choose_display
 
 
@@ -61,10 +59,15 @@ def test_a_rich_display_says_the_same() -> None:
         assert words in text
 
 
-def test_the_display_fits_where_the_output_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_display_fits_where_the_output_goes() -> None:
     assert isinstance(choose_display(io.StringIO()), PlainDisplay)
     assert isinstance(choose_display(Terminal()), RichDisplay)
-    monkeypatch.setattr("marble.commands.demo.display.importlib.util.find_spec", lambda name: None)
-    out = Terminal()
-    assert isinstance(choose_display(out), PlainDisplay)
-    assert "pip install 'marbledb[demo]'" in out.getvalue()
+
+
+def test_a_rich_display_shows_text_as_it_is() -> None:
+    out, text = Terminal(), "[red]a[/red] :smile: [/b]"
+    display = RichDisplay(out)
+    display.say(text)
+    display.summary([("file", text)])
+    display.verdict(False, text)
+    assert out.getvalue().count(text) == 3

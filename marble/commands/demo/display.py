@@ -5,7 +5,6 @@ Rule 1: what is shown was measured or answered by a node; a display invents noth
 
 from __future__ import annotations
 
-import importlib.util
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -46,7 +45,7 @@ class Display(Protocol):
 
 
 class PlainDisplay:
-    """Lines of text, for a log, a pipe, or where ``rich`` is not installed."""
+    """Lines of text, for a log or a pipe."""
 
     def __init__(self, out: TextIO, clock: Callable[[], float] = time.monotonic) -> None:
         self._out = out
@@ -84,13 +83,13 @@ class PlainDisplay:
 
 
 class RichDisplay:
-    """A live bar with rate and leader, for a terminal. Needs ``rich``."""
+    """A live bar with rate and leader, for a terminal."""
 
     def __init__(self, out: TextIO) -> None:
         from rich.console import Console
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-        self._console = Console(file=out, highlight=False)
+        self._console = Console(file=out, highlight=False, markup=False, emoji=False)
         self._make: Callable[[], Progress] = lambda: Progress(
             TextColumn("  writing"),
             BarColumn(),
@@ -106,7 +105,7 @@ class RichDisplay:
         self._begun_s = 0.0
 
     def say(self, text: str) -> None:
-        self._console.print(text, markup=False)
+        self._console.print(text)
 
     def begin(self, total_rows: int, leader: str) -> None:
         self._begun_s = time.monotonic()
@@ -132,19 +131,13 @@ class RichDisplay:
         table = Table(show_header=False)
         for name, value in rows:
             table.add_row(name, value)
-        self._console.print(table, markup=False)
+        self._console.print(table)
 
     def verdict(self, good: bool, text: str) -> None:
         word, style = ("PASSED", "bold green") if good else ("FAILED", "bold red")
-        self._console.print(f"{word}: {text}", style=style, markup=False)
+        self._console.print(f"{word}: {text}", style=style)
 
 
 def choose_display(out: TextIO = sys.stdout) -> Display:
-    """A live display on a terminal, a plain one elsewhere or where ``rich`` is missing (which it says)."""
-    if not out.isatty():
-        return PlainDisplay(out)
-    if importlib.util.find_spec("rich") is None:
-        display = PlainDisplay(out)
-        display.say("(for a live progress bar: pip install 'marbledb[demo]')")
-        return display
-    return RichDisplay(out)
+    """A live display on a terminal, a plain one elsewhere."""
+    return RichDisplay(out) if out.isatty() else PlainDisplay(out)
