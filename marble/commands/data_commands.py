@@ -114,7 +114,9 @@ def _add_load(commands: Any) -> None:
     load.add_argument(
         "--key", dest="key_columns", metavar="A,B", help="for a new table: the columns that tell its rows apart"
     )
-    load.add_argument("--encoding", metavar="NAME", help="of text that is neither UTF-8 nor marked, e.g. cp1252")
+    load.add_argument(
+        "--encoding", metavar="NAME", help="of text without a byte-order mark, e.g. cp1252 (default: utf-8)"
+    )
     load.add_argument("--delimiter", metavar="C", help="what parts cells (default: found out of , ; | and tab)")
     load.add_argument(
         "--quote",

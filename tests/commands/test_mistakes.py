@@ -50,7 +50,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["load", "db", "t", "sep.csv"], "only an ASCII character"),
         (["load", "new", "t", "a.csv", "--key", "k", "--encoding", "hex"], "no such encoding of text"),
         (["load", "db", "t", "a.csv", "--encoding", "rot13"], "no such encoding of text"),
-        (["load", "db", "t", "a.csv", "--encoding", "utf-16"], "e.g. utf-16-le"),
+        (["load", "db", "t", "a.csv", "--encoding", "utf-16"], "mac_roman or utf-16-le"),
         (["load", "db", "t", "a.csv", "--null", BYTE], "--null has a byte that is not UTF-8"),
         (["query", "db", INSERT, "--output", "o.txt"], "the ending says the format"),
         (["query", "db", INSERT, "--output", "missing/o.csv"], "there is no directory missing"),

@@ -71,9 +71,7 @@ def test_the_clean_file(tmp_path: Path) -> None:
     [
         codecs.BOM_UTF8 + text().encode(),
         text().encode("utf-16"),
-        text().encode("utf-16-le"),
-        text().encode("utf-16-be"),
-        text().encode("utf-32"),
+        codecs.BOM_UTF16_BE + text().encode("utf-16-be"),
         gzip.compress(text().encode()),
         pa.compress(text().encode(), "zstd", asbytes=True),
         text(end="\r\n"),
@@ -111,7 +109,11 @@ def test_the_same_rows_in_other_forms(tmp_path: Path, data: bytes | str) -> None
 @pytest.mark.parametrize(
     ("data", "says", "hints"),
     [
-        (text().encode("cp1252"), "line 2, column 9: byte 0xEB is not utf-8: --encoding cp1252", Hints("cp1252")),
+        (text().encode("cp1252"), "line 2: byte 0xEB cannot be decoded: .* --encoding, e.g. cp1252", Hints("cp1252")),
+        (text().encode("utf-16-le"), "--encoding, .* utf-16-le", Hints("utf-16-le")),
+        ("a,b\n1,2\n".encode("utf-16-le"), "line 1: the text has zero bytes: .* --encoding", Hints("utf-16-le")),
+        ("a,b\n1,2\n".encode("utf-16-be"), "line 1: the text has zero bytes: .* --encoding", Hints("utf-16-be")),
+        (text().encode("utf-32"), "line 1: the text has zero bytes: .* save it as UTF-8", None),
         ("a;b\nx;y\n1.234;2\n1.235;3\n", "line 3, column 'a': '1.234' can be .* --decimal point or --decimal comma", None),
         ("a;b\n1.234;2\n1.235;3\n", "line 2, column 'a': '1.234'", Hints(decimal="comma")),
         ("a,b\n01/02/2024,2\n", "line 2, column 'a': '01/02/2024' .* --dates dmy or --dates mdy", Hints(dates="mdy")),
@@ -349,9 +351,14 @@ def test_each_codec_of_python_gives_rows_or_a_message(tmp_path: Path, data: byte
     assert "latin_1" not in refused
 
 
-def test_an_encoding_is_advised_only_if_it_fits(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"0x8E is not utf-8: say which it is with --encoding, e\.g\. mac_roman"):
-        read(tmp_path, b"k,v\n1,caf\x8e \x81\n")
+def test_a_byte_that_does_not_decode_is_found_far_into_a_file(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=r"line 400002: byte 0x8E cannot be decoded: .* --encoding"):
+        read(tmp_path, b"k,v\n" + "1,é\n".encode() * 400_000 + b"2,caf\x8e\n")
+
+
+@pytest.mark.parametrize("marked", ["utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_overrides_the_option(tmp_path: Path, marked: str) -> None:
+    assert read(tmp_path, text().encode(marked), Hints("cp1252")).equals(read(tmp_path, text()))
 
 
 @pytest.mark.parametrize(

@@ -13,17 +13,9 @@ from marble.errors import UsageError
 
 CHUNK_BYTES: Final = 1 << 20
 
-SAMPLE_BYTES: Final = 4096
-"""In which UTF-16 without a mark shows by its zeros."""
-
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
+ENCODING_ADVICE: Final = (
+    "name its encoding with --encoding, e.g. cp1252 (Windows), mac_roman or utf-16-le, or save it as UTF-8"
 )
-"""The longer of two that begin alike comes first."""
 
 _COMPRESSIONS: Final = ((b"\x1f\x8b", "gzip"), (b"\x28\xb5\x2f\xfd", "zstd"))
 
@@ -62,74 +54,36 @@ def _unpacked(stream: pa.CompressedInputStream, name: str) -> Iterator[bytes]:
 
 
 def utf8(file: io.BufferedReader, name: str, encoding: str | None) -> io.BufferedReader:
-    """The text of `file` in UTF-8, with an end to its last line. `encoding`: what the user says that it is; else what the file shows.
+    """The text of `file` in UTF-8, with an end to its last line. A byte-order mark decides; without one, `encoding` or UTF-8.
 
-    Reading it raises UsageError with line and column where the text is not in that encoding.
+    Reading raises UsageError with the line where the bytes do not decode.
     """
-    start = file.peek(SAMPLE_BYTES)[:SAMPLE_BYTES]
-    marked = next(((mark, found) for mark, found in _MARKS if start.startswith(mark)), None)
-    if marked is not None:
-        file.read(len(marked[0]))
-    found = encoding or (marked[1] if marked else _by_zeros(start))
+    encoding = encoding or "utf-8"
     try:
-        "".encode(found)  # Refuses codecs that are not of text, such as hex.
-        decoder = codecs.getincrementaldecoder(found)()
+        "".encode(encoding)  # Refuses codecs that are not of text, such as hex.
     except LookupError, UnicodeError:
-        raise UsageError(f"--encoding {found}: Python knows no such encoding of text; a common one is cp1252") from None
-    return io.BufferedReader(Blocks(_decoded(file, name, decoder, found)), CHUNK_BYTES)
+        raise UsageError(
+            f"--encoding {encoding}: Python knows no such encoding of text; a common one is cp1252"
+        ) from None
+    return io.BufferedReader(Blocks(_decoded(file, name, encoding)), CHUNK_BYTES)
 
 
-def _by_zeros(start: bytes) -> str:
-    """UTF-16 has a zero in every other byte of most text; text in other encodings has none."""
-    even, odd = start[::2].count(0), start[1::2].count(0)
-    if max(even, odd) * 4 > len(start) / 2:
-        return "utf-16-le" if odd > even else "utf-16-be"
-    return "utf-8"
+def _decoded(file: io.BufferedReader, name: str, encoding: str) -> Iterator[bytes]:
+    from webencodings import Encoding, iter_decode
 
-
-def _decoded(file: io.BufferedReader, name: str, decoder: codecs.IncrementalDecoder, encoding: str) -> Iterator[bytes]:
-    before = ""
-    lines = 0
-    while True:
-        block = file.read(CHUNK_BYTES)
-        pending = decoder.getstate()[0] if isinstance(decoder.getstate(), tuple) else b""
-        try:
-            text = decoder.decode(block, final=not block)
-        except UnicodeError as error:
-            # No byte is to blame for a missing mark, and idna is for names of hosts.
-            if (
-                not isinstance(error, UnicodeDecodeError)
-                or "BOM" in error.reason
-                or codecs.lookup(encoding).name == "idna"
-            ):
-                raise UsageError(
-                    f"{name}: cannot be read as {encoding}: leave --encoding out, or name another, e.g. utf-16-le"
-                ) from None
-            good = before + (pending + block)[: error.start].decode(encoding, "ignore")
-            line, column = lines + good.count("\n") + 1, len(good) - (good.rfind("\n") + 1) + 1
-            byte = error.object[error.start]
-            raise UsageError(
-                f"{name}, line {line}, column {column}: byte 0x{byte:02X} is not {encoding}: {_advice(file, pending + block)}"
-            ) from None
-        if not block:
-            yield f"{text}\n".encode()
-            return
-        if text:
-            whole = before + text
-            lines += whole.count("\n")
-            before = whole[whole.rfind("\n") + 1 :][-1_000_000:]
-            yield text.encode()
-
-
-def _advice(file: io.BufferedReader, block: bytes) -> str:
-    """Which encoding to try for a file that goes on with `block` and what is left in it."""
+    line = 1
     try:
-        while block:
-            block.decode("cp1252")
-            block = file.read(CHUNK_BYTES)
-    except UnicodeDecodeError:
-        return "say which it is with --encoding, e.g. mac_roman (old Macs), cp850 (DOS) or shift_jis, and look at the letters"
-    return "--encoding cp1252 is what Windows in Western Europe and America writes"
+        texts, _ = iter_decode(_blocks(file), Encoding(encoding, codecs.lookup(encoding)), errors="strict")
+        for text in texts:
+            line += text.count("\n")
+            yield text.encode()
+    except UnicodeDecodeError as error:
+        line += error.object.count(b"\n", 0, error.start)
+        byte = error.object[error.start]
+        raise UsageError(f"{name}, line {line}: byte 0x{byte:02X} cannot be decoded: {ENCODING_ADVICE}") from None
+    except UnicodeError:
+        raise UsageError(f"{name}: cannot be read as {encoding}: {ENCODING_ADVICE}") from None
+    yield b"\n"
 
 
 class Blocks(io.RawIOBase):

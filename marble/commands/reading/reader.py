@@ -36,7 +36,7 @@ from marble.commands.reading.delimited import (
     read_cells,
     with_bounded_lines,
 )
-from marble.commands.reading.encoding import check_utf8, decompressed, utf8
+from marble.commands.reading.encoding import ENCODING_ADVICE, check_utf8, decompressed, utf8
 from marble.commands.reading.escapes import doubled, has_escaped_quotes, with_doubled, with_tight_quotes
 from marble.commands.reading.inference import TEXT, Column, Contrary, Outlier, Spelling, Undecided, decide
 from marble.commands.reading.json_lines import JsonRows, check_no_json_below
@@ -161,6 +161,8 @@ def read_rows(name: str, open_: Open, hints: Hints = Hints(), wanted: pa.Schema 
         return _as_said(_arrow(name, open_, start.startswith(b"ARROW1")), name, hints, wanted)
     with opened_utf8(name, open_, hints.encoding) as text:
         sample = text.read(SAMPLE_BYTES)
+    if b"\0" in sample.partition(b"\n")[0]:  # Zero bytes decode, and would end up in column names.
+        raise UsageError(f"{name}, line 1: the text has zero bytes: {ENCODING_ADVICE}")
     if JSON_BEGINNING.match(sample):
         return _json(name, open_, hints, wanted)
     if hints.delimiter is None:
