@@ -50,8 +50,7 @@ def add_data_commands(commands: Any) -> None:
     query = commands.add_parser(
         "query",
         help="run one SQL statement",
-        description="Run one SQL statement; needs pip install 'marbledb[sql]'. A terminal shows the first rows as a table; pipes get all, "
-        "as CSV.",
+        description="Run one SQL statement. A terminal shows the first rows as a table; pipes get all, as CSV.",
     )
     query.add_argument("url", metavar="URL|DIR", help=PLACE)
     query.add_argument(

@@ -9,7 +9,7 @@ from marble.config.values import check_int
 
 @dataclass(frozen=True, slots=True)
 class SqlConfig:
-    """Flight SQL at the node's port: the table ``[node.sql]``. Without it there is none. It needs ``pip install 'marbledb[sql]'``.
+    """Flight SQL at the node's port: the table ``[node.sql]``. Without it there is none.
 
     Parameters
     ----------

@@ -493,7 +493,7 @@ class Database:
         return TablesChanges(self._backend, wanted, request)
 
     def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
-        """Run one SQL statement over the tables, by DuckDB in this process. It is an extra: ``pip install 'marbledb[sql]'``.
+        """Run one SQL statement over the tables, by DuckDB in this process.
 
         ::
 
@@ -522,7 +522,7 @@ class Database:
         ConditionError
             A plain ``insert`` has a key that exists, or has one key twice. Or other writers kept changing the statement's rows.
         """
-        from marble.database.sql import run  # DuckDB is an extra
+        from marble.database.sql import run
         from marble.sql.calls import statement
 
         with statement():

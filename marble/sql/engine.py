@@ -51,13 +51,9 @@ def restrict() -> None:
 
 
 def load_duckdb() -> Any:
-    """The module `duckdb`, or a UsageError that says how to install it."""
-    try:
-        import duckdb
-    except ImportError:
-        raise UsageError(
-            "SQL and people's files are read by DuckDB, which is not installed: pip install 'marbledb[sql]'"
-        ) from None
+    """The module `duckdb`, imported on first use."""
+    import duckdb
+
     return duckdb
 
 

@@ -322,12 +322,6 @@ def test_a_mistyped_query_ends_in_a_short_error(db: marble.Database) -> None:
         assert caught.value.__suppress_context__
 
 
-def test_without_duckdb_the_error_says_how_to_get_it(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "duckdb", None)
-    with pytest.raises(UsageError, match=r"pip install 'marbledb\[sql\]'"):
-        db.sql("select 1")
-
-
 def test_duckdb_fetches_nothing_from_networks(db: marble.Database) -> None:
     found = db.sql("select name, value from duckdb_settings() where name like 'auto%known_extensions'").to_pylist()
     assert {row["name"]: row["value"] for row in found} == {
