@@ -10,7 +10,7 @@ import pytest
 
 import marble
 
-STORED = sorted((Path(__file__).parent / "stored").glob("*.tar.xz"))
+STORED = sorted((Path(__file__).parent / "stored").glob("format-*.tar.xz"))
 assert STORED, "no stored data is here"
 
 
