@@ -44,9 +44,6 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
-from marble.runtime import old_names as _old_names
-
-_old_names.install()
 
 if _TYPE_CHECKING:
     from marble import aio as aio

@@ -170,7 +170,3 @@ def _glibc() -> ctypes.CDLL | None:
     return (
         library if all(hasattr(library, name) for name in ("gnu_get_libc_version", "mallopt", "malloc_trim")) else None
     )
-
-
-Housekeeper = MemoryTrimmer
-"""Its former name."""

@@ -118,12 +118,11 @@ class Database:
         on_lost: Callable[[], object] | None = None,
         table: Table | str | None = None,
         partition: int | None = None,
-        wait_s: float | None = None,
     ) -> Lease:
         """The right to be the only one; see `marble.database.Database.lease`. `on_lost` is called on the loop."""
         keeper = self._plain._keeper(table._plain if isinstance(table, Table) else table, partition)
         calls = self._calls.about(None if table is None else "leases of partitions")
-        return Lease(keeper, calls, name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
+        return Lease(keeper, calls, name, ttl_s, timeout_s, on_lost)
 
     def changes(
         self,

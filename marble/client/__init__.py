@@ -4,8 +4,5 @@
 """
 
 from marble.client.client import ClientOptions, RemoteBackend, connect
-from marble.runtime import old_names
 
 __all__ = ["ClientOptions", "RemoteBackend", "connect"]
-
-old_names.keep_names(__name__)

@@ -395,7 +395,6 @@ class Database:
         on_lost: Callable[[], object] | None = None,
         table: Table | str | None = None,
         partition: int | None = None,
-        wait_s: float | None = None,
     ) -> Lease:
         """The right to be the only one who does what `name` says, among all who use this database. See `Lease`.
 
@@ -416,7 +415,7 @@ class Database:
         timeout_s
             How long entering the block waits for the lease; then it raises UnavailableError. If the question had no answer by then it
             raises OutcomeUnknownError, and what was granted is given back. None: until it is free, and for a cluster that does not answer
-            as long as any call. ``wait_s`` is its former name.
+            as long as any call.
         on_lost
             Called on another thread when the lease is lost.
         table, partition
@@ -424,7 +423,7 @@ class Database:
             of leases are its own. None: it is kept with the tables without partitions. Without `partition` it is the one that
             `table` is, or the first.
         """
-        lease = Lease(self._keeper(table, partition), name, ttl_s, timeout_s if wait_s is None else wait_s, on_lost)
+        lease = Lease(self._keeper(table, partition), name, ttl_s, timeout_s, on_lost)
         self._leases[id(lease)] = lease
         return lease
 

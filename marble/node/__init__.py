@@ -13,7 +13,7 @@ else:
 
     def __getattr__(name: str) -> Any:
         """A client passes through here, and needs no node."""
-        if name in ("GROUP", "Node", "Transport"):
+        if name in __all__:
             return getattr(importlib.import_module("marble.node.node"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -744,7 +744,6 @@ def open(  # noqa: A001
     trusted_network: bool = False,
     timeout_s: float = 0.0,
     memory_bytes_max: int | None = None,
-    timeout: float | None = None,
 ) -> Database:
     """Open a database in a directory of this machine: a Raft cluster of one, no server.
 
@@ -773,7 +772,7 @@ def open(  # noqa: A001
     trusted_network
         Allow `http` to be an address beyond loopback. Everything that can reach it can then read all tables.
     timeout_s
-        For how many seconds to wait while another process has the directory open. ``timeout`` is its former name.
+        For how many seconds to wait while another process has the directory open.
     memory_bytes_max
         What tables in memory and caches may take together. None: a quarter of the machine's memory, or of the container's, 1 GiB at most.
 
@@ -791,7 +790,6 @@ def open(  # noqa: A001
     CorruptionError
         If the log is damaged: names the file and the offset.
     """
-    timeout_s = timeout_s if timeout is None else timeout
     check_bool("trusted_network", trusted_network)
     files = _files_at(path, check_seconds("timeout_s", timeout_s, OPEN_TIMEOUT_MAX_S))
     if is_backup(files):

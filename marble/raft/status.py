@@ -136,7 +136,3 @@ class RaftStatus:
     @randomized_election_timeout.setter
     def randomized_election_timeout(self, ticks: int) -> None:
         self._state.randomized_election_timeout = ticks
-
-
-View = RaftStatus
-"""Its former name."""

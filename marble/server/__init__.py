@@ -3,9 +3,6 @@
 `server` has `marble.create_raft_server`, `service` answers Flight clients, `actions` has what DoAction can do, `flight_sql` Flight SQL.
 """
 
-from marble.runtime import old_names
 from marble.server.server import RaftServer, create_raft_server, server_from_config
 
 __all__ = ["RaftServer", "create_raft_server", "server_from_config"]
-
-old_names.keep_names(__name__)

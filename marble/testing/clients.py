@@ -31,7 +31,6 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.model.conditions import ConditionKind
 from marble.replica.futures import Committed, promise
-from marble.runtime import old_names
 from marble.testing.context import SimulationContext
 from marble.testing.fast_path import UNCOUNTED
 from marble.testing.history import History
@@ -403,6 +402,3 @@ class Client:
 
 def _throw(error: Exception) -> None:
     raise error
-
-
-old_names.keep_names(__name__)

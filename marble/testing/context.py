@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 
 from marble.raft.config import RaftConfig
 from marble.raft.core import Raft
-from marble.runtime import old_names
 from marble.testing.ledger import Ledger
 from marble.testing.loop import Loop
 from marble.testing.model import Model
@@ -73,6 +72,3 @@ class SimulationContext:
             priority=node % 3 if plan.priorities else 0,
             random=self.loop.random,
         )
-
-
-old_names.keep_names(__name__)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from marble.runtime import old_names
 from marble.types import NO_NODE, HardState, Members, Role
 
 
@@ -174,6 +173,3 @@ class Ledger:
         self.seen.pop(node, None)
         for key in [key for key in self.reads if key[0] == node]:
             del self.reads[key]
-
-
-old_names.keep_names(__name__)

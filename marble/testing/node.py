@@ -22,7 +22,6 @@ from marble.replica.checkpoint import Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed
 from marble.replica.identity import bind
-from marble.runtime import old_names
 from marble.runtime.env import SystemRandom
 from marble.testing.clocks import SimulatedClock
 from marble.testing.context import SimulationContext
@@ -293,6 +292,3 @@ class SimulatedNode:
             return
         self._loop.after(self._tick_us(), self._tick, life)
         self._do(self._process.tick)
-
-
-old_names.keep_names(__name__)

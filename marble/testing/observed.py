@@ -24,7 +24,6 @@ from marble.model.machine import Result
 from marble.raft.core import Raft
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed, PendingFutures
-from marble.runtime import old_names
 from marble.testing import invariants
 from marble.testing.ledger import Ledger
 from marble.testing.model import Model
@@ -210,6 +209,3 @@ class GroupReplica:
     def path(self, name: str) -> str:
         """Where the file of a table is."""
         return self.snapshots.contents.path(name)
-
-
-old_names.keep_names(__name__)

@@ -229,7 +229,7 @@ def test_who_waits_for_a_lease_can_give_up(connect: Connect) -> None:
 def test_a_lease_that_was_not_got_can_be_waited_for_again(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:
-            wanted = db.lease("again", ttl_s=5, wait_s=0.05)
+            wanted = db.lease("again", ttl_s=5, timeout_s=0.05)
             async with db.lease("again", ttl_s=5):
                 for _ in range(2):
                     with pytest.raises(MarbleError) as refusal:
@@ -264,7 +264,7 @@ def test_closing_gives_leases_back(connect: Connect) -> None:
                 with pytest.raises(MarbleError):
                     await task
             assert not later.cancel(lease._plain._look), "it would be renewed"
-        async with connect() as db, db.lease("left", ttl_s=60, wait_s=5):
+        async with connect() as db, db.lease("left", ttl_s=60, timeout_s=5):
             pass  # Nobody has to wait for its end.
 
     run(main)
@@ -324,7 +324,7 @@ def test_closing_ends_everything_that_is_under_way(connect: Connect) -> None:
 def test_a_directory_that_was_opened_for_nobody_is_free_again(tmp_path: Path) -> None:
     async def main() -> None:
         assert await cancelled_at(0, marble.aio.open(tmp_path / "db").__aenter__())
-        db = await marble.aio.open(tmp_path / "db", timeout=30)
+        db = await marble.aio.open(tmp_path / "db", timeout_s=30)
         await db.close()
         await wait_until(lambda: own_threads() == [], "the end of the threads")
 

@@ -144,9 +144,9 @@ def test_an_open_waits_for_who_has_the_directory_and_names_it(tmp_path: Path) ->
         with pytest.raises(
             UnavailableError, match=rf"in use by another marble node \(process {holder.pid}\) still, after 0.2 s"
         ):
-            marble.open(tmp_path, timeout=0.2)
+            marble.open(tmp_path, timeout_s=0.2)
         opened = []
-        waiting = threading.Thread(target=lambda: opened.append(marble.open(tmp_path, timeout=DEADLINE_S)))
+        waiting = threading.Thread(target=lambda: opened.append(marble.open(tmp_path, timeout_s=DEADLINE_S)))
         waiting.start()
         holder.stdin.write("\n")
         holder.stdin.flush()
@@ -154,7 +154,7 @@ def test_an_open_waits_for_who_has_the_directory_and_names_it(tmp_path: Path) ->
         opened[0].close()
     for wrong in (-1, NAN, "1"):
         with pytest.raises(UsageError, match="timeout_s must be 0 to"):
-            marble.open(tmp_path, timeout=wrong)  # type: ignore[arg-type]
+            marble.open(tmp_path, timeout_s=wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.long

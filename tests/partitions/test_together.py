@@ -418,5 +418,5 @@ def test_a_lease_stays_when_the_table_goes_by_which_its_partition_was_named(
     with db.lease("worker", table=orders, partition=1):
         db.drop_table("orders")
     # It was given back, which asks the partition as a renewal does.
-    with db.lease("worker", table=offsets, partition=1, wait_s=0) as again:
+    with db.lease("worker", table=offsets, partition=1, timeout_s=0) as again:
         assert again.is_held

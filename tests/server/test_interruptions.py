@@ -149,13 +149,13 @@ def test_nor_does_one_that_begins_a_segment(make_cluster: Callable[..., Cluster]
 @pytest.mark.parametrize("way", ["embedded", "remote"])
 def test_who_waits_for_a_lease_leaves_it_to_others(db: Database) -> None:
     def wait() -> None:
-        with pytest.raises(marble.UnavailableError), db.lease("held", wait_s=0.02):
+        with pytest.raises(marble.UnavailableError), db.lease("held", timeout_s=0.02):
             pass
 
     with db.lease("held", ttl_s=WAIT_S) as held:
         interrupt(wait, lambda: elsewhere(wait), share=0.2)
         assert held.is_held
-    with db.lease("held", wait_s=WAIT_S) as later:
+    with db.lease("held", timeout_s=WAIT_S) as later:
         assert later.token > held.token
 
 
@@ -170,7 +170,7 @@ def test_a_lease_is_given_back_or_runs_out(db: Database) -> None:
 
     interrupt(call, int)
     for name in names:
-        with db.lease(name, wait_s=WAIT_S) as mine:
+        with db.lease(name, timeout_s=WAIT_S) as mine:
             assert mine.token
 
 

@@ -241,7 +241,7 @@ def test_it_is_renewed_by_itself_and_tells_when_it_is_lost(db: Database) -> None
     with db.lease("kept", ttl_s=1, on_lost=lost.set) as lease:
         assert not lease.lost.wait(2.5), "it lasts longer than its time"
         assert lease.is_held
-        with pytest.raises(UnavailableError, match="held by another"), db.lease("kept", wait_s=0.1):
+        with pytest.raises(UnavailableError, match="held by another"), db.lease("kept", timeout_s=0.1):
             pass
         # As if another had taken it after a pause.
         request = lease._request
@@ -272,7 +272,7 @@ def test_leases_survive_restarts_and_snapshots(tmp_path: Path) -> None:
         silence(old)
         db._backend.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
     with marble.open(tmp_path / "db") as db:
-        with pytest.raises(UnavailableError, match="held by another"), db.lease("kept", wait_s=0.1):
+        with pytest.raises(UnavailableError, match="held by another"), db.lease("kept", timeout_s=0.1):
             pass
         with db.transaction() as t:
             t.require(old)
