@@ -65,7 +65,7 @@ class UnavailableError(MarbleError):
     code = "unavailable"
 
     def __new__(cls, *args: object) -> Self:
-        # As OSError does by a number. Earlier versions know no other code, and pass on nothing but the message.
+        # As OSError does by a number. The wire carries only the code and the message.
         is_limit = cls is UnavailableError and args and _NAMED_LIMIT.search(str(args[0]))
         return cast(Self, super().__new__(LimitError if is_limit else cls, *args))
 

@@ -233,7 +233,7 @@ class Calls:
                 if index is not None:
                     return index
             return await self.outcome(await self._change(on_a_thread))
-        except (ConditionError, UsageError) as failed:
+        except ConditionError as failed:
             raise told(failed, conditions) from None
 
     async def _begun(self, begin: Callable[[], Begun | None]) -> int | None:

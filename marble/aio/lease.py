@@ -87,7 +87,6 @@ class _Attempt:
         self.answers = calls.here
         self._asking = threading.Lock()
         self._woken = asyncio.Event()
-        self._detached = True
         self.given_back: Future[None] | None = None
 
     async def take(self, wait: LeaseWait) -> None:
@@ -179,7 +178,7 @@ class _Attempt:
         """Also if the node does not say: to ask for the lease finds another one, or raises."""
         end = min(wait.deadline, time.monotonic() + WAIT_S)
         joined = self._calls.lease_errands.submit(
-            self._wanted.keeper_id, end, lambda: self._wanted.await_lease(*wait.question(WAIT_S), self._detached)
+            self._wanted.keeper_id, end, lambda: self._wanted.await_lease(*wait.question(WAIT_S), True)
         )
         if await self._has_run(joined, lambda: end - time.monotonic()):
             told = joined.result()
@@ -188,7 +187,6 @@ class _Attempt:
             if await self._ends(told, min(wait.deadline - time.monotonic(), WAIT_S) + LATE_S):
                 if told.exception() is None:
                     return bool(told.result())
-                self._detached = not isinstance(told.exception(), UsageError)  # That of an earlier version.
                 await asyncio.sleep(min(AGAIN_S, wait.deadline - time.monotonic()))
         return time.monotonic() < wait.deadline
 

@@ -120,8 +120,7 @@ class ClusterAdmin:
             | ({"endpoint": places[change.node]} if change.node in places else {})
             for change in changes
         ]
-        # A leader of an older version does not know the word.
-        asked = {"changes": body, "transition": transition.value} | ({"force": True} if force else {})
+        asked = {"changes": body, "transition": transition.value, "force": force}
         answer = self._backend.order("change_membership", encode_json(asked))
         self._backend.hear_of(each["endpoint"] for each in body if "endpoint" in each)  # All others may have gone.
         self.given_up = [str(name) for name in answer.get("lost", ())]

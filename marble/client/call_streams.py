@@ -1,7 +1,6 @@
 """A client's streams of calls: one to each node, for all of its tables, their partitions, and whatever is asked or written there.
 
-Rule 1: everything has another way: a node that knows no such streams (an older version), or refuses something there, is asked for it by a
-call or a stream of its own.
+Rule 1: everything has another way: a node that refuses such a stream, or something on it, is asked by a call or a stream of its own.
 
 Threads: one for each stream, from its beginning to its end ("marble-calls-<endpoint>"), hears answers.
 """

@@ -81,7 +81,6 @@ from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, BrokenScanError, first_rows
 from marble.model.changes import ChangesRequest, ChangeStream
 from marble.model.definitions import WrittenDefinitions
-from marble.model.features import ADVICE
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import Division
@@ -126,18 +125,6 @@ from marble.transport.wire.tables import (
 )
 from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
 from marble.types import EntryKind
-
-OLD_TICKET: Final = "a ticket has", "a ticket for changes has an unknown key"
-"""How an older marble begins to refuse who follows tables, or such with ranges of keys."""
-
-OLD_RANGES: Final = "a ticket has an unknown key 'ranges'"
-"""How it begins to refuse a scan of several ranges."""
-
-OLD_PATH: Final = "the descriptor must be"
-"""How it begins to refuse a count of what one replica has."""
-
-NEWER_KEYS: Final = {"partitions": "partitions", "home": "tables that lie together", "keep_before": "keep_before"}
-"""Of a table's definition that an older marble refuses, and what they stand for."""
 
 SCAN_TIMEOUT_S: Final = 3600.0
 """How long a scan may take in all."""
@@ -476,13 +463,7 @@ class RemoteBackend:
         **more: object,
     ) -> TableInfo:
         body = {"name": name, "key": list(key), "schema": encode_schema(schema), "options": options_to_json(options)}
-        try:
-            return decode_table_info(self._leader_client.change("create_table", encode_json(body | more)))
-        except UsageError as error:
-            for key_there, what in NEWER_KEYS.items():
-                if f"unknown key {key_there!r}" in str(error):
-                    raise _too_new(what) from None
-            raise
+        return decode_table_info(self._leader_client.change("create_table", encode_json(body | more)))
 
     def create_partitioned(
         self, name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, division: Division
@@ -525,21 +506,18 @@ class RemoteBackend:
     def alter_table(self, table: TableInfo, change: Alteration) -> TableInfo:
         self._settle(table)
         body = encode_json({"name": table.name, "id": table.id, "change": encode_alteration(change)})
-        with known_to_leader("alter_table"):
-            return decode_table_info(self._leader_client.change("alter_table", body))
+        return decode_table_info(self._leader_client.change("alter_table", body))
 
     @in_time
     def alter_jointly(self, table: TableInfo, number: int, change: Alteration | None) -> int:
         asked = {"name": table.name, "id": table.id if change else 0, "number": number}
         body = encode_json({**asked, "change": encode_alteration(change or Alteration())})
-        with known_to_leader("alter_jointly"):
-            return int(as_object(self._leader_client.change("alter_jointly", body))["value"])
+        return int(as_object(self._leader_client.change("alter_jointly", body))["value"])
 
     @in_time
     def index_table(self, table: TableInfo, columns: Sequence[str], *, dropped: bool) -> bool:
         body = encode_json({"name": table.name, "id": table.id, "columns": list(columns), "dropped": dropped})
-        with known_to_leader("index_table"):
-            return bool(as_object(self._leader_client.change("index_table", body))["changed"])
+        return bool(as_object(self._leader_client.change("index_table", body))["changed"])
 
     def drop_table(self, table: TableInfo) -> int:
         if self._group:
@@ -631,8 +609,7 @@ class RemoteBackend:
                 done = calls.change(kind, self._group, stamp.session, stamp.sequence, body, first, left_s)
                 if done is not None:
                     return done
-            with known_to_leader(name):
-                answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
+            answer = as_object(act(client, name, body.to_pybytes(), left_s, stamp))
             return int(answer["index"]), int(answer["value"])
 
         timeout_s = deadline - time.monotonic()
@@ -664,22 +641,21 @@ class RemoteBackend:
         leader, spent_s = self._tracker.leader, time.monotonic() - begun
         endpoint = leader or self._tracker.candidates()[0]
         wait_s = max(0.0, min(timeout_s - spent_s, LEASE_WAIT_S))
-        asked = {"name": name, "free_s": max(0.0, free_s - spent_s), "wait_s": wait_s}
-        body = encode_json(asked | {"waited_s": waited_s + spent_s})
+        body = encode_json(
+            {"name": name, "free_s": max(0.0, free_s - spent_s), "wait_s": wait_s, "waited_s": waited_s + spent_s}
+        )
 
-        def by_action(body: bytes) -> bool:
+        def by_action() -> bool:
             ask = partial(self._action, endpoint, "await_lease", body, wait_s + PROBE_TIMEOUT_S)
             return bool(as_object(interruptible(ask, "marble-await-lease"))["free"])
 
         try:
             with within(LEASE_SEEK_S):
                 calls = None if leader is None or is_telling() else self._call_streams.at(leader, wait_s < LEASE_SEEK_S)
-            with contextlib.suppress(UsageError):  # It is of an earlier version.
-                told = None if calls is None else calls.await_lease(self._group, body)
-                if told is None:
-                    return by_action(body)
-                return told if detached else bool(told.result(wait_s + PROBE_TIMEOUT_S))
-            return by_action(encode_json(asked))
+            told = None if calls is None else calls.await_lease(self._group, body)
+            if told is None:
+                return by_action()
+            return told if detached else bool(told.result(wait_s + PROBE_TIMEOUT_S))
         except (*RETRIED, TimeoutError):
             # That node has gone, or its lead. To ask for the lease finds the next one, or raises if there is none.
             self._tracker.refused(endpoint)
@@ -714,14 +690,9 @@ class RemoteBackend:
         )
 
     def _find(self, name: str, consistency: str, **more: object) -> TableInfo | None:
-        def ask(endpoint: str, left: float) -> bytes:
-            try:
-                body = encode_json({"consistency": consistency, "name": name, **more})
-                return self._action(endpoint, "tables", body, left)
-            except UsageError:  # An older node knows no names here.
-                return self._action(endpoint, "tables", encode_json({"consistency": consistency}), left)
-
-        return next((info for info in decode_tables(self._call(ask)) if info.name == name), None)
+        body = encode_json({"consistency": consistency, "name": name, **more})
+        found = decode_tables(self._call(lambda endpoint, left: self._action(endpoint, "tables", body, left)))
+        return next((info for info in found if info.name == name), None)
 
     @in_time
     def find(self, name: str) -> TableInfo | None:
@@ -796,26 +767,15 @@ class RemoteBackend:
             count = int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
             return None if count < 0 else count
 
-        try:
-            return self._call(ask, self._replicas(consistency))
-        except UsageError as error:
-            if str(error).startswith(OLD_PATH):
-                return None
-            raise
+        return self._call(ask, self._replicas(consistency))
 
-    def announce_moment(self, table: str, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> None:
         """See `marble.database.backend.AnnouncedBackend`."""
         body = encode_json({"name": table, "moment": time_us})
-        try:
-            # A moment is never further ahead than one attempt lasts.
-            self._call(
-                lambda node, left: self._action(node, "announce_moment", body, min(left, FIRST_ATTEMPT_S)), watched=True
-            )
-        except UsageError as error:
-            if _is_unknown_action(error):
-                return False
-            raise
-        return True
+        # A moment is never further ahead than one attempt lasts.
+        self._call(
+            lambda node, left: self._action(node, "announce_moment", body, min(left, FIRST_ATTEMPT_S)), watched=True
+        )
 
     def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         """See `marble.database.backend.AskingBackend`."""
@@ -833,17 +793,12 @@ class RemoteBackend:
     def get_many_indexed(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int]:
-        rows, index = self._look_up(table, keys, consistency, at_index)
-        if index is None:
-            raise UsageError(
-                "the node that was asked runs an older marble, which does not tell the index of what it read: upgrade it"
-            )
-        return rows, index
+        return self._look_up(table, keys, consistency, at_index)
 
     @in_time
     def _look_up(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int | None]:
+    ) -> tuple[pa.RecordBatch, int]:
         by_flight = partial(self._exchange_keys, table, keys, consistency, at_index)
         if at_index is not None:
             return by_flight()
@@ -852,10 +807,10 @@ class RemoteBackend:
 
     def _exchange_keys(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int | None]:
+    ) -> tuple[pa.RecordBatch, int]:
         path = (table.name, GET, consistency) if at_index is None else (table.name, GET, consistency, str(at_index))
 
-        def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int | None]:
+        def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int]:
             descriptor = fl.FlightDescriptor.for_path(*path)
             writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(left, definition=table.origin))
             with writer, self._watched(reader, left, endpoint):
@@ -866,7 +821,9 @@ class RemoteBackend:
             batch = chunk.data
             if batch is None or batch.num_rows != keys.num_rows:
                 raise ProtocolError(f"{endpoint} did not answer one row for each key")
-            return batch, decode_index(chunk.app_metadata)
+            if (index := decode_index(chunk.app_metadata)) is None:
+                raise ProtocolError(f"{endpoint} answered without the log index of its rows")
+            return batch, index
 
         return self._call(read, self._replicas(consistency), watched=True)
 
@@ -960,12 +917,7 @@ class RemoteBackend:
 
     def _streamed(self, table: TableInfo, request: ScanRequest) -> tuple[Batches, Callable[[], None]]:
         """The rows as a node gives them by Flight, and what ends them early."""
-        try:
-            scan, batches = self._begin_scan(table, request)
-        except UsageError as error:
-            if not (request.ranges and str(error).startswith(OLD_RANGES)):
-                raise
-            return self._streamed(table, dataclasses.replace(request, ranges=()))
+        scan, batches = self._begin_scan(table, request)
         said = scan.schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
         if definition not in (None, table.id) and (request.lower or request.upper or request.ranges or request.entries):
@@ -1031,14 +983,7 @@ class RemoteBackend:
         body = encode_json({"ids": [table.id for table in tables]})
 
         def ask(endpoint: str, left: float) -> tuple[str, int]:
-            try:
-                held = self.ask_one(endpoint, "hold_tables", body, left)
-            except UsageError as error:
-                if not _is_unknown_action(error):
-                    raise
-                # An older node keeps what its retention does. Having answered the first, it has applied all that was acknowledged.
-                self._action(endpoint, "tables", b"", left)
-                return endpoint, int(self.ask_one(endpoint, "status", BRIEF, left)["applied_index"])
+            held = self.ask_one(endpoint, "hold_tables", body, left)
             query.callback(self._release, endpoint, held["token"])
             return endpoint, int(held["index"])
 
@@ -1118,9 +1063,7 @@ class RemoteBackend:
                 return endpoint, self._do_get(endpoint, fl.Ticket(ticket), call_options(None), left, deadline)
             except STREAM_ERRORS as failure:
                 error = from_flight_error(failure, peer=endpoint)
-                if isinstance(error, UsageError) and str(error).startswith(OLD_TICKET):
-                    error = UsageError(f"{endpoint} runs an older marble, which does not know such changes: {ADVICE}")
-                elif not (is_too_old(error) or (self._group and is_dropped(error))):
+                if not (is_too_old(error) or (self._group and is_dropped(error))):
                     raise error from None
                 # Who is asked again shows that all have had their turn: nodes without the partition say neither.
                 others = (each for each in self._tracker.candidates() if each != endpoint)
@@ -1376,10 +1319,6 @@ def _is_alike(one: TableInfo, other: TableInfo) -> bool:
     return bool(one.key == other.key and one.schema == other.schema)
 
 
-def _too_new(what: str) -> UsageError:
-    return UsageError(f"a node runs an older marble (see `marble status`), which does not know {what}: {ADVICE}")
-
-
 def _with_ranges(asked: ScanRequest, listed: Listed | None) -> ScanRequest:
     """`asked`, with the ranges of `listed` if a ticket holds them."""
     if listed is None or len(listed.values) > RANGES_MAX or asked.entries is not None:
@@ -1387,21 +1326,6 @@ def _with_ranges(asked: ScanRequest, listed: Listed | None) -> ScanRequest:
     ranges = tuple((each.lower, each.upper) for each in listed.ranges())
     nbytes = sum(len(lower) + len(upper or b"") for lower, upper in ranges)
     return dataclasses.replace(asked, ranges=ranges) if nbytes <= BOUND_BYTES_MAX else asked
-
-
-def _is_unknown_action(error: UsageError) -> bool:
-    return str(error).startswith("there is no action")
-
-
-@contextlib.contextmanager
-def known_to_leader(action: str) -> Iterator[None]:
-    """Say so if the leader is too old for `action`."""
-    try:
-        yield
-    except UsageError as error:
-        if _is_unknown_action(error):
-            raise _too_new(repr(action)) from None
-        raise
 
 
 def _check_sendable(nbytes: int, what: str) -> None:

@@ -374,8 +374,7 @@ class RemoteShare(_Remote):
         self.applied: dict[int, int] = {}
         self.lacking: dict[int, str] = {}
         self.snapshots_us = 0
-        # A node of an older version knows only the first.
-        self._asked: dict[str, object] = {"groups": list(groups)} | ({} if confirmed else {"confirmed": False})
+        self._asked: dict[str, object] = {"groups": list(groups), "confirmed": confirmed}
 
     def begin(self) -> Mapping[str, object]:
         # One that is gone must not keep the others waiting.
@@ -383,7 +382,7 @@ class RemoteShare(_Remote):
         answer = self._backend.ask_one(self.name, "begin_backup", encode_json(self._asked))
         applied, lacking = answer.get("applied"), answer.get("lacking")
         if not isinstance(applied, dict) or not isinstance(lacking, dict):
-            raise UsageError(f"{self.name} runs an older marble, which gives no partitions: upgrade it")
+            raise ProtocolError(f"{self.name} did not say which groups it gives")
         try:
             self.applied = {int(group): int(index) for group, index in applied.items()}
             self.lacking = {int(group): str(why) for group, why in lacking.items()}
@@ -478,8 +477,8 @@ class _Cluster:
         entries: list[int] = []
         clocks: list[int] = []
         for node, endpoint in self._nodes.items():
-            # One of an older version has no partitions. An entry has the time of a clock, or of one before it.
-            with contextlib.suppress(UnavailableError, UsageError):
+            # An entry has the time of a clock, or of one before it.
+            with contextlib.suppress(UnavailableError):
                 standings = self._backend.ask_one(endpoint, "groups", b"", PING_TIMEOUT_S)["groups"]
                 entries += [copy_of(node, standing).entry_time_us for standing in standings.values()]
                 clocks.append(int(self._backend.ask_one(endpoint, "status", BRIEF, PING_TIMEOUT_S)["wall_us"]))
@@ -497,8 +496,7 @@ class _Cluster:
     def note(self, made_us: int) -> None:
         """Let each node that is there know of a backup that is whole: whichever is asked, its metrics have it."""
         for endpoint in {*self._nodes.values()}:
-            # One of an older version does not want to know.
-            with contextlib.suppress(UnavailableError, UsageError):
+            with contextlib.suppress(UnavailableError):
                 self._backend.ask_one(endpoint, "note_backup", encode_json({"made_us": made_us}), PING_TIMEOUT_S)
 
     def everywhere(self) -> Place:

@@ -15,7 +15,7 @@ from typing import Final
 import pyarrow as pa
 
 import marble
-from marble.client.client import RemoteBackend, known_to_leader
+from marble.client.client import RemoteBackend
 from marble.commands.backup import taken_out
 from marble.commands.data_commands import open_place
 from marble.database.backend import PartitionedBackend
@@ -233,8 +233,7 @@ class _Target:
         assert isinstance(self._backend, RemoteBackend)
         for left in reversed(range(TRIES_MAX)):
             try:
-                with known_to_leader(name):
-                    self._backend.order(name, body)
+                self._backend.order(name, body)
                 return
             except OutcomeUnknownError:
                 if not left:

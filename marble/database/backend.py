@@ -282,8 +282,8 @@ class CountingBackend(Protocol):
 class AnnouncedBackend(Protocol):
     """A `Backend` that keeps the state of a moment for a scan that comes after it."""
 
-    def announce_moment(self, table: str, time_us: int) -> bool:
-        """False: its leader runs an older marble, which must have the scan itself before then."""
+    def announce_moment(self, table: str, time_us: int) -> None:
+        """Tell the leader to keep the state at `time_us`."""
         ...
 
 
@@ -441,7 +441,7 @@ class LeadingBackend(Protocol):
     def prefer(self, table: TableInfo, numbers: Sequence[int]) -> None:
         """Say that this node wants to lead these partitions of `table`, and no others of it. Returns when that is replicated.
 
-        Raises UsageError if it can lead none, or a node of the cluster is too old to know of such wishes.
+        Raises UsageError if it can lead none.
         """
         ...
 

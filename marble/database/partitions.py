@@ -924,8 +924,7 @@ class Partitions:
             return self._alike(table, lambda: self._begin_at(table, scans, held, moment))
         ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * len(scans))
         while True:
-            status = self.part(table, scans[0][0]).backend.status()  # An older node tells only its own clock.
-            moment = int(status.get("time_us") or status["wall_us"]) + ahead_us
+            moment = int(self.part(table, scans[0][0]).backend.status()["time_us"]) + ahead_us
             try:
                 return self._begin_scans(
                     table, [(number, replace(each, moment=moment)) for number, each in scans], held
@@ -946,7 +945,10 @@ class Partitions:
 
         def announce(time_us: int, scan: tuple[int, ScanRequest]) -> bool:
             part = self.part(table, scan[0])
-            return isinstance(part.backend, AnnouncedBackend) and part.backend.announce_moment(part.info.name, time_us)
+            if not isinstance(part.backend, AnnouncedBackend):
+                return False
+            part.backend.announce_moment(part.info.name, time_us)
+            return True
 
         at_once = moment is not None and (
             len(scans) <= CALLS_MAX or not all(self._each(partial(announce, moment), scans))

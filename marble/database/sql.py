@@ -37,7 +37,7 @@ from marble.sql.row_order import ignores_order
 from marble.sql.statements import Delete, Insert, Select, Update, read_statement
 
 ATTEMPTS: Final = 5
-"""To read at one index while nodes go, or are too old to hold a state; and to change a table that others alter."""
+"""To read at one index while nodes go; and to change a table that others alter."""
 
 SESSIONS_MAX: Final = 8
 """Kept for the next queries over the same tables of a database: as many as threads mostly ask at a time."""

@@ -28,7 +28,6 @@ from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
 from marble.database.window import outcome, outcome_if
 from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind, same_values
-from marble.model.features import needs_upgrade
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 from marble.model.selection import filter_rows, take_rows
@@ -80,11 +79,7 @@ def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) ->
         begin_change()
         batch = key_batch(table.info, keys) if table.partitions else None
         if batch is not None and batch.num_rows > 1 and fits(batch, limit_of(backend)):
-            try:
-                return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or none.
-            except UsageError as error:
-                if not needs_upgrade(error):
-                    raise
+            return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or none.
         return table.delete(keys)
     change = _Change(backend, table, statement.rows, (), asking)
     return change.of_found() if keys is None else change.of_all(key_batch(table.info, keys))
@@ -104,7 +99,7 @@ def update(backend: Backend, table: Table, statement: Update, asking: Asking) ->
             lambda name: info.schema.field(name_among(name, info.schema.names, f"table {info.name!r} has no column")),
         )
     if alone is not None:
-        # If a node is too old for it, or a number too large, the usual way does it, or says what is wrong.
+        # If a number is too large, the usual way does it, or says what is wrong.
         with contextlib.suppress(UsageError):
             return _adjust(backend, *alone)
     change = _Change(backend, table, statement.rows, columns, asking)
@@ -195,14 +190,9 @@ class _Change:
                     fewer.extend(_cut(parts, read // bytes_max + 2))
             return None if fewer else make(self._backend, plans, self._asking)
 
-        try:
-            index = attempted(self._backend, change, first_row(self._info, parts))
-            if not fewer:
-                return index
-        except UsageError as error:
-            if len(parts) == 1 or not needs_upgrade(error):
-                raise
-            fewer.extend([part] for part in parts)  # As the older nodes' own clients do it.
+        index = attempted(self._backend, change, first_row(self._info, parts))
+        if not fewer:
+            return index
         # Not within an attempt: the next one would change again what is done.
         self._apart()
         return last_of([self._change(each, bytes_max) for each in fewer])

@@ -10,9 +10,8 @@ from types import TracebackType
 from typing import Any, Final
 
 from marble.database.indexes import following
-from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import ConditionError, MarbleError, OutcomeUnknownError
 from marble.model.conditions import explained
-from marble.model.features import NOT_SAID
 from marble.model.requests import TableCondition
 from marble.runtime.settling import abandon
 
@@ -54,19 +53,16 @@ def outcome[T](future: Future[T], timeout_s: float | None = None) -> T:
 
 
 def outcome_if(future: Future[int], conditions: Sequence[TableCondition]) -> int:
-    """As `outcome`, of what depends on `conditions`. Its errors come out as `told` says."""
+    """As `outcome`, of what depends on `conditions`. A failed condition names its table and key."""
     try:
         return outcome(future)
-    except (ConditionError, UsageError) as error:
+    except ConditionError as error:
         raise told(error, conditions) from None
 
 
-def told(error: ConditionError | UsageError, conditions: Sequence[TableCondition]) -> MarbleError:
+def told(error: ConditionError, conditions: Sequence[TableCondition]) -> MarbleError:
     """`error`, of a transaction with `conditions`, as a caller can use it."""
-    if isinstance(error, ConditionError):
-        return explained(error, [condition.table for condition in conditions])
-    # The call is right, and nodes that have just started will know it soon.
-    return UnavailableError(str(error)) if NOT_SAID in str(error) else error
+    return explained(error, [condition.table for condition in conditions])
 
 
 def nothing_done(index: int = 0) -> Future[int]:

@@ -1,6 +1,6 @@
 """The streams on which leaders send entries without Python, and the place where they come in.
 
-Rule 1: everything has another way: a peer without such a stream (an older version, a long way off, a stream that broke) gets its entries
+Rule 1: everything has another way: a peer without such a stream (a long way off, or the stream broke) gets its entries
 from the core, over the transport's own.
 Rule 2: what comes on such a stream and is not for a replicator goes to the engine, as if it had come by the transport, before the
 next is read.

@@ -86,8 +86,8 @@ class Catalog:
             raise UsageError(f"table {name!r} cannot be created: there are {TABLES_MAX} tables already; drop one first")
         if few and len(self.by_name) >= FEW_TABLES_MAX:
             raise UsageError(
-                f"table {name!r} cannot be created: there are {FEW_TABLES_MAX} tables already; for more, all nodes must run this "
-                "marble when a table without partitions or keep_before is created: upgrade or start them, or drop a table"
+                f"table {name!r} cannot be created: there are {FEW_TABLES_MAX} tables already; drop a table, or first "
+                "create one without partitions or keep_before, which raises the limit"
             )
         if partitioning is not None and not partitioning.home and self.next_id > TABLE_ID_MAX:
             raise UsageError(f"table {name!r} cannot have partitions: more than {TABLE_ID_MAX:,} tables were made here")

@@ -1,7 +1,8 @@
-"""What nodes of different versions of marble understand, so that they can work in one cluster while it is upgraded.
+"""Feature levels: replicated state that records which kinds of entries a log has held.
 
-To add a kind of entries: give it a number in `marble.types.EntryKind`, a level here, and a line in `LEVEL_OF`. It is then proposed only
-when all members know it (`marble.replica.feature_gate`); until then callers get an error that names the member to upgrade.
+Logs and snapshots store the level, and applying depends on it in two ways. Below `MANY_TABLES` the catalog holds at most
+`FEW_TABLES_MAX` tables, and ``unchanged_since`` works only from the first entry that has a level. Replaying a stored log therefore
+refuses exactly what was refused when it was written. A new kind of entry needs no level: raise ``HELLO_VERSION`` instead.
 """
 
 from __future__ import annotations
@@ -9,14 +10,12 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+from marble.model.machine import FeatureMachine
 from marble.types import EntryKind
 
 
 class FeatureLevel(enum.IntEnum):
-    """What a node understands of entries and snapshots. Each level has all that is in the ones before. Never reuse a number.
-
-    The name says what came with it, as messages do.
-    """
+    """The numbers are stored in logs and snapshots, and must not change."""
 
     FIRST = 0
     CONDITIONS_AND_LEASES = 1
@@ -37,7 +36,7 @@ class FeatureLevel(enum.IntEnum):
 
 
 LATEST_LEVEL: Final = max(FeatureLevel)
-"""What this marble understands."""
+"""The highest level that a log or a snapshot may have."""
 
 LEVEL_OF: Final = {
     EntryKind.CONDITIONAL: FeatureLevel.CONDITIONS_AND_LEASES,
@@ -60,37 +59,20 @@ LEVEL_OF: Final = {
     EntryKind.ALTER_JOINTLY: FeatureLevel.FLOATS_IN_PARTITIONS,
     EntryKind.JOINT: FeatureLevel.TRANSACTIONS_OVER_PARTITIONS,
 }
-"""Which level an entry of a kind needs, if it is not the first."""
-
-SPARED: Final = frozenset({EntryKind.ADJUSTMENT})
-"""Kinds for which there is another way. So whoever proposes one hears at once that a node has not said what it knows, and need not wait."""
-
-NOT_SAID: Final = "has not said whether it does"
-"""Stands in the error that a `SPARED` kind gives then: it may be another matter a moment later."""
+"""The level to which an entry of each kind raises the log."""
 
 FIRST_TABLE_LEVEL: Final = FeatureLevel.CONDITIONS_AND_LEASES
-"""What the creation of the first table asks for, if all members have it: see `marble.replica.feature_gate`."""
+"""The level that the first table's creation sets, so that ``unchanged_since`` works for all rows of a new database."""
 
 FEW_TABLES_MAX: Final = 4096
-"""How many tables there can be below the level `MANY_TABLES`. It is part of the state machine, so the same on all."""
+"""How many tables there can be below the level `MANY_TABLES`."""
 
-GATED: Final = frozenset({*LEVEL_OF, EntryKind.CREATE_TABLE})
-"""Kinds of which the leader has to say something before they are proposed: see `marble.replica.feature_gate.FeatureGate.admit`."""
-
-ADVICE: Final = "upgrade it to the marble of the other nodes"
-"""Ends each refusal of what a node is too old for, in all versions."""
+CREATIONS_AHEAD: Final = 256
+"""How many tables before `FEW_TABLES_MAX` the level is raised. The leader does not see creations that are not yet applied."""
 
 
-def needs_upgrade(error: Exception) -> bool:
-    """Whether it is such a refusal."""
-    return str(error).endswith(ADVICE)
-
-
-def named(level: int) -> str:
-    """What came with `level`, for a message."""
-    return FeatureLevel(level).name.lower().replace("_", " ")
-
-
-def too_old(node: int, needed: int) -> str:
-    """Why `node`, which does not have the level `needed`, cannot take part."""
-    return f"node {node} runs an older marble, which does not know the {named(needed)} that this cluster uses: {ADVICE}"
+def creation_level(machine: FeatureMachine) -> FeatureLevel:
+    """The level that the leader writes into the ``table`` field of a CREATE_TABLE entry. Replicas read it from the entry."""
+    if machine.feature_level < FeatureLevel.MANY_TABLES and machine.table_count >= FEW_TABLES_MAX - CREATIONS_AHEAD:
+        return FeatureLevel.MANY_TABLES
+    return FIRST_TABLE_LEVEL if machine.is_blank and not machine.feature_level else FeatureLevel.FIRST

@@ -19,7 +19,6 @@ from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.machine import TableMachine
-from marble.model.features import GATED, FeatureLevel
 from marble.model.machine import Pace, StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.dropped_groups import DroppedGroups
@@ -31,14 +30,13 @@ from marble.node.pending_requests import PendingRequests
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.driver import Driver
-from marble.replica.feature_gate import same_marble
 from marble.replica.futures import Committed, Offer, promise
 from marble.replica.groups import Groups
 from marble.replica.lending import Lending
 from marble.runtime.env import Clock, Files, Random
 from marble.runtime.metrics import Metrics
 from marble.transport.wire.codec import Envelope
-from marble.types import NO_NODE, Change, EntryKind, Members, Role, Transition
+from marble.types import NO_NODE, Change, Members, Role, Transition
 
 logger = logging.getLogger("marble.node")
 
@@ -60,8 +58,6 @@ class HostedGroups:
         Has an offer proposed, as if a client had made it.
     release, left
         Told how many bytes of offers wait no longer; told which group has ended.
-    level_of
-        Which level a node has told.
     lender
         Makes what lends the log of a group, if somebody borrows it.
     """
@@ -81,7 +77,6 @@ class HostedGroups:
         offer: Callable[[int, Offer], None],
         release: Callable[[int], None],
         left: Callable[[int], None],
-        level_of: Callable[[int], int | None] = same_marble,
         lender: Callable[[int], Callable[[Raft], Lending] | None] = lambda group: None,
     ) -> None:
         self.requests: dict[int, PendingRequests] = {}
@@ -101,7 +96,6 @@ class HostedGroups:
         self._offer = offer
         self._release = release
         self._left = left
-        self._level_of = level_of
         self._lender = lender
         self._shared: tuple[PendingRequests, ...] = ()
         """Of the groups that all nodes have."""
@@ -142,7 +136,6 @@ class HostedGroups:
             clocks=self._groups.clocks,
             pace=self._pace,
             lend=self._lender(group),
-            level_of=self._level_of,
             settled=settled,
         )
         self._groups.add(driver)
@@ -173,8 +166,7 @@ class HostedGroups:
     def open_group(self, group: int, machine: TableMachine, genesis: Members, options: NodeOptions) -> None:
         """See `GroupHost`."""
         known = {**options.endpoints, **self.endpoints}
-        driver = self.add(group, machine, genesis, replace(options, endpoints=known), settled=True)
-        driver.gate.others = lambda: self.endpoints
+        self.add(group, machine, genesis, replace(options, endpoints=known), settled=True)
 
     def set_leaving(self, group: int, leaving: bool) -> None:
         """See `GroupHost`."""
@@ -239,8 +231,7 @@ class HostedGroups:
     def offer_to(self, group: int, proposal: Proposal) -> Future[Any]:
         """See `GroupHost`."""
         future: Future[Committed] = promise()
-        new = EntryKind(proposal.kind) in GATED
-        self._offer(group, Offer(proposal, future, None, None, self._clock.monotonic(), new))
+        self._offer(group, Offer(proposal, future, None, None, self._clock.monotonic()))
         return future
 
     def change_members(self, group: int, changes: Sequence[Change]) -> Future[Any]:
@@ -316,10 +307,9 @@ class HostedGroups:
                 self._send_proposal(node, proposal)
 
     def _send_proposal(self, to: int, proposal: Proposal) -> None:
-        if (self._level_of(to) or 0) >= FeatureLevel.RANGES_OF_KEYS:
-            raft = self.core(0)
-            message = Message(MessageKind.PROPOSAL, raft.id, to, raft.term)
-            self._groups.post(to, [Envelope(0, message, entry_batch.build(0, 1, 1, [proposal]))])
+        raft = self.core(0)
+        message = Message(MessageKind.PROPOSAL, raft.id, to, raft.term)
+        self._groups.post(to, [Envelope(0, message, entry_batch.build(0, 1, 1, [proposal]))])
 
     def taken_bytes(self, group: int) -> int:
         """See `GroupHost`."""

@@ -470,13 +470,12 @@ class LocalBackend:
             wait_s = MOMENT_WAIT_S
         raise self._clock_is_behind()
 
-    def announce_moment(self, table: str, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> None:
         """Let `view_moment` find that state, of all tables here, also when it is over. At the leader; raises as that."""
         self._confirm_lead()
         if time_us - self.node.time_us(self.group) > MOMENT_TIMEOUT_S * 1e6:
             raise self._clock_is_behind()
         self.machine.moments.announce(time_us)
-        return True
 
     def _confirm_lead(self) -> None:
         self._check_open()

@@ -25,7 +25,6 @@ from marble.fast_path.replication import FastPathReplication, NearTransport
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm.machine import TableMachine
-from marble.model.features import GATED
 from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.engine import Engine
@@ -45,7 +44,6 @@ from marble.replica.catch_up import CatchUpBudget
 from marble.replica.checkpoint import Checkpoints
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
-from marble.replica.feature_gate import same_marble
 from marble.replica.futures import Committed, Offer, OfferStream, check_proposal, promise
 from marble.replica.groups import Groups, run_turn
 from marble.replica.identity import LOCK_FILE, PeerIncarnations, bind
@@ -84,14 +82,6 @@ class Transport(Protocol):
     def send(self, to: int, envelopes: list[Envelope]) -> bool: ...
     def set_peers(self, endpoints: Mapping[int, str]) -> None: ...
     def identify(self, endpoint: str) -> int: ...
-
-
-@runtime_checkable
-class LevelTransport(Protocol):
-    """A `Transport` whose nodes tell each other what they understand (`marble.model.features.FeatureLevel`)."""
-
-    def level_of(self, peer: int) -> int | None: ...
-    def require_level(self, needed: Callable[[], int]) -> None: ...
 
 
 @runtime_checkable
@@ -194,7 +184,7 @@ class Node:
             self.fast_path = self._replicate_natively(transport, stack)
             """What takes the streams of `marble.transport.wire.codec.Lane.FAST_PATH`, if this node does."""
             for group, machine in sorted(given.items()):
-                self._add_group(group, machine, Members((options.node_id,)) if group in self._alone else genesis)
+                self._hosted.add(group, machine, Members((options.node_id,)) if group in self._alone else genesis)
             check_log(
                 self._log.report,
                 any(len(driver.raft.members.all) != 1 or driver.raft.log.changes for driver in self._groups),
@@ -227,11 +217,6 @@ class Node:
             CatchUpBudget(self._log),
         )
 
-    @property
-    def _level_of(self) -> Callable[[int], int | None]:
-        levels = _levels_of(self._transport)
-        return same_marble if levels is None else levels.level_of
-
     def _host(self, closing: threading.Event) -> HostedGroups:
         return HostedGroups(
             self.options,
@@ -246,7 +231,6 @@ class Node:
             offer=lambda group, offer: self._engine.offer_own(group, offer),
             release=lambda nbytes: self._engine.release(nbytes),
             left=lambda group: self._engine.leave(group),
-            level_of=self._level_of,
             lender=self._lender,
         )
 
@@ -391,9 +375,9 @@ class Node:
         NotLeaderError or UnavailableError (nothing was replicated), OutcomeUnknownError, or the error that applying it gave everywhere.
         """
         self.requests(group)
-        kind = check_proposal(proposal, self.options.entry_bytes_max)
+        check_proposal(proposal, self.options.entry_bytes_max)
         future = promise(future)
-        self._engine.offer(group, Offer(proposal, future, term, lane, self._clock.monotonic(), kind in GATED))
+        self._engine.offer(group, Offer(proposal, future, term, lane, self._clock.monotonic()))
         return future
 
     @property
@@ -479,11 +463,6 @@ class Node:
     def misses(self, other: int) -> bool:
         """Whether node `other` is away. A transport that does not know says so of none."""
         return not self.is_there(other) and isinstance(self._transport, ConnectedTransport)
-
-    def older_than(self, level: int) -> list[int]:
-        """The other members that have said that they lack this `marble.model.features.FeatureLevel`."""
-        said = {other: self._level_of(other) for other in self.members().all}
-        return [other for other, known in said.items() if known is not None and known < level]
 
     def identify(self, endpoint: str) -> int:
         """Which node is at `endpoint`. Raises UnavailableError if nobody says so, ProtocolError if it is not what it was."""
@@ -774,12 +753,6 @@ class Node:
             lambda indexes, term: requests[group].take_over(indexes, term),
         )
 
-    def _add_group(self, group: int, machine: StateMachine, genesis: Members) -> None:
-        driver = self._hosted.add(group, machine, genesis)
-        levels = _levels_of(self._transport)
-        if levels is not None and group == GROUP:
-            levels.require_level(lambda: driver.gate.needed)
-
     # -- for the parts below -----------------------------------------------------------------------------------------
 
     def _now_us(self) -> int:
@@ -811,7 +784,7 @@ class Node:
         try:
             self._transport.set_peers(peers)
         except UsageError:
-            # What was replicated was looked at before; this is for what an older leader let through.
+            # What was replicated was looked at before; a stored log may still hold a bad endpoint.
             logger.exception("node %d cannot talk to all of %s", self.options.node_id, peers)
 
     def _advertised_by_leader(self) -> dict[int, str]:
@@ -869,7 +842,3 @@ class Node:
 
 def _reached_at(transport: object, node: int) -> Collection[str]:
     return transport.reached_at(node) if isinstance(transport, ConnectedTransport) else ()
-
-
-def _levels_of(transport: object) -> LevelTransport | None:
-    return transport if isinstance(transport, LevelTransport) else None

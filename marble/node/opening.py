@@ -18,7 +18,6 @@ from marble.raft.core import Raft, RaftConfig
 from marble.replica.checkpoint import is_backup
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
-from marble.replica.feature_gate import same_marble
 from marble.replica.identity import IDENTITY_FILE
 from marble.replica.lending import Lending
 from marble.replica.recovery import recover
@@ -75,7 +74,6 @@ def open_driver(
     clocks: NodeClocks | None,
     pace: Pace | None,
     lend: Callable[[Raft], Lending] | None = None,
-    level_of: Callable[[int], int | None] = same_marble,
     settled: bool = False,
 ) -> Driver:
     """Put what snapshots and the log hold of `group` into `machine`, and make the driver that goes on from there.
@@ -88,8 +86,6 @@ def open_driver(
         Who takes part before the first entry.
     post, lend
         Takes the messages for a peer. Makes what lends the log of this core, if somebody borrows it.
-    level_of
-        Which level a node has told.
     settled
         Whether this process has synced the directories of snapshots and tables.
     """
@@ -139,7 +135,6 @@ def open_driver(
         pace=pace,
         scrub_ticks=round(options.scrub_interval_s * 1000 / options.tick_ms),
         lending=None if lend is None else lend(raft),
-        level_of=level_of,
     )
 
 

@@ -34,7 +34,7 @@ from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.runtime.uninterrupted import Condition
-from marble.types import NO_NODE, Change, ChangeKind, Members, Role, Transition
+from marble.types import NO_NODE, Change, ChangeKind, EntryKind, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
 
@@ -126,7 +126,7 @@ class PendingRequests:
         self._stored = driver.machine if isinstance(driver.machine, StoredMachine) else None
         self._offers: list[Offer] = []
         self._held = HeldOffers(driver.machine, options.propose_timeout_s)
-        self._new_kinds = False
+        self._has_steps = False
         """Whether an offer may be of a kind that not every member knows."""
         self._left: dict[tuple[int, int, bool], list[Future[Committed]]] = {}
         """Writes that were taken over or claimed, and not yet both: by index, term, and whether they were claimed."""
@@ -148,7 +148,7 @@ class PendingRequests:
     def offer(self, offer: Offer) -> None:
         """Take an offer in, to be proposed with all others of this turn."""
         self._offers.append(offer)
-        self._new_kinds |= offer.new
+        self._has_steps |= offer.proposal.kind is EntryKind.JOINT
 
     @property
     def may_propose(self) -> bool:
@@ -168,11 +168,9 @@ class PendingRequests:
         raft = self.driver.raft
         leading = raft.term if raft.role is Role.LEADER else 0
         self._refuse_lanes()
-        new_kinds, self._new_kinds = self._new_kinds, False
-        if new_kinds and leading:
-            self._refuse_new_kinds()
+        steps, self._has_steps = self._has_steps, False
         self._held.led(leading, raft.last_index)
-        self._offers, late = self._held.take(self._offers, now, steps=new_kinds)
+        self._offers, late = self._held.take(self._offers, now, steps=steps)
         if late:
             self._refuse(late, UnavailableError(HELD))
         if self._held.looked:
@@ -473,17 +471,6 @@ class PendingRequests:
             else:
                 self._refuse([offer], refusal)
         self._offers = kept
-
-    def _refuse_new_kinds(self) -> None:
-        """Refuse what not every member could apply."""
-        offers, self._offers = self._offers, []
-        for offer in offers:
-            try:
-                proposal = self.driver.gate.admit(offer.proposal) if offer.new else offer.proposal
-            except (UsageError, UnavailableError) as error:
-                self._refuse([offer], error)
-            else:
-                self._offers.append(offer._replace(proposal=proposal))
 
     def _placed(self, error: MarbleError) -> MarbleError:
         """`error`, with the place of the leader: the core knows ids only, and a caller needs to know where to go."""

@@ -19,7 +19,6 @@ import pyarrow.compute as pc
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.features import ADVICE, FeatureLevel
 from marble.model.key_ranges import RESTORING, KeySpan
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
@@ -39,9 +38,6 @@ def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, loca
         raise UsageError(f"table {info.name!r} {HAS_ROWS}: restore into a new table")
     if backend.machine.begins_closed:
         raise UsageError(f"a range of table {info.name!r} gets its rows from another one: restore into the first")
-    # Such a node takes the entries, and then leaves out changes of other tables that were restored.
-    if not local and (older := backend.node.older_than(FeatureLevel.FLOATS_OF_INTEGERS)):
-        raise UsageError(f"no table can be restored while node {older[0]} runs an older marble: {ADVICE}")
     return backend.propose(EntryKind.SET_SPAN, info.id, payload.encode_span(RESTORING), stamp=stamp, local=local)
 
 

@@ -49,7 +49,7 @@ class NodeClocks:
             return
         if message.log_index:
             self._ahead_us[message.sender] = message.log_index - self._monotonic_us()
-        elif message.kind is not MessageKind.NODE_BEAT:  # An older marble may tell it with the others alone.
+        else:
             self._ahead_us[message.sender] = None
 
     def tell(self, messages: Iterable[Message]) -> list[Message]:

@@ -17,7 +17,7 @@ disk in doubt; whoever drives stops this node (a failed sync is never retried).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -28,13 +28,13 @@ from marble._core.entry_batch import Proposal
 from marble.config.members import check_endpoints, encode_members
 from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError, check
 from marble.logstore.snapshots import SnapshotStore
-from marble.model.machine import HealingMachine, Pace, StateMachine
+from marble.model.features import creation_level
+from marble.model.machine import FeatureMachine, HealingMachine, Pace, StateMachine
 from marble.raft.core import Raft
 from marble.raft.messages import MembershipProposed, Message, MessageKind, ReadState, RoleChanged
 from marble.raft.terms import VOTE_REQUESTS
 from marble.replica.cluster_clock import ClusterClock, NodeClocks
 from marble.replica.compactor import Compactor
-from marble.replica.feature_gate import FeatureGate, same_marble
 from marble.replica.jobs import (
     Applied,
     ApplyJob,
@@ -122,8 +122,6 @@ class Driver:
         How long one round of checking all of the machine's files takes; 0: there is none.
     lending
         Lends the end of the log while nothing changes. None: nobody borrows it.
-    level_of
-        See `marble.replica.feature_gate.FeatureGate`.
     """
 
     def __init__(
@@ -142,10 +140,8 @@ class Driver:
         pace: Pace | None = None,
         scrub_ticks: int = 0,
         lending: Lending | None = None,
-        level_of: Callable[[int], int | None] = same_marble,
     ) -> None:
         self.group = group
-        self.gate = FeatureGate(raft, machine, level_of)
         self.lending = lending
         self.raft = raft
         self.machine = machine
@@ -215,11 +211,12 @@ class Driver:
         return self._peers
 
     def propose(self, proposals: Sequence[Proposal]) -> Position:
-        """Offer `proposals` to the core, as consecutive entries. `gate` has been asked about those of new kinds.
+        """Offer `proposals` to the core, as consecutive entries.
 
         Returns the position of the first; the others follow at the next indexes of the same term. Raises NotLeaderError or
         UnavailableError, and then none of them is in the log.
         """
+        proposals = [self._with_level(each) if each.kind is EntryKind.CREATE_TABLE else each for each in proposals]
         sizes = [proposal.nbytes for proposal in proposals]
         if self.lending is not None and self.lending.takes_proposals():
             self.raft.check_proposal(sizes)
@@ -227,6 +224,11 @@ class Driver:
         first = self.raft.propose(sizes)
         self._staged.add(entry_batch.build(self.group, first.index, first.term, proposals, self.time_us()))
         return first
+
+    def _with_level(self, creation: Proposal) -> Proposal:
+        if not isinstance(self.machine, FeatureMachine) or not (level := creation_level(self.machine)):
+            return creation
+        return Proposal(creation.kind, level, creation.payload, creation.session, creation.sequence)
 
     def propose_membership(
         self,
@@ -262,7 +264,6 @@ class Driver:
         named = [change.node for change in changes]
         placed = {node for node in offered if named.count(node) == 1}
         rest = [each for each in changes if not (each.node in placed and each.node in same.get(each.kind, ()))]
-        self.gate.check_changes(rest)
         position = self.raft.propose_membership(rest, transition, restate=len(rest) < len(changes))
         self._offered = position, offered
         return position

@@ -70,7 +70,7 @@ def check_proposal(proposal: Proposal, bytes_max: int) -> EntryKind:
 class Offer(NamedTuple):
     """A proposal on its way to the core; under the leadership of `term` only, and in `lane`, if these are not None.
 
-    ``came``: when it was made, in seconds of the node's monotonic clock. ``new``: it is of a kind in `marble.model.features.GATED`.
+    ``came``: when it was made, in seconds of the node's monotonic clock.
     """
 
     proposal: Proposal
@@ -78,7 +78,6 @@ class Offer(NamedTuple):
     term: int | None
     lane: OfferStream | None = None
     came: float | None = None
-    new: bool = False
 
 
 @dataclass(slots=True)

@@ -8,8 +8,7 @@ groups that sleep under its lead. When that falls silent for an election timeout
 has forgotten whom it leads), the groups that follow it wake, and count time for themselves again. What is due with their
 files they are told a few at a time.
 Rule 4: nobody answers those beats. So a node that knows no leader of group 0 for long, and may be cut off, wakes what it leads.
-Rule 5: a beat tells its sender's clock. Other nodes get one for that alone, which names no life, and comes so seldom that an older marble
-finds its sender silent all the same.
+Rule 5: a beat tells its sender's clock. Other nodes get one for that alone, which names no life.
 
 Pure like the driver: no thread, and no clock of its own.
 """

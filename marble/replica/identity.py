@@ -192,7 +192,6 @@ class _Kept(NamedTuple):
 
     met: dict[int, int]
     restored: list[int]
-    levels: dict[int, int]
     compared: list[int]
 
 
@@ -233,7 +232,7 @@ class PeerIncarnations:
         self._broken = False
         self._told: dict[int, int] = {}
         self._refused = metrics.counter("transport_incarnations_refused")
-        self._kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else _Kept({}, [], {}, [])
+        self._kept = _read_kept(files) if files.exists(INCARNATIONS_FILE) else _Kept({}, [], [])
         self._founding = Founding(node_id, incarnation, voters, self._kept.restored)
         self._members = members
 
@@ -251,19 +250,15 @@ class PeerIncarnations:
         """Whether `node` was ever met."""
         return node in self._kept.met
 
-    def level_of(self, node: int) -> int | None:
-        """The `level` with which it was last met: one that is away for long is not to hold up what it knows."""
-        return self._kept.levels.get(node)
-
     def founders(self) -> dict[int, int]:
         """The incarnations of the other first voters, as far as it talks to them."""
-        met, _, _, compared = self._kept
+        met, _, compared = self._kept
         return {node: number for node, number in met.items() if node in self._founding.voters and node in compared}
 
-    def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None:
+    def meet(self, node: int, incarnation: int, founders: Mapping[int, int] | None = None) -> None:
         """Let `node` pass if it is new or comes with the directory that it had; who is new is kept before this returns.
 
-        `level`: the `marble.model.features.FeatureLevel` that it tells. `founders`: its own, if it was called.
+        `founders`: its own, if it was called.
 
         Raises
         ------
@@ -289,10 +284,10 @@ class PeerIncarnations:
             objection = objection or self._founding.disagreement(node, founders or {}, met, self.founders())
             if objection is None:
                 if known is None:
-                    self._keep(node, incarnation, level, founders)
-                elif founders is not None or self._kept.levels.get(node, 0) != level:
+                    self._keep(node, incarnation, founders)
+                elif founders is not None:
                     with contextlib.suppress(ProtocolError):  # A full disk keeps out nobody who is known.
-                        self._keep(node, incarnation, level, founders)
+                        self._keep(node, incarnation, founders)
                 return
             news = self._told.get(node) != incarnation
             if len(self._told) >= ACQUAINTANCES_MAX:
@@ -305,15 +300,15 @@ class PeerIncarnations:
             _log.error("%s", objection)
         raise ProtocolError(objection)
 
-    def _keep(self, node: int, incarnation: int, level: int, founders: Mapping[int, int] | None) -> None:
-        met, restored, levels, compared = self._kept
+    def _keep(self, node: int, incarnation: int, founders: Mapping[int, int] | None) -> None:
+        met, restored, compared = self._kept
         if len(met) >= ACQUAINTANCES_MAX:
             raise ProtocolError(f"node {node} is one more than the {ACQUAINTANCES_MAX} nodes that can be told apart")
         # What a failed sync has lost, the next one would not find.
         failure = "it failed before" if self._broken else ""
         if founders is not None:
             met, compared = self._founding.third_parties(node, founders) | met, [*compared, node]
-        kept = _Kept({**met, node: incarnation}, restored, {**levels, node: level}, compared)
+        kept = _Kept({**met, node: incarnation}, restored, compared)
         texts = {str(each): _format(number) for each, number in sorted(kept.met.items())}
         if not failure:
             try:
@@ -347,14 +342,13 @@ def _read_kept(files: Files) -> _Kept:
     try:
         met = {int(node): _parse(number) for node, number in found["met"].items()}
         restored = [int(node) for node in found.get("restored", ())]
-        levels = {int(node): int(level) for node, level in found.get("levels", {}).items()}
         # Those whom an older version has let in stay.
         compared = [int(node) for node in found.get("compared", met)]
     except ValueError, KeyError, TypeError, AttributeError, OverflowError:
         raise CorruptionError(f"the {what} cannot be read", where, 0) from None
     if not all(1 <= node <= NODE_ID_MAX and number for node, number in met.items()):
         raise CorruptionError(f"the {what} cannot be read", where, 0)
-    return _Kept({node: number for node, number in met.items() if number is not None}, restored, levels, compared)
+    return _Kept({node: number for node, number in met.items() if number is not None}, restored, compared)
 
 
 def _replace(files: Files, path: str, content: dict[str, Any]) -> None:

@@ -183,7 +183,7 @@ def _divided(node: Node) -> list[TableInfo]:
 
 
 def _standings(node: Node, there: set[int], ask: AskStandings) -> tuple[Standings, bool]:
-    """What the nodes say of the partitions; and whether all have said it, as those of an older version do not."""
+    """What the nodes say of the partitions, and whether all of them answered."""
     own = node.options.node_id
     found = {own: node.standings()}
     others = [other for other in there if other != own and other in node.endpoints]  # Who is to come has nothing.

@@ -113,7 +113,7 @@ class _Lines:
         if replicator is None:
             return None
         if machine.feature_level < LEVEL_OF.get(EntryKind(kind), 0):
-            return None  # Whether all nodes know such entries is looked at elsewhere, until there is one.
+            return None  # The first entry of a level goes through Python.
         term, known_at = node.requests(group).leading_term, machine.applied_index
         used_us, sequence = machine.session_used_us(session), machine.last_sequence(session)
         info = LEASES if table == LEASES.id else machine.table(self._name or table)

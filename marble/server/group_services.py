@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow.flight as flight
 
-from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
+from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.model.known_cluster import check_meant
 from marble.model.partitioning import partition_of
 from marble.model.refusals import table_dropped
@@ -189,11 +189,6 @@ class GroupServices:
         catalog = self._backend.machine.catalog  # Once: the table may be made meanwhile.
         info = next((each for each in catalog.tables() if each.home == home), None)
         if info is None or info.partitioning is None or number >= info.partitioning.count:
-            if any(each.origin == home and each.partitioning for each in catalog.tables()):
-                return UsageError(
-                    "that table lies together with others, which older clients do not know: upgrade marble here. If this call was to "
-                    "alter it, that has been done"
-                )
             if home < catalog.next_id:
                 return table_dropped()
             return UnavailableError(f"node {own} does not know of group {group} yet: retry")

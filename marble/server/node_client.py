@@ -392,11 +392,9 @@ class NodeClient(RemoteBackend):
             consistency, lambda here: here.count_rows(table, consistency), lambda: client(table, consistency), table
         )
 
-    def announce_moment(self, table: str, time_us: int) -> bool:
+    def announce_moment(self, table: str, time_us: int) -> None:
         client = super().announce_moment
-        return self._read(
-            "linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us)
-        )
+        self._read("linearizable", lambda here: here.announce_moment(table, time_us), lambda: client(table, time_us))
 
     def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
         return super().ask_each(table, keys, consistency) if self._reads_afar(consistency) else []

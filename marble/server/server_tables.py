@@ -15,7 +15,7 @@ from typing import Concatenate
 
 import pyarrow as pa
 
-from marble.client.client import RemoteBackend, known_to_leader
+from marble.client.client import RemoteBackend
 from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
 from marble.database.window import outcome
@@ -75,8 +75,7 @@ class LeaderTables(LocalBackend):
             super()._wish(table, node, numbers)
         except NotLeaderError:
             body = {"name": table.name, "node": node, "partitions": numbers}
-            with known_to_leader("prefer_partitions"):
-                self._ask_leader("prefer_partitions", encode_json(body))
+            self._ask_leader("prefer_partitions", encode_json(body))
 
     def partition(self, table: TableInfo, number: int) -> Backend:
         """Its leader may be any node."""

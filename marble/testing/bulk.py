@@ -21,7 +21,6 @@ from marble._core.entry_batch import Proposal
 from marble._core.key_codec import KeyCodec
 from marble.lsm import payload
 from marble.model.alteration import Alteration
-from marble.model.features import LATEST_LEVEL
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.raft.core import Raft
@@ -65,7 +64,7 @@ class Bulk:
         self._create = {PLAIN: _CREATE_PLAIN} | {
             name: payload.encode_create_table(name, schema, ["k"], _SUMMED) for name, schema in self._sums.items()
         }
-        if seed % 2 and all(node.level == LATEST_LEVEL for node in nodes.values()):
+        if seed % 2:
             self._create[PLAIN] = _CREATE_KEEPING
         if context.plan.tables is not None:
             self._later()

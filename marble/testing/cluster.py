@@ -19,7 +19,6 @@ from unittest.mock import patch
 from marble.errors import MarbleError
 from marble.lsm import write_runs
 from marble.model import sessions
-from marble.model.features import LATEST_LEVEL
 from marble.replica.futures import promise
 from marble.testing.backups import Backups
 from marble.testing.bulk import Bulk
@@ -307,9 +306,6 @@ class Simulation:
             node.files.lose_power_at = node.files.fail_at = node.files.fail_read_at = None
             node.files.full = False
             node.resume()
-            if node.alive and node.level < LATEST_LEVEL:
-                node.kill()
-            node.upgrade()
             node.start()
         self.operator.settle()
         for client in self.clients:

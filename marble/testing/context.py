@@ -33,8 +33,6 @@ class SimulationContext:
         Group -> node -> the core that runs there now.
     witnesses
         Group -> who is told of its entries.
-    levels
-        Node -> the `marble.model.features.FeatureLevel` of its latest life: what the others have heard from it.
     models
         Group -> what its tables must hold, where they are in files.
     stamps
@@ -49,7 +47,6 @@ class SimulationContext:
     ledgers: dict[int, Ledger] = field(default_factory=dict)
     cores: dict[int, dict[int, Raft]] = field(default_factory=dict)
     witnesses: dict[int, Sequence[EntryWitness]] = field(default_factory=dict)
-    levels: dict[int, int] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)
     send: Callable[[int, int, list[Envelope]], bool] = lambda sender, to, envelopes: True
     stamps: set[tuple[int, int, int]] = field(default_factory=set)

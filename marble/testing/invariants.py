@@ -11,13 +11,12 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from marble.errors import SessionExpiredError
-from marble.model.features import LEVEL_OF
 from marble.model.machine import Result
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.cluster_clock import SLACK_US
 from marble.testing.ledger import ExpectedLog, LastSeen, Ledger, Violation
-from marble.types import NO_NODE, EntryKind, HardState, Members, Role
+from marble.types import NO_NODE, HardState, Members, Role
 
 _SPEAKS_FOR_ITS_TERM: Final = frozenset(
     {
@@ -134,12 +133,6 @@ def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:
         not expected or raft.members == expected[-1],
         f"node {raft.id} has applied {raft.applied_index} and takes {raft.members} for the members, not {expected[-1:]}",
     )
-
-
-def kinds_are_known(node: int, level: int, kinds: Sequence[int]) -> None:
-    """An entry of a new kind is proposed only once all members know it: no node gets one that its marble could not apply."""
-    needed = max(LEVEL_OF.get(EntryKind(kind), 0) for kind in kinds)
-    hold(needed <= level, f"node {node} has a marble of level {level} and gets an entry that needs {needed}")
 
 
 def persisted_is_durable(ledger: Ledger, raft: Raft) -> None:

@@ -17,7 +17,6 @@ from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.segment import DIRECTORY as LOG_DIRECTORY
 from marble.logstore.segment import segment_numbers, segment_path
-from marble.model.features import LATEST_LEVEL, FeatureLevel
 from marble.replica.checkpoint import Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed
@@ -66,9 +65,6 @@ class SimulatedNode:
         self.damaged = False
         """A bit was flipped, so the disk may be found corrupt."""
         self.checkpoints: Checkpoints | None = None
-        older = bool(voters) and context.loop.chance(context.plan.older)
-        self.level = int(FeatureLevel.FIRST if older else LATEST_LEVEL)
-        """What its marble understands."""
         self._voters = list(voters)
         self._context = context
         self._loop = context.loop
@@ -111,9 +107,6 @@ class SimulatedNode:
             return
         self.life += 1
         self._loop.note(self.id, "starts life {}", self.life)
-        if self.life > 1 and self.level < LATEST_LEVEL and self._loop.chance(0.5):
-            self.upgrade()
-        self._context.levels[self.id] = self.level
         self._do(self._start)
 
     def _start(self) -> None:
@@ -148,11 +141,6 @@ class SimulatedNode:
         self.checkpoints = Checkpoints(self.files, log, [replica.snapshots for replica in process.replicas.values()])
         self._loop.after(self._tick_us(), self._tick, self.life)
         process.pump()
-
-    def upgrade(self) -> None:
-        """Run the latest marble from its next life on."""
-        self._context.injected["upgrades"] += self.level < LATEST_LEVEL
-        self.level = LATEST_LEVEL
 
     def _break(self, error: CorruptionError) -> None:
         self._context.injected["disks found damaged"] += 1

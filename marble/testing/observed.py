@@ -33,11 +33,8 @@ from marble.types import INDEX_MAX, HardState, Role
 class ObservedLog:
     """A `marble.replica.jobs.Log`."""
 
-    def __init__(
-        self, log: Log, node: int, ledgers: dict[int, Ledger], core: Callable[[int], Raft | None], level: int
-    ) -> None:
+    def __init__(self, log: Log, node: int, ledgers: dict[int, Ledger], core: Callable[[int], Raft | None]) -> None:
         self._log = log
-        self._level = level
         self._node = node
         self._ledgers = ledgers
         self._core = core
@@ -60,7 +57,6 @@ class ObservedLog:
             return
         first = entries.column("index")[0].as_py()
         terms = entries.column("term").to_pylist()
-        invariants.kinds_are_known(self._node, self._level, entries.column("kind").to_pylist())
         invariants.log_matching(ledger, expected_log, self._node, first, terms, entries.column("checksum").to_pylist())
         expected_log.append(hard_state, first, terms)
         core = self._core(group)
@@ -81,7 +77,6 @@ class ObservedLog:
         terms = entries.column("term").to_pylist()
         ledger = self._ledgers[group]
         expected_log = ledger.expected_logs[self._node]
-        invariants.kinds_are_known(self._node, self._level, entries.column("kind").to_pylist())
         invariants.log_matching(ledger, expected_log, self._node, first, terms, entries.column("checksum").to_pylist())
         expected_log.extend(first, terms)
 

@@ -198,8 +198,6 @@ class Plan:
     check_quorum: bool = True
     one_by_one: float = 0.3
     """Chance that a node sends entries one to a message, so that a message may carry old terms only (Raft figure 8)."""
-    older: float = 0.3
-    """Chance that a first node begins with an older marble, which some later life of it leaves behind."""
     lending: float = 0.7
     """Chance that a group of a node lends its log to the native kernel while its leader is steady."""
     follower_reads: bool = False
@@ -256,7 +254,6 @@ _CALLS: Final = replace(
     tables=TableFiles(load=8.0, retention=8),
     apply_us=30 * MILLISECOND,
     lending=0.9,
-    older=0.0,
     row_reads=True,
     all_calls=True,
 )
@@ -360,7 +357,6 @@ PLANS: Final[dict[str, Plan]] = {
             load=Load(clients=12, think_us=10_000, timeout_us=500_000, keys=8, reads=0.6, exact=0.1, stray=0.02),
             apply_us=30 * MILLISECOND,
             lending=0.9,
-            older=0.0,
             row_reads=True,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.

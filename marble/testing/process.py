@@ -16,12 +16,12 @@ import pyarrow as pa
 from marble._core.entry_batch import Proposal
 from marble._core.fast_path import slots_of_change
 from marble._core.plain import checked_table, plain_keys, plain_table
-from marble.errors import NotLeaderError, UnavailableError, UsageError
+from marble.errors import NotLeaderError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm import payload
-from marble.model.features import GATED, LEVEL_OF, FeatureLevel
+from marble.model.features import LEVEL_OF
 from marble.model.machine import FeatureMachine
 from marble.model.schema import TableInfo
 from marble.raft.core import Raft
@@ -48,7 +48,7 @@ from marble.testing.network import LOST_US
 from marble.testing.observed import GroupReplica, ObservedLog
 from marble.testing.tables import NodeTables
 from marble.transport.wire.codec import Envelope
-from marble.types import EntryKind, HardState, Members, Role
+from marble.types import EntryKind, HardState, Members
 
 PIECE_BYTES_MAX: Final = 512
 """Small, so that a snapshot travels in many pieces."""
@@ -104,9 +104,7 @@ class SimulatedProcess:
         self._life = life
         self._context = context
         self._loop = context.loop
-        self.log = self._log = ObservedLog(
-            log, number, context.ledgers, lambda group: context.cores[group].get(number), context.levels[number]
-        )
+        self.log = self._log = ObservedLog(log, number, context.ledgers, lambda group: context.cores[group].get(number))
         self._if_alive = if_alive
         self._kernel = kernel
         self._borrowers: dict[int, SimulatedReplicator] = {}
@@ -176,7 +174,6 @@ class SimulatedProcess:
             else Lending(
                 group, raft, self._log, borrower, 4096, partial(self._accepts, group), partial(self._take_over, group)
             ),
-            level_of=self._context.levels.get,
         )
         self._groups.add(driver)
         self.replicas[group] = replica = GroupReplica(driver, machine, ledger, self._promises(ledger, raft), store)
@@ -315,7 +312,7 @@ class SimulatedProcess:
         return None if borrower is None else borrower.changes(since, tables, applied)
 
     def _knows(self, group: int, kind: EntryKind) -> bool:
-        """Whether the log of `group` has had entries as new as those of `kind`, so that all nodes know them."""
+        """Whether the log of `group` has had entries of the level of `kind`. Until then the real server proposes them through Python."""
         machine = self.replicas[group].driver.machine
         return isinstance(machine, FeatureMachine) and machine.feature_level >= LEVEL_OF.get(kind, 0)
 
@@ -422,11 +419,12 @@ class SimulatedProcess:
             self._begin_sync()
 
     def _offer(self, group: int, replica: GroupReplica) -> None:
-        offers, replica.offers = self._known(group, replica), []
+        driver = self._groups.use(group)
+        offers, replica.offers = replica.offers, []
         if not offers:
             return
         try:
-            first = self._groups.use(group).propose([proposal for proposal, _ in offers])
+            first = driver.propose([proposal for proposal, _ in offers])
         except (NotLeaderError, UnavailableError) as error:
             for _, future in offers:
                 future.set_exception(error)
@@ -434,23 +432,6 @@ class SimulatedProcess:
         self._check(replica)
         futures = [future for _, future in offers]
         replica.pending.add_writes(first.index, first.term, futures, self.clock.monotonic())
-
-    def _known(self, group: int, replica: GroupReplica) -> list[tuple[Proposal, Future[Committed]]]:
-        """The offers of kinds that may be proposed now; the others are refused, as in `marble.node.pending_requests`."""
-        driver, kept = self._groups.use(group), []
-        for proposal, future in replica.offers:
-            level = LEVEL_OF.get(proposal.kind, FeatureLevel.FIRST)
-            try:
-                if level > self._context.levels[self.id]:
-                    raise UsageError("this node does not know that")
-                if self._context.levels[self.id] and driver.raft.role is Role.LEADER and proposal.kind in GATED:
-                    proposal = driver.gate.admit(proposal)
-            except (UsageError, UnavailableError) as error:
-                self._context.injected["new kinds refused"] += 1
-                future.set_exception(UnavailableError(str(error)))
-            else:
-                kept.append((proposal, future))
-        return kept
 
     def _publish(self, replica: GroupReplica) -> None:
         outcome = replica.driver.take_outcome()

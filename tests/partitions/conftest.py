@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from server.conftest import make_cluster, make_mixed_cluster
+from server.conftest import make_cluster
 
 from marble.client.client import RemoteBackend
 from marble.database.partitions import Partitions
 
-__all__ = ["called", "make_cluster", "make_mixed_cluster"]
+__all__ = ["called", "make_cluster"]
 
 
 @pytest.fixture

@@ -346,7 +346,7 @@ def test_a_partition_that_no_node_gives(make_cluster: Make, tmp_path: Path, monk
         ):
             backup(url_of(cluster), tmp_path / "backup")
     assert not list(tmp_path.glob("backup*"))
-    # Its directory has no more than its own, and an older marble asks for a copy of one node.
+    # Its directory has no more than its own, and neither has a copy of one node.
     with pytest.raises(UsageError, match="of table 'orders' is on others"):
         restore(cluster.directory / str(node), tmp_path / "new", "new")
     for into in (tmp_path / "backup", f"file://{tmp_path}/backup"):

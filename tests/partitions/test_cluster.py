@@ -207,10 +207,6 @@ def test_a_header_names_a_partition_or_is_refused(cluster: Cluster, db: marble.D
     assert place.leader is not None
     ask(cluster, place.leader, group)
     other = next(node for node in cluster.servers if node != place.leader)
-    beside = db.create_table("beside", SCHEMA, ["id"], together_with=table)
-    with refused(UsageError, "lies together with others, which older clients do not know"):
-        ask(cluster, place.leader, str(group_of(beside.info.id, 0)))
-    db.drop_table("beside")
     with refused(marble.NotLeaderError, "does not hold partition 0") as told:
         ask(cluster, other, group)
     assert isinstance(told[0], marble.NotLeaderError)

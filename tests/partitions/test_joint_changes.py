@@ -12,15 +12,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from aio.running import run
-from server.cluster import Cluster, eventually
+from server.cluster import Cluster
 
 import marble
 import marble.aio
 from marble.database import joint_changes
 from marble.database.backend import JointBackend
 from marble.database.partitions import Partitions
-from marble.errors import ConditionError, UnavailableError, UsageError
-from marble.model.features import FeatureLevel
+from marble.errors import ConditionError, UsageError
 from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
 
 ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
@@ -254,37 +253,6 @@ def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Calla
             delete()
         db._partitions.timeout_s = 30.0
         assert table.get_many(left)["money"].to_pylist() == [MONEY] * len(left)
-
-
-def test_they_are_made_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    cluster = make_mixed_cluster(FeatureLevel.FLOATS_IN_PARTITIONS)
-    db = cluster.servers[cluster.leader()].database
-    # So many that others lead some: node 3 only says that it is older, and lets all pass where it leads.
-    accounts = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=12)
-    accounts.write([{"owner": owner, "money": MONEY} for owner in OWNERS])
-
-    def pay_all() -> None:
-        with db.transaction() as t:
-            for owner in OWNERS:
-                t.add(accounts, owner, {"money": 1})
-
-    with pytest.raises(
-        UsageError, match=r"transactions over partitions can be used when .* node 3 runs an older marble"
-    ):
-        pay_all()
-    assert money(accounts) == [MONEY] * len(OWNERS)
-    cluster.stop_node(3)
-    cluster.start_node(3)
-
-    def paid() -> bool:
-        try:
-            pay_all()
-        except UnavailableError:
-            return False  # The node has not said yet what it knows.
-        return True
-
-    eventually(paid, "that all know how")
-    assert money(accounts) == [MONEY + 1] * len(OWNERS)
 
 
 def test_asyncio_has_them_too(tmp_path: Path) -> None:

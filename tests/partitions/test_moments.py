@@ -10,7 +10,6 @@ from time import time_ns
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.flight as fl
 import pytest
 from server.cluster import PATIENT, Cluster, refused
 
@@ -28,7 +27,6 @@ from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
-from marble.server.actions import Actions
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
@@ -174,28 +172,22 @@ def test_who_writes_one_row_after_the_other_is_never_seen_out_of_order(db: marbl
     assert table.scan(at="now").to_table().num_rows == ACCOUNTS, "also when nobody writes"
 
 
-@pytest.mark.parametrize("older", [False, True])
-def test_many_partitions_cost_no_thread_each_unless_nodes_are_older(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, older: bool
+def test_many_partitions_cost_no_thread_each(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    do, begin, threads = Actions.do, RemoteBackend.scan, set()
-
-    def do_as_before(self: Actions, context: Any, action: fl.Action) -> bytes:
-        return do(self, context, fl.Action("unknown", b"") if action.type == "announce_moment" else action)
+    begin, threads = RemoteBackend.scan, set()
 
     def scan(self: RemoteBackend, table: TableInfo, request: ScanRequest) -> Batches:
         threads.add(threading.current_thread().name)
         return begin(self, table, request)
 
-    if older:
-        monkeypatch.setattr(Actions, "do", do_as_before)
     monkeypatch.setattr(RemoteBackend, "scan", scan)
     cluster = make_cluster(1, **PATIENT)
     with marble.connect("grpc://" + cluster.config.endpoints[1], timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX)
         table.write(some_rows([*range(100)], 0))
         assert table.scan(at="now").to_table().num_rows == 100
-    assert {"moment" in name for name in threads} == {older}
+    assert {"moment" in name for name in threads} == {False}
 
 
 def test_only_a_leader_takes_an_announcement_and_only_of_a_near_moment(make_cluster: Callable[..., Cluster]) -> None:

@@ -17,7 +17,6 @@ from marble._core.entry_batch import Proposal
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.features import FeatureLevel
 from marble.model.machine import Result
 from marble.model.partitioning import Partitioning, group_of
 from marble.types import EntryKind
@@ -189,23 +188,6 @@ def test_on_a_loop(tmp_path: Any) -> None:
                 await db.partitions("orders", prefer=[2])
 
     run(main)
-
-
-def test_a_node_asks_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    """Node 3 knows partitions, and no wishes to lead them."""
-    cluster = make_mixed_cluster(FeatureLevel.ALTERED_PARTITIONS)
-    leader = cluster.servers[cluster.leader()]
-    leader.database.create_table("orders", SCHEMA, ["id"], partitions=2)
-    for node in (1, 2):
-        with pytest.raises(
-            UsageError,
-            match="preferred leaders can be used when all members know them, and node 3 runs an older marble",
-        ):
-            cluster.servers[node].database.partitions("orders", prefer=[0, 1])
-    cluster.stop_node(3)
-    cluster.start_node(3)
-    db = cluster.servers[3].database
-    eventually(lambda: db.partitions("orders", prefer=[0, 1])[0].leader == 3, "the lead, once all know")
 
 
 def test_what_clients_send_is_looked_at(cluster: Cluster) -> None:

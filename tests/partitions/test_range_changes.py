@@ -26,8 +26,6 @@ from marble.model.followed_ranges import FollowedRanges
 from marble.model.partitioning import group_of
 from marble.node import partition_groups
 from marble.node.range_splits import RangeSplits
-from marble.server import service
-from marble.transport.wire import changes as wire
 
 
 class Copy:
@@ -272,26 +270,6 @@ def test_who_is_too_slow_gets_the_table_anew(make_cluster: Callable[..., Cluster
             assert copy.table() == writer.table_now()
         with pytest.raises(UsageError, match="are not kept any more"):
             table.changes(dict.fromkeys(range(PARTITIONS), 1), timeout_s=0)
-
-
-def test_who_asks_an_older_node_asks_the_next_one(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    old, decode = [1], wire.decode_changes_ticket
-
-    def refuse(data: bytes) -> wire.ChangesTicket | None:
-        if b'"spans"' in data and old:
-            old.pop()
-            raise UsageError("a ticket for changes has an unknown key 'spans'")
-        return decode(data)
-
-    monkeypatch.setattr(service, "decode_changes_ticket", refuse)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        table = create(db, 1)
-        table.write(some_rows([1], 1))
-        assert sum(batch.num_rows for batch in table.changes({0: 0}, timeout_s=0)) == 1
-        assert not old
-        old += [1] * 100
-        with pytest.raises(UsageError, match="runs an older marble"):
-            table.changes({0: 0})
 
 
 def test_asyncio_follows_them_too(cluster: Cluster) -> None:

@@ -152,10 +152,10 @@ def test_a_partition_is_written_to_by_itself(table: marble.Table) -> None:
 def test_a_node_without_such_streams_is_written_to_all_the_same(
     table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def older(*_: Any) -> None:
+    def refuse(*_: Any) -> None:
         raise UsageError("the descriptor must be a path [table]")
 
-    monkeypatch.setattr(ClientStreams, "take_calls", older)
+    monkeypatch.setattr(ClientStreams, "take_calls", refuse)
     for first in range(0, 500, 100):
         table.write(rows(first, first + 100))
     assert table.count_rows() == 500

@@ -14,8 +14,7 @@ from server.cluster import Cluster, eventually
 
 import marble
 from marble.commands.cli import main
-from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.features import FeatureLevel
+from marble.errors import OutcomeUnknownError, UsageError
 from marble.node.node import Node
 
 ORDERS = pa.schema([("customer", pa.int64()), ("id", pa.int64())])
@@ -165,29 +164,6 @@ def test_a_dropped_one_comes_back_beside_the_others(cluster: Cluster, db: marble
     assert db.table("offsets").info.lies_with(db.table("orders").info)
     take(db, 1)
     check_taken(db, 1)
-
-
-def test_tables_lie_together_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    cluster = make_mixed_cluster(FeatureLevel.ROWS_BEFORE_CHANGES)
-    database = cluster.servers[cluster.leader()].database
-    orders = database.create_table("orders", ORDERS, ["customer", "id"], partitions=2)
-    with pytest.raises(UsageError, match=r"tables that lie together can be used when .* node 3 runs an older marble"):
-        database.create_table("offsets", OFFSETS, ["customer", "source"], together_with=orders)
-    orders.write([{"customer": 1, "id": 1}])
-    cluster.stop_node(3)
-    cluster.start_node(3)
-
-    def made() -> marble.Table | None:
-        try:
-            return database.create_table("offsets", OFFSETS, ["customer", "source"], together_with=orders)
-        except UnavailableError:
-            return None  # The node has not said yet what it knows.
-
-    offsets = eventually(made, "that all know how")
-    with database.transaction() as t:
-        t.write(orders, [{"customer": 1, "id": 2}])
-        t.write(offsets, [{"customer": 1, "source": "shop", "offset": 2}])
-    assert orders.count_rows() == 2
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])

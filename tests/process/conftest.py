@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
-
-# It needs a build of another commit: .ci/released
-collect_ignore = [] if "MARBLE_TEST_RELEASED" in os.environ else ["test_releases.py"]
 
 SAMPLE = {
     "test_kill.py::test_a_node_that_cannot_reach_a_majority_refuses_and_recovers",

@@ -93,9 +93,3 @@ def test_rows_live_on_while_the_leader_s_clock_is_a_year_ahead(tmp_path: Path) -
         table.write(pa.table({"id": [3]}))
         assert table.scan(["id"]).to_table()["id"].to_pylist() == [1, 2, 3]
     cluster.stop()
-
-
-def test_a_beat_without_a_clock_leaves_what_is_known_of_an_older_node() -> None:
-    made = clock(NOW + YEAR, NOW, NOW)
-    made._clocks.hear(Message(MessageKind.NODE_BEAT, 2, 1, 0, context=7))
-    assert made.time_us((1, 2, 3)) == NOW + SLACK_US

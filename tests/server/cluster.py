@@ -178,12 +178,6 @@ class Cluster:
         self.servers[node] = server
         return server
 
-    def await_level(self, node: int) -> None:
-        """Until the leader has heard which marble `node` runs. Some kinds of entries are refused at once before that."""
-        leader = self.leader()
-        transport = self.servers[leader].backend.node._transport
-        eventually(lambda: leader == node or transport.level_of(node) is not None, f"the level of node {node}")
-
     def stop_node(self, node: int) -> None:
         self.servers.pop(node).stop()
 

@@ -12,7 +12,6 @@ from server.cluster import WAIT_S, Cluster
 import marble
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.database import Database
-from marble.transport.link import handshake
 
 
 @pytest.fixture(scope="module")
@@ -37,28 +36,6 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
     yield make
     for cluster in made:
         cluster.stop()
-
-
-@pytest.fixture
-def make_mixed_cluster(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> Callable[[int], Cluster]:
-    """Makes a cluster in which node 3 says what a node of an older marble says, one of this feature level. It does not lead."""
-
-    def make(level: int) -> Cluster:
-        with monkeypatch.context() as older:
-            features = handshake.FEATURES & ((1 << handshake.LEVEL_SHIFT) - 1)
-            older.setattr(handshake, "FEATURES", features | level << handshake.LEVEL_SHIFT)
-            cluster = make_cluster()
-        for node in (1, 2):
-            cluster.stop_node(node)
-            cluster.start_node(node)
-        if cluster.leader() == 3:
-            cluster.servers[3].transfer_leadership(1)
-        cluster.await_level(3)
-        return cluster
-
-    return make
 
 
 @pytest.fixture(params=["embedded", "remote", "serving"])

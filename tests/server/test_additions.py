@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
@@ -12,7 +12,6 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import WAIT_S, Cluster
 
 import marble
 from marble.database import Database, Table, sql_changes
@@ -265,31 +264,3 @@ def test_an_update_by_one_entry_leaves_what_reading_the_row_does(
             assert said[0] == said[1], (sets, where)
         assert one.scan().to_table().to_pylist() == other.scan().to_table().to_pylist()
     assert alone > 50
-
-
-def test_partitions_take_no_additions_while_any_node_is_older(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    """They could not move there any more."""
-    cluster = make_mixed_cluster(8)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        table = db.create_table("stock", STOCK, ["item"], partitions=3, replicas=2)
-        elsewhere = next(place.number for place in db.partitions("stock") if 3 not in place.nodes)
-        item = next(item for item in map(str, range(100)) if table.partition_of(item) == elsewhere)
-        table.write({"item": item, "count": 9, "note": None})
-        with pytest.raises(UsageError, match="node 3 runs an older marble"), db.transaction() as t:
-            t.add(table, item, {"count": 1})
-
-
-def test_additions_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    """SQL finds another way meanwhile."""
-    cluster = make_mixed_cluster(8)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        table = db.create_table("stock", STOCK, ["item"])
-        table.write({"item": "pen", "count": 9, "note": None})
-        with pytest.raises(UsageError, match="node 3 runs an older marble: upgrade it"):
-            take(db, "pen")
-        assert db.sql("update stock set count = count - 1 where item = 'pen'")["index"][0].as_py()
-        cluster.stop_node(3)
-        cluster.start_node(3)
-        cluster.await_level(3)
-        take(db, "pen")
-        assert table.get("pen")["count"] == 7

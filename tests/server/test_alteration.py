@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -15,7 +15,6 @@ import marble
 from marble.database import Database, Table
 from marble.errors import UsageError
 from marble.model.changes import OPERATION
-from marble.model.features import FeatureLevel
 from marble.transport.wire.calls import call_options
 
 SCHEMA = pa.schema([("id", pa.int64()), ("price", pa.int32()), ("city", pa.string())])
@@ -116,21 +115,3 @@ def test_changes_say_where_the_columns_change(db: Database, orders: Table) -> No
             ["id", "city", "price"],
             ["id", "city", "price"],
         ]
-
-
-def test_a_table_is_altered_when_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    """Node 3 knows conditions and leases, and no more."""
-    cluster = make_mixed_cluster(FeatureLevel.CONDITIONS_AND_LEASES)
-    url = "grpc://" + ",".join(cluster.config.endpoints.values())
-    with marble.connect(url, timeout_s=WAIT_S) as db:
-        orders = db.create_table("orders", SCHEMA, ["id"])
-        orders.write(rows(1), if_absent=True)
-        with pytest.raises(
-            UsageError, match="altered tables can be used when all members know them, and node 3 runs an older"
-        ):
-            orders.alter(drop=["price"])
-        orders.write(rows(2))
-        cluster.stop_node(3)
-        cluster.start_node(3)
-        orders.alter(drop=["price"])
-        assert orders.get(1) == {"id": 1, "city": "c1"}

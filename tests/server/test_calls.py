@@ -247,7 +247,6 @@ def test_conditions_are_told_as_ever(shared: Cluster) -> None:
 def test_a_node_that_knows_no_calls_is_asked_in_the_other_ways(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So a new client is served by an older node: that takes the path for one of a table."""
     monkeypatch.setattr("marble.transport.wire.tables.CALLS", ())
     cluster = make_cluster(1)
     with connect(cluster) as db:

@@ -18,7 +18,6 @@ import marble
 from marble.database import Database, Table
 from marble.errors import UsageError
 from marble.model.changes import BEFORE
-from marble.model.features import FeatureLevel
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
 
@@ -130,16 +129,3 @@ def test_a_range_that_splits_takes_what_was_there_along(make_cluster: Callable[.
         table.write(batch)
         since = follow(table, ledger, since)
         ledger.check(table)
-
-
-def test_a_table_that_keeps_it_waits_until_all_nodes_know_how(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    cluster = make_mixed_cluster(FeatureLevel.INDEXES)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        for division in ({}, {"partitions": 2}):
-            with pytest.raises(UsageError, match="node 3 runs an older marble"):
-                db.create_table("t", SCHEMA, ["id"], keep_before=True, **division)
-        db.create_table("other", SCHEMA, ["id"])
-        cluster.stop_node(3)
-        cluster.start_node(3)
-        table = db.create_table("t", SCHEMA, ["id"], keep_before=True)
-        assert table.info.options.keep_before

@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import WAIT_S, Cluster, refused
+from server.cluster import Cluster, refused
 
 import marble
 from marble.database import Database, Table
@@ -220,22 +220,3 @@ def test_a_failed_condition_is_an_answer_that_a_retry_gets_too(shared: Cluster, 
         shared.put(node, [table], [pa.record_batch({"id": pa.array([1], pa.int64()), "name": ["x"]})])
     assert told[0] == told[1]
     shared.act(node, "transact_if", body, stamp=Stamp(session, 2))
-
-
-def test_conditions_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    """Everything else goes on meanwhile."""
-    cluster = make_mixed_cluster(0)
-    url = "grpc://" + ",".join(cluster.config.endpoints.values())
-    with marble.connect(url, timeout_s=WAIT_S) as db:
-        table = db.create_table("t", OFFSETS, ["source"])
-        table.write(row("a", 1))
-        with pytest.raises(UsageError, match="node 3 runs an older marble: upgrade it"):
-            table.write(row("b", 1), if_absent=True)
-        with pytest.raises(UsageError, match="node 3 runs an older marble: upgrade it"), db.lease("x"):
-            pass
-        assert table.count_rows() == 1
-        cluster.stop_node(3)
-        cluster.start_node(3)
-        table.write(row("b", 1), if_absent=True)
-        with db.lease("x") as lease:
-            assert lease.token

@@ -198,7 +198,7 @@ def test_a_node_without_threads_has_done_nothing_and_is_asked_again() -> None:
 @pytest.mark.parametrize("limit", LIMITS)
 def test_a_limit_is_known_however_it_is_passed_on(limit: str) -> None:
     error = LimitError.of(limit, "too many")
-    assert error.code == "unavailable"  # Which earlier versions know.
+    assert error.code == "unavailable"
     for passed in (
         from_flight_error(to_flight_error(error), changes=True),
         decode_ack(encode_ack(Ack.of_error(error))).error(),

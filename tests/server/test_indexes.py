@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from server.cluster import WAIT_S, Cluster
+from server.cluster import WAIT_S
 
 import marble
 import marble.aio
@@ -159,18 +159,6 @@ def test_partitions_have_the_indexes_of_their_table(tmp_path: Path, used: list[b
         while used[-parts:] != [True] * parts:
             assert time.monotonic() < deadline
             assert table.scan(["id"], pc.field("customer") == "c7").to_table()["id"].to_pylist() == [*range(7, 200, 40)]
-
-
-def test_indexes_wait_for_the_last_node_to_be_upgraded(make_mixed_cluster: Callable[[int], Cluster]) -> None:
-    cluster = make_mixed_cluster(9)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        db.create_table("orders", ORDERS, ["id"])
-        with pytest.raises(UsageError, match="node 3 runs an older marble: upgrade it"):
-            db.create_index("orders", ["customer"])
-        with pytest.raises(
-            UsageError, match=r"'others' is there, and lacks the index .*node 3 runs an older.*exist_ok"
-        ):
-            db.create_table("others", ORDERS, ["id"], index=["customer"])
 
 
 def test_with_asyncio(used: list[bool]) -> None:

@@ -149,20 +149,6 @@ def test_the_holder_is_asked_whoever_leads_and_lets_go_by_itself(
         read(table.info, ScanRequest())
 
 
-def test_older_nodes_are_asked_again(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    do, table = Actions.do, db.table("t")
-
-    def do_as_before(self: Actions, context: Any, action: fl.Action) -> bytes:
-        return do(self, context, fl.Action("unknown", b"") if action.type == "hold_tables" else action)
-
-    monkeypatch.setattr(Actions, "do", do_as_before)
-    write_after_holds(monkeypatch, table, 1)
-    assert WHOLE["join"](db, table).to_pydict() == all_at(1).to_pydict()
-    write_after_holds(monkeypatch, table, 99)
-    with pytest.raises(UsageError, match="a larger retention keeps more"):
-        WHOLE["join"](db, table)
-
-
 def test_mistakes_in_holds_are_named(cluster: Cluster) -> None:
     for action, body, word in [
         ("hold_tables", {"ids": 1}, "a list"),

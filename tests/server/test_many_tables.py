@@ -27,7 +27,7 @@ NAMES = [f"t{number}" for number in range(3 * GATHERED_FROM)]
 
 @pytest.fixture(autouse=True)
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("lsm.catalog", "replica.feature_gate"):
+    for module in ("lsm.catalog", "model.features"):
         monkeypatch.setattr(f"marble.{module}.FEW_TABLES_MAX", len(NAMES) - 20)
 
 

@@ -29,8 +29,6 @@ from marble.node.local import scan_view
 from marble.runtime.deadlines import within
 from marble.server import service
 from marble.transport.wire import tables as wire
-from marble.transport.wire import tickets
-from marble.transport.wire.json_values import decode_object
 from marble.transport.wire.tickets import encode_ticket
 
 EVENTS = pa.schema(
@@ -141,32 +139,26 @@ def test_keys_that_a_filter_names_need_no_stream_of_all_between_them(shared: Clu
         db.drop_table(table.name)
 
 
-@pytest.mark.parametrize("node", ["present", "older"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_node_sends_no_rows_between_the_listed_beginnings_of_keys(
-    shared: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, node: str
+    shared: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     def counted(view: Any, request: ScanRequest, *more: Any) -> Any:
         sent.append(len(scan_view(view, request, *more).read_all()))
         return scan_view(view, request, *more)
 
-    def decode_as_before(data: bytes, what: str, most: int, required: Any, optional: Any) -> Any:
-        return decode_object(data, what, most, required, [key for key in optional if key != "ranges"])
-
     sent: list[int] = []
     monkeypatch.setattr(service, "scan_view", counted)
-    if node == "older":
-        monkeypatch.setattr(tickets, "decode_object", decode_as_before)
     users = [f"u{number:03}" for number in range(600)]
     keys = {"user": [user for user in users for _ in range(100)], "number": [*range(100)] * 600}
     listed = pc.field("user").isin([users[-1], users[0], "none"]) & (pc.field("number") >= 90)
     with connect(shared) as db:
-        table = db.create_table(f"listed_{kind}_{node}", EVENTS, ["user", "number"], **KINDS[kind] | {"index": ()})
+        table = db.create_table(f"listed_{kind}", EVENTS, ["user", "number"], **KINDS[kind] | {"index": ()})
         table.write(pa.table(keys | {"tags": pa.nulls(60_000), "at": pa.nulls(60_000)}))
         whole = table.scan().to_table()
         sent.clear()
         assert by_stream(table.scan(filter=listed)).equals(whole.filter(listed))
-        assert sum(sent) == 20 if node == "present" else sum(sent) > 10_000
+        assert sum(sent) == 20
         assert by_stream(table.scan(filter=listed, reverse=True, limit=1)).equals(whole[-1:])
         too_many = pc.field("user").isin(users[::2])
         assert table.scan(filter=too_many).to_table().equals(whole.filter(too_many))

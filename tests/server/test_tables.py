@@ -295,17 +295,13 @@ def test_tables_of_a_node_need_nobody_else(make_cluster: Callable[..., Cluster])
         assert ids(made.scan(between=(2, 3))) == [2, 3]
 
 
-@pytest.mark.parametrize("old", [False, True])
 def test_a_table_is_found_without_the_others(
-    shared: Cluster, node: int, table: str, monkeypatch: pytest.MonkeyPatch, old: bool
+    shared: Cluster, node: int, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unless the node is an older one, which gives all."""
     given: list[int] = []
     ask = RemoteBackend._action
 
     def act(self: RemoteBackend, endpoint: str, name: str, body: bytes, *more: Any) -> bytes:
-        if old and b'"name"' in body:
-            raise UsageError("tables: unknown key 'name'")
         answer = ask(self, endpoint, name, body, *more)
         given.append(len(wire.decode_tables(answer)))
         return answer
@@ -316,4 +312,4 @@ def test_a_table_is_found_without_the_others(
         assert db.table(table).name == table
         with pytest.raises(UsageError, match="no table 'absent'"):
             db.table("absent")
-        assert given[0] == 1 if not old else given[0] > 1
+        assert given[0] == 1

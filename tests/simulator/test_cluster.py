@@ -112,7 +112,7 @@ FAULTS = {
     "membership changes asked for", "snapshots taken", "snapshots installed", "purges",
     "compactions", "damaged files", "failed reads", "healed files", "lost files", "reads of damaged files", "logs at rest",
     "backups", "backups restored", "backups interrupted", "broken streams", "lost ways",
-    "upgrades", "new kinds refused", "conditions that did not hold", "leases granted", "holders fenced off",
+    "conditions that did not hold", "leases granted", "holders fenced off",
     "readers that began again", "changes asked for too late",
 }  # fmt: skip
 

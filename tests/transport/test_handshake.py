@@ -11,12 +11,9 @@ from typing import Any
 
 import pyarrow.flight as fl
 import pytest
-from transport.test_paths import wait_until
 
-from marble.errors import InvariantError, MarbleError, ProtocolError
-from marble.model.features import LATEST_LEVEL
+from marble.errors import InvariantError, ProtocolError
 from marble.raft.messages import Message, MessageKind
-from marble.transport.link.handshake import FEATURES, LEVEL_SHIFT
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Codec, Envelope
@@ -202,26 +199,3 @@ def test_a_link_stops_while_its_peer_owes_the_answer(stack: contextlib.ExitStack
     assert not one.transport.connected(2)
     assert one.transport.stop(DEADLINE_S)
     release.set()
-
-
-def test_a_node_that_does_not_know_what_is_in_use_is_refused_by_name(stack: contextlib.ExitStack) -> None:
-    """A node of an older marble says nothing of levels, which is the first: it must hear why it is not let in."""
-    new, old = node(stack, 1, Memory(7)), node(stack, 2, Memory(8))
-    old.transport._handshake.features = FEATURES & ((1 << LEVEL_SHIFT) - 1)
-    needed = 0
-    new.transport.require_level(lambda: needed)
-    new.start(old)
-    old.start(new)
-    old.beat(new)
-    assert new.inbox.get(timeout=DEADLINE_S)
-    wait_until(lambda: new.transport.connected(2), "a stream to the old node")
-    assert (new.transport.level_of(2), new.transport.level_of(3)) == (0, None)
-    assert old.transport.level_of(1) == LATEST_LEVEL
-    needed = LATEST_LEVEL
-    with pytest.raises(ProtocolError, match="node 2 runs an older marble, which does not know"):
-        new.transport.identify(old.transport.endpoint)
-    with pytest.raises(MarbleError, match="node 2 runs an older marble, which does not know"):
-        old.transport.identify(new.transport.endpoint)
-    assert old.transport.stop(DEADLINE_S)
-    # It may come back upgraded, so nobody is told any more that it is too old.
-    wait_until(lambda: new.transport.level_of(2) is None, "that nothing is known of it")

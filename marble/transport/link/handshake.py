@@ -11,7 +11,6 @@ other until the leader is gone, and then it matters.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,7 +19,6 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 import pyarrow as pa
 
 from marble.errors import LimitError, ProtocolError
-from marble.model.features import LATEST_LEVEL, too_old
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import NO_HELLO, Stream
 from marble.transport.security.proof import CalleeProof, CallerProof, Secret
@@ -55,13 +53,9 @@ CONFIRMS: Final = 1 << 14
 WAY_BACK: Final = 1 << 15
 """A feature of a stream, said by who opens it: it only answers a visitor, and is no visit itself."""
 
-LEVEL_SHIFT: Final = 16
-"""From this bit on the features are a number: the node's `marble.model.features.FeatureLevel`."""
+FEATURES: Final = ALL_FEATURES | FOUNDERS | ECHO | SPREAD
+"""What this node understands beyond what every node does, a bit each."""
 
-FEATURES: Final = ALL_FEATURES | FOUNDERS | ECHO | SPREAD | LATEST_LEVEL << LEVEL_SHIFT
-"""What this node understands beyond what every node does, a bit each, and its level."""
-
-_log = logging.getLogger("marble.transport")
 
 Chunk = tuple[pa.Buffer | None, pa.RecordBatch | None]
 """As an `Arrival` gives it."""
@@ -82,10 +76,9 @@ class PeerIncarnations(Protocol):
 
 @runtime_checkable
 class Acquaintances(Protocol):
-    """`PeerIncarnations` that also keep, over restarts, which level each node has told last, and compare whom they began with."""
+    """`PeerIncarnations` that also compare the incarnations of the initial members."""
 
-    def meet(self, node: int, incarnation: int, level: int = 0, founders: Mapping[int, int] | None = None) -> None: ...
-    def level_of(self, node: int) -> int | None: ...
+    def meet(self, node: int, incarnation: int, founders: Mapping[int, int] | None = None) -> None: ...
     def founders(self) -> Mapping[int, int]: ...
 
 
@@ -106,14 +99,7 @@ class IncomingPeer(NamedTuple):
 
 
 class Handshake:
-    """One node's part in opening streams. Thread-safe; `incarnations` and `needed` are set before the first stream is opened.
-
-    Attributes
-    ----------
-    levels
-        What each node has said last that it understands, its `marble.model.features.FeatureLevel`.
-    needed
-        The level that a node must have to take part.
+    """One node's part in opening streams. Thread-safe; `incarnations` is set before the first stream is opened.
 
     Parameters
     ----------
@@ -140,8 +126,6 @@ class Handshake:
         self.incarnations: PeerIncarnations = NoIncarnations()
         self.features = FEATURES
         """What this node understands beyond what every node does, a bit each."""
-        self.levels: dict[int, int] = {}
-        self.needed: Callable[[], int] = lambda: 0
         self._codec = codec
         self._advertised = advertised
         self._strangers_max = strangers_max
@@ -237,26 +221,11 @@ class Handshake:
             with self._lock:
                 self._strangers -= 1
 
-    def level_of(self, node: int) -> int | None:
-        """As in `levels`, or from before this node's start."""
-        if node not in self.levels and isinstance(self.incarnations, Acquaintances):
-            return self.incarnations.level_of(node)
-        return self.levels.get(node)
-
     def _keep(self, hello: Hello, founders: Mapping[int, int] | None = None) -> None:
-        level = hello.features >> LEVEL_SHIFT
         if isinstance(self.incarnations, Acquaintances):
-            self.incarnations.meet(hello.sender, hello.incarnation, level, founders)
+            self.incarnations.meet(hello.sender, hello.incarnation, founders)
         else:
             self.incarnations.meet(hello.sender, hello.incarnation)
-        needed = self.needed()
-        known = self.levels.get(hello.sender)
-        self.levels[hello.sender] = level
-        if level < needed:
-            refusal = too_old(hello.sender, needed)
-            if known != level:
-                _log.error("%s", refusal)
-            raise ProtocolError(refusal)
 
 
 def _metadata(metadata: pa.Buffer | None, batch: pa.RecordBatch | None) -> bytes:

@@ -25,7 +25,6 @@ import pyarrow.flight as fl
 from marble._core.entry_batch import ENTRY_SCHEMA
 from marble.config import SecurityConfig
 from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError
-from marble.model.features import LATEST_LEVEL
 from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
@@ -273,18 +272,6 @@ class FlightTransport(Messaging):
         self._watch.add(break_stuck, self.options.silent_quick_s / 3)
         self._incoming.fast_path = fast_path
         self._handshake.features |= FAST_PATH | PACKED | BUNDLED | CONFIRMS
-
-    def level_of(self, peer: int) -> int | None:
-        """Which `marble.model.features.FeatureLevel` that node has said last that it has.
-
-        None: it has said nothing yet, or was too old when it left and may be upgraded by now.
-        """
-        level = self._handshake.level_of(peer)
-        return level if level == LATEST_LEVEL or self.connected(peer) else None
-
-    def require_level(self, needed: Callable[[], int]) -> None:
-        """Refuse the streams of nodes that have less than this level. Only before `start`."""
-        self._handshake.needed = needed
 
     def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None:
         """A stream for `Lane.FAST_PATH` to `peer`, if that takes such, and is near; and which features it has there.

@@ -74,7 +74,7 @@ def encode_index(index: int) -> bytes:
 
 
 def decode_index(data: bytes | pa.Buffer | None) -> int | None:
-    """The inverse of `encode_index`; None for nothing, which is what an older marble says. Raises ProtocolError."""
+    """The inverse of `encode_index`; None for None. Raises ProtocolError."""
     if data is None:
         return None
     text = bytes(data)
@@ -221,7 +221,6 @@ def table_to_json(table: TableInfo, former_max: int | None = FORMER_MAX) -> dict
             | ranges
         }
     )
-    # Clients of older versions refuse an option that they do not know.
     kept = {"keep_before": True} if table.options.keep_before else {}
     together = {} if table.home == table.origin else {"home": table.home}
     return (
