@@ -32,7 +32,6 @@ from marble.runtime.metrics import Metrics
 from marble.runtime.uninterrupted import undisturbed
 from marble.transport.link.carrier import FlightStream
 from marble.transport.link.detours import until_direct
-from marble.transport.link.handshake import BUNDLED, CONFIRMS, PACKED
 from marble.transport.wire.acks import Ack, encode_ack
 from marble.transport.wire.codec import Codec, Envelope
 from marble.transport.wire.errors import STREAM_ERRORS
@@ -66,7 +65,7 @@ class NearTransport(Protocol):
 
     def reached_at(self, peer: int) -> list[str]: ...
 
-    def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None: ...
+    def open_fast_path(self, peer: int) -> FlightStream | None: ...
 
 
 class Engine(Protocol):
@@ -291,20 +290,16 @@ class FastPathReplication:
     def _talk(self, peer: int, lane: int) -> None:
         assert self._transport is not None
         assert self._peer_streams is not None
-        opened = self._transport.open_fast_path(peer)
-        if opened is None:
+        stream = self._transport.open_fast_path(peer)
+        if stream is None:
             return
-        stream, features = opened
         try:
-            if lane == QUESTIONS and not features & CONFIRMS:
-                return
             with self._lock:
                 if self._stopped or (peer, lane) not in self._wanted:
                     return
                 self._streams[peer, lane] = stream
-            skills = bool(features & PACKED), bool(features & BUNDLED)
             with self._until_direct(peer, lane, stream):
-                self._peer_streams.read_answers(peer, lane, *stream.ends, *skills)
+                self._peer_streams.read_answers(peer, lane, *stream.ends, True, True)
         finally:
             with self._lock:
                 self._streams.pop((peer, lane), None)
@@ -316,7 +311,7 @@ class FastPathReplication:
 
         def try_another() -> None:
             if opened := transport.open_fast_path(peer):
-                opened[0].close()
+                opened.close()
 
         def end() -> None:
             with self._lock:

@@ -24,7 +24,7 @@ class Faulty:
         self.asked = 0
         self.again = threading.Event()
 
-    def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None:
+    def open_fast_path(self, peer: int) -> FlightStream | None:
         self.asked += 1
         if self.asked == 1:
             raise ZeroDivisionError

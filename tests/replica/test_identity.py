@@ -24,7 +24,7 @@ from marble.replica.identity import (
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.testing.disk import DiskCrash, SimulatedFiles
-from marble.transport.link.handshake import FEATURES, FOUNDERS, Handshake
+from marble.transport.link.handshake import Handshake
 from marble.transport.wire.codec import Codec
 
 
@@ -266,14 +266,12 @@ def test_nodes_that_began_together_stay_so_whomever_each_meets_later(by: str) ->
     assert read_incarnations(files) == {2: 22, 3: 33}
 
 
-@pytest.mark.parametrize(("features", "told"), [(FEATURES, ((3, 33),)), (FEATURES & ~FOUNDERS, ())])
-def test_an_older_node_is_not_told_of_first_voters(features: int, told: object) -> None:
-    """It would take the answer for damaged."""
+def test_the_answer_to_a_hello_names_the_initial_members() -> None:
     called, caller = Handshake(Codec("c", 1, 1), "", 1, Metrics()), Codec("c", 2, 1)
     called.incarnations = first_voter(disk())
     called.incarnations.meet(3, 33, founders={})
-    peer = called.greet(iter([(pa.py_buffer(caller.hello(1, incarnation=22, features=features)), None)]))
-    assert caller.check_hello(called.reply(peer)).founders == told
+    peer = called.greet(iter([(pa.py_buffer(caller.hello(1, incarnation=22)), None)]))
+    assert caller.check_hello(called.reply(peer)).founders == ((3, 33),)
 
 
 def _fail(path: str) -> None:

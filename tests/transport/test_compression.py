@@ -24,8 +24,7 @@ from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Codec, Envelope, Packet
 from marble.transport.wire.compression import (
     _BYTES_MIN,
-    ALL_FEATURES,
-    FEATURES,
+    CODECS,
     Compression,
     Compressor,
     decompress,
@@ -65,8 +64,8 @@ def compressor(mode: str = "auto", *, link_mib_s: float = 0.0, codec_s: float = 
 
 
 def test_what_pays_is_compressed_and_what_does_not_is_not() -> None:
-    def chosen(made: Compressor, body: pa.Buffer = TEXT, features: int = ALL_FEATURES) -> Compression:
-        codec, compressed = made.compress(body, features)
+    def chosen(made: Compressor, body: pa.Buffer = TEXT) -> Compression:
+        codec, compressed = made.compress(body)
         assert (compressed is body) == (codec is Compression.NONE)
         return codec
 
@@ -78,19 +77,16 @@ def test_what_pays_is_compressed_and_what_does_not_is_not() -> None:
     assert chosen(compressor(link_mib_s=10)) is not Compression.NONE
     assert chosen(compressor(link_mib_s=10), NOISE) is Compression.NONE
     assert chosen(compressor(link_mib_s=10), TEXT.slice(0, 1000)) is Compression.NONE
-    assert chosen(compressor(link_mib_s=10), features=0) is Compression.NONE
     assert chosen(compressor("off", link_mib_s=10)) is Compression.NONE
-    for codec in FEATURES:
-        assert chosen(compressor(link_mib_s=10), features=FEATURES[codec]) is codec
+    for codec in CODECS:
         assert chosen(compressor(codec.name.lower())) is codec
         assert chosen(compressor(codec.name.lower()), NOISE) is Compression.NONE
-        assert chosen(compressor(codec.name.lower()), features=ALL_FEATURES & ~FEATURES[codec]) is Compression.NONE
 
 
 @pytest.mark.parametrize("size", [_BYTES_MIN, (64 << 10) - 1, 64 << 10, (64 << 10) + 1])
 def test_payloads_of_any_size_are_looked_at(size: int) -> None:
     body = TEXT.slice(0, size)
-    codec, compressed = compressor(link_mib_s=1.0).compress(body, ALL_FEATURES)
+    codec, compressed = compressor(link_mib_s=1.0).compress(body)
     assert codec is not Compression.NONE
     assert decompress(codec, compressed, size, size).equals(body)
 
@@ -102,12 +98,12 @@ def test_what_does_not_shrink_is_tried_ever_less_often() -> None:
     tries = []
     for number in range(400):
         before = clock.now_s
-        made.compress(NOISE, ALL_FEATURES)
+        made.compress(NOISE)
         if clock.now_s > before:
             tries.append(number)
     assert [second - first for first, second in itertools.pairwise(tries)][:8] == [2, 3, 5, 9, 17, 33, 65, 65]
     # When payloads shrink again it is found out, and then each of them is compressed.
-    codecs = [made.compress(TEXT, ALL_FEATURES)[0] for _ in range(200)]
+    codecs = [made.compress(TEXT)[0] for _ in range(200)]
     first = next(at for at, codec in enumerate(codecs) if codec is not Compression.NONE)
     assert first <= 64
     assert Compression.NONE not in codecs[first:]
@@ -117,21 +113,21 @@ def test_a_link_that_becomes_slow_is_noticed() -> None:
     made = compressor(link_mib_s=2000)
     for _ in range(20):
         made.wrote(1 << 20, 0.1)
-    assert made.compress(TEXT, ALL_FEATURES)[0] is not Compression.NONE
+    assert made.compress(TEXT)[0] is not Compression.NONE
 
 
 def test_what_was_saved_does_not_count_as_written() -> None:
     """Else a slow link would look as fast as if it took what it was spared, and nothing would be compressed any more."""
     made = compressor(link_mib_s=10)
     for _ in range(1000):
-        codec, compressed = made.compress(TEXT, ALL_FEATURES)
+        codec, compressed = made.compress(TEXT)
         assert codec is not Compression.NONE
         made.wrote(TEXT.size, compressed.size / (10 << 20))
 
 
-@pytest.mark.parametrize("codec", list(FEATURES))
+@pytest.mark.parametrize("codec", list(CODECS))
 def test_nothing_is_unpacked_to_more_than_it_says_and_may(codec: Compression) -> None:
-    _, compressed = compressor(codec.name.lower()).compress(TEXT, ALL_FEATURES)
+    _, compressed = compressor(codec.name.lower()).compress(TEXT)
     assert decompress(codec, compressed, TEXT.size, TEXT.size).equals(TEXT)
     with pytest.raises(ProtocolError, match=f"unpacks to {TEXT.size} bytes, {TEXT.size - 1} are the most"):
         decompress(codec, compressed, TEXT.size, TEXT.size - 1)
@@ -152,7 +148,7 @@ def append(payload: bytes) -> Envelope:
 def wrapped(mode: str = "lz4") -> tuple[Envelope, Packet]:
     sent = append(TEXT.to_pybytes()[: TEXT.size // 64 * 64])
     (packet,) = ONE.encode(2, [sent])
-    return sent, wrap(packet, compressor(mode), ALL_FEATURES)
+    return sent, wrap(packet, compressor(mode))
 
 
 @pytest.mark.parametrize("mode", ["lz4", "zstd"])
@@ -174,7 +170,7 @@ def test_entries_are_the_same_after_it(mode: str) -> None:
 def test_small_and_incompressible_entries_stay_as_they_are() -> None:
     for payload in (bytes(64), NOISE.to_pybytes()):
         (packet,) = ONE.encode(2, [append(payload)])
-        assert wrap(packet, compressor("lz4"), ALL_FEATURES) is packet
+        assert wrap(packet, compressor("lz4")) is packet
         assert unwrap(*packet, 1 << 20) == packet
 
 
@@ -210,7 +206,7 @@ def test_garbage_is_refused(garbage: bytes) -> None:
 def test_messages_are_the_same_after_it() -> None:
     one, two = MessageCodec(ONE, 1 << 30), MessageCodec(TWO, 1 << 30)
     messages = [TEXT.to_pybytes(), b"short", TEXT.to_pybytes()]
-    (packet,) = one.encode(2, 1, 0, list(messages), compressor("zstd"), ALL_FEATURES)
+    (packet,) = one.encode(2, 1, 0, list(messages), compressor("zstd"))
     assert packet.batch is not None
     assert packet.batch.nbytes < SIZE / 10
     header, body = two.decode(1, packet.metadata, packet.batch)
@@ -230,12 +226,10 @@ def stack() -> Iterator[contextlib.ExitStack]:
 
 
 @pytest.mark.parametrize("mode", ["lz4", "zstd", "off"])
-@pytest.mark.parametrize("able", [True, False])
-def test_peers_get_what_they_can_unpack(stack: contextlib.ExitStack, mode: str, able: bool) -> None:
+def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str) -> None:
     got: queue.SimpleQueue[list[Envelope]] = queue.SimpleQueue()
     one = FlightTransport("127.0.0.1:0", "c", 1, options=TransportOptions(compression=mode))
     two = FlightTransport("127.0.0.1:0", "c", 2)
-    two._handshake.features &= ALL_FEATURES if able else 0
     for transport in (one, two):
         stack.callback(transport.stop, 5.0)
         transport.start(got.put)
@@ -250,7 +244,7 @@ def test_peers_get_what_they_can_unpack(stack: contextlib.ExitStack, mode: str, 
     assert message is not None
     assert bytes(message) == TEXT.to_pybytes()
     counter = one.get_metrics_collector().get_counter
-    assert (counter("bytes_before_compression") > 0) == (able and mode != "off")
+    assert (counter("bytes_before_compression") > 0) == (mode != "off")
     assert counter("bytes_after_compression") <= counter("bytes_before_compression") / 10
 
 

@@ -164,7 +164,7 @@ def test_a_question_that_is_under_way_is_repeated_without_its_entries(scene: Sce
         assert sent.batch is None
         assert len(sent.message.entries or ()) == 0
         assert (sent.message.log_index, sent.message.log_term, sent.message.term) == (3, 1, 1)
-        assert len(scene.load.packets(0)) == 1
+        assert len(scene.load.packets()) == 1
         scene.load.written(0.0)
     # More than that, or less, or what another leadership asks, is another question.
     for other in (append(4, 4), append(4, 2), append(4, 3, term=2), append(4, 3, group=1), append(3, 3)):

@@ -18,7 +18,6 @@ from marble._core.entry_batch import Proposal
 from marble.errors import UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.testing.relay import Line
-from marble.transport.link.handshake import FEATURES, SPREAD
 from marble.transport.link.options import TransportOptions
 from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind
@@ -187,20 +186,6 @@ def test_heartbeats_pass_bulk(stack: contextlib.ExitStack, pair: Pair) -> None:
         pair.beat_through(number)
         # It has not waited for what was under way before it: nothing of that was taken out since.
         assert talk.heard == before
-
-
-def test_peer_without_parts_gets_whole_messages_by_one_way(stack: contextlib.ExitStack, pair: Pair) -> None:
-    pair.two._handshake.features = FEATURES & ~SPREAD
-    for relay in pair.relays:
-        relay.reset()
-    wait_until(
-        lambda: all(answers and taken is not None for _, answers, taken in pair.paths.states()), "two ways again"
-    )
-    wait_until(lambda: all(not link._takes_parts() for link in pair.paths._links), "the peer's word")
-    talk = Talk(stack, pair)
-    talk.hear_until(lambda: talk.heard >= 32, "messages")
-    assert sent(pair) == [0, 0]
-    assert pair.two.metrics.total("transport_parts_received") == 0
 
 
 def test_streams_for_parts_are_there_only_for_bulk(stack: contextlib.ExitStack, pair: Pair) -> None:

@@ -23,39 +23,16 @@ from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import NO_HELLO, Stream
 from marble.transport.security.proof import CalleeProof, CallerProof, Secret
 from marble.transport.wire.codec import Codec, Hello, Lane
-from marble.transport.wire.compression import ALL_FEATURES
 from marble.types import NO_NODE
 
-FOUNDERS: Final = 1 << 7
-"""A feature: the answer to its hello may have `Hello.founders`."""
-
 ONLY: Final = 1 << 9
-"""A feature of a stream, said by who opens it: there is one way to that peer, so its earlier streams of that lane are of the past."""
-
-ECHO: Final = 1 << 8
-"""A feature: packets without messages on a stream for control are given back, on the same stream."""
-
-SPREAD: Final = 1 << 10
-"""A feature: large packets may come in parts over several ways (`marble.transport.wire.parts`)."""
+"""A flag of the stream's opener: there is one network path to the peer, so this stream replaces earlier ones of its lane."""
 
 FAST_PATH: Final = 1 << 11
-"""A feature: streams of `Lane.FAST_PATH` are taken."""
-
-PACKED: Final = 1 << 12
-"""A feature: on these, small entries may come packed behind their packet (`marble._core.entry_batch.pack`)."""
-
-BUNDLED: Final = 1 << 13
-"""A feature: and several such packets in one message (``marble/fast_path/packet_bundle.hpp``)."""
-
-CONFIRMS: Final = 1 << 14
-"""A feature: a stream of them may bring questions whether the leader is still followed."""
+"""A flag of the node: it accepts streams of `Lane.FAST_PATH`, which it does not with ``native_replication`` off."""
 
 WAY_BACK: Final = 1 << 15
-"""A feature of a stream, said by who opens it: it only answers a visitor, and is no visit itself."""
-
-FEATURES: Final = ALL_FEATURES | FOUNDERS | ECHO | SPREAD
-"""What this node understands beyond what every node does, a bit each."""
-
+"""A flag of the stream's opener: the stream only answers a peer that is not a member."""
 
 Chunk = tuple[pa.Buffer | None, pa.RecordBatch | None]
 """As an `Arrival` gives it."""
@@ -124,8 +101,8 @@ class Handshake:
         secret: Callable[[], Secret | None] = lambda: None,
     ) -> None:
         self.incarnations: PeerIncarnations = NoIncarnations()
-        self.features = FEATURES
-        """What this node understands beyond what every node does, a bit each."""
+        self.flags = 0
+        """The flags that each hello of this node carries."""
         self._codec = codec
         self._advertised = advertised
         self._strangers_max = strangers_max
@@ -134,9 +111,9 @@ class Handshake:
         self._lock = threading.Lock()
         self._refused = metrics.counter("transport_calls_refused")
 
-    def hello(self, to: int, lane: Lane, features: int = 0) -> bytes:
+    def hello(self, to: int, lane: Lane, flags: int = 0) -> bytes:
         """What this node says to `to` when it opens a stream for `lane`; to `NO_NODE`: who are you?"""
-        return self._codec.hello(to, self._advertised, self.incarnations.incarnation, lane, self.features | features)
+        return self._codec.hello(to, self._advertised, self.incarnations.incarnation, lane, self.flags | flags)
 
     def greet(self, chunks: Iterator[Chunk]) -> IncomingPeer | None:
         """Find out who opened this stream; None if it ended at once. Nothing is kept of it before it has proved who it is.
@@ -157,8 +134,8 @@ class Handshake:
     def reply(self, caller: IncomingPeer) -> bytes:
         """What to answer `caller`."""
         said, own = caller.hello, self.incarnations
-        founders = [*own.founders().items()] if said.features & FOUNDERS and isinstance(own, Acquaintances) else []
-        answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, self.features, founders)
+        founders = [*own.founders().items()] if isinstance(own, Acquaintances) else []
+        answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, self.flags, founders)
         return caller.proof.answer(answer)
 
     def confirm(self, caller: IncomingPeer, chunks: Iterator[Chunk]) -> bool:
@@ -175,18 +152,18 @@ class Handshake:
             self._keep(caller.hello)
         return True
 
-    def call(self, peer: int, lane: Lane, stream: Stream, features: int = 0) -> int:
-        """Say hello on `stream`, with these features of its own, and wait for the answer of `peer`; return which features both have.
+    def call(self, peer: int, lane: Lane, stream: Stream, flags: int = 0) -> int:
+        """Say hello on `stream`, with these flags of the stream, and wait for the answer of `peer`. Returns the peer's flags.
 
         Raises ProtocolError as `greet` and `confirm`, and what the stream raises.
         """
-        hello, last_word = self._meet(peer, lane, stream, f"node {peer}", features)
+        hello, last_word = self._meet(peer, lane, stream, f"node {peer}", flags)
         if hello.sender != peer:
             raise ProtocolError(f"node {hello.sender} answers at the endpoint of node {peer}")
         self._keep(hello, dict(hello.founders))
         if last_word is not None:
             stream.write(last_word, None)
-        return hello.features & self.features
+        return hello.flags
 
     def ask(self, stream: Stream, endpoint: str) -> int:
         """Ask who is at the other end of `stream`, at `endpoint`; the stream is of no other use. Raises as `call`."""
@@ -194,10 +171,10 @@ class Handshake:
         self._keep(hello, dict(hello.founders))
         return hello.sender
 
-    def _meet(self, peer: int, lane: Lane, stream: Stream, who: str, features: int = 0) -> tuple[Hello, bytes | None]:
+    def _meet(self, peer: int, lane: Lane, stream: Stream, who: str, flags: int = 0) -> tuple[Hello, bytes | None]:
         """The answer to a hello, proved where there is a secret, and what is to be sent in return."""
         proof = CallerProof(self._secret())
-        stream.write(proof.hello(self.hello(peer, lane, features)), None)
+        stream.write(proof.hello(self.hello(peer, lane, flags)), None)
         answer = stream.answer()
         if answer is None:
             raise ProtocolError(f"{who} ends the stream without a hello")

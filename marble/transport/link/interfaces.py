@@ -30,8 +30,8 @@ class SendQueue(Protocol):
         """Gather what is to be written next, unless something taken before is not written yet; whether there is anything."""
         ...
 
-    def packets(self, features: int) -> Iterable[Packet]:
-        """What was taken, for a peer that understands `features`; one empty packet if that is nothing."""
+    def packets(self) -> Iterable[Packet]:
+        """What was taken; one empty packet if that is nothing."""
         ...
 
     def written(self, seconds: float) -> None:

@@ -42,7 +42,7 @@ class LatestStreams:
         def newest() -> bool:
             with self._lock:
                 newest = all(self._latest.get((hello.sender, lane), 0) <= place for lane in lanes)
-                if newest and hello.features & ONLY:
+                if newest and hello.flags & ONLY:
                     self._latest[key] = place
                 return newest
 

@@ -34,7 +34,7 @@ from marble.raft.messages import MessageKind
 from marble.runtime.logs import fields
 from marble.runtime.threads import alarm
 from marble.transport.link.carrier import FlightStream
-from marble.transport.link.handshake import FAST_PATH, SPREAD
+from marble.transport.link.handshake import FAST_PATH
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.message_codec import MessageCodec
@@ -142,18 +142,15 @@ class Link:
         )
         if striper is not None:
             parts = PartsQueue(striper, number, context.metrics)
-            self._writers[Lane.PARTS] = writer(Lane.PARTS, MESSAGE_SCHEMA, parts, gate=self._takes_parts, hooks=parts)
+            self._writers[Lane.PARTS] = writer(Lane.PARTS, MESSAGE_SCHEMA, parts, gate=self._reached, hooks=parts)
 
     def _reached(self) -> bool:
         return self._control.connected
 
-    def _takes_parts(self) -> bool:
-        return self._control.connected and bool(self._control.features & SPREAD)
-
-    def open_fast_path(self) -> tuple[FlightStream, int] | None:
+    def open_fast_path(self) -> FlightStream | None:
         """As `marble.transport.port.flight.FlightTransport.open_fast_path`."""
         near = self._keepalive.shortest_s <= NEAR_S
-        if not (self._control.connected and self._control.features & FAST_PATH and near):
+        if not (self._control.connected and self._control.peer_flags & FAST_PATH and near):
             return None
         options = self._context.options
         stream = self._context.carrier.open(
@@ -167,15 +164,15 @@ class Link:
             return None
         try:
             with alarm(f"marble-fast-path-alarm-{self.peer}", options.connect_timeout_s, stream.cancel):
-                features = self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)
+                self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)
         except BaseException:
             stream.close()
             raise
-        return stream, features
+        return stream
 
     def start_parts(self) -> None:
         """There are parts of large packets to be sent."""
-        if self._started and self._takes_parts():
+        if self._started and self._reached():
             self._writers[Lane.PARTS].start()
 
     @property

@@ -63,11 +63,10 @@ class MessageCodec:
         first: int,
         messages: list[bytes | pa.Buffer],
         compressor: Compressor | None = None,
-        features: int = 0,
     ) -> Iterator[Packet]:
         """Pack `messages`, of which the first has the number `first`; none at all give one packet without messages.
 
-        With a `compressor` what is large may be compressed in a way that the peer's `features` name.
+        With a `compressor` what is large may be compressed.
         """
         if len(messages) == 1:
             body = pa.py_buffer(messages[0])
@@ -75,19 +74,19 @@ class MessageCodec:
             for offset in range(0, total, PIECE_BYTES_MAX) or (0,):
                 piece = body.slice(offset, min(PIECE_BYTES_MAX, total - offset))
                 lengths = piece.size.to_bytes(4, "little")
-                yield self._packet(to, Header(epoch, first, 1, offset, total, lengths), piece, compressor, features)
+                yield self._packet(to, Header(epoch, first, 1, offset, total, lengths), piece, compressor)
             return
         total = sum(map(len, messages))
         body = pa.allocate_buffer(total)
         lengths = pack(messages, body)
-        yield self._packet(to, Header(epoch, first, len(messages), 0, total, lengths), body, compressor, features)
+        yield self._packet(to, Header(epoch, first, len(messages), 0, total, lengths), body, compressor)
 
-    def _packet(self, to: int, header: Header, body: pa.Buffer, compressor: Compressor | None, features: int) -> Packet:
+    def _packet(self, to: int, header: Header, body: pa.Buffer, compressor: Compressor | None) -> Packet:
         epoch, first, count, offset, total, lengths = header
         seed = xxh3_64(body)
         codec = Compression.NONE
         if compressor is not None:
-            codec, body = compressor.compress(body, features)
+            codec, body = compressor.compress(body)
         fields = (self._cluster, self.node_id, to, epoch, first, count, codec, offset, total)
         covered = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, 0, 0, *fields)[_COVERED:] + lengths
         digest = xxh3_64(covered, seed)

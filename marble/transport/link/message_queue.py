@@ -115,8 +115,8 @@ class MessageQueue:
         self._unsent = self._outbox.take(PACKET_BYTES_MAX, COUNT_MAX)
         return bool(self._unsent)
 
-    def packets(self, features: int) -> Iterable[Packet]:
-        return self._codec.encode(self._peer, self._epoch, self._next, self._unsent, self._compressor, features)
+    def packets(self) -> Iterable[Packet]:
+        return self._codec.encode(self._peer, self._epoch, self._next, self._unsent, self._compressor)
 
     def written(self, seconds: float) -> None:
         count = len(self._unsent)

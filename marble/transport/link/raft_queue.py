@@ -31,7 +31,7 @@ from marble.runtime.metrics import Metrics
 from marble.transport.link.merging import merge_appends
 from marble.transport.link.options import TransportOptions
 from marble.transport.wire.codec import MESSAGES_PER_PACKET_MAX, Codec, Envelope, Lane, Packet
-from marble.transport.wire.compression import ALL_FEATURES, Compressor, wrap
+from marble.transport.wire.compression import Compressor, wrap
 
 TAKEN_BYTES_MAX: Final = 2 << 20
 """What is taken of a queue at once, or one message: enough for small ones to be merged. The rest can still be dropped."""
@@ -227,10 +227,10 @@ class RaftQueue:
             with self._lock:
                 self._under_way.update(asked)
 
-    def packets(self, features: int) -> list[Packet]:
+    def packets(self) -> list[Packet]:
         envelopes = merge_appends(self._unsent) if len(self._unsent) > 1 else self._unsent
         packets = self._codec.encode(self._peer, envelopes)
-        return [wrap(packet, self._compressor, features) for packet in packets] if features & ALL_FEATURES else packets
+        return [wrap(packet, self._compressor) for packet in packets]
 
     def written(self, seconds: float) -> None:
         self._sent.add(len(self._unsent))

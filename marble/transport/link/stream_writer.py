@@ -30,7 +30,7 @@ from marble.runtime.metrics import Metrics
 from marble.runtime.threads import Thread, has_begun, is_lacking
 from marble.transport.link.carrier import Carrier, FlightStream, Stream
 from marble.transport.link.detours import until_direct
-from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Handshake
+from marble.transport.link.handshake import ONLY, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.options import TransportOptions
@@ -150,8 +150,8 @@ class StreamWriter:
         self._finishing = threading.Event()
         self._poked = threading.Event()
         self._stream: Stream | None = None
-        self.features = 0
-        """What both ends understood on the last stream, a bit each."""
+        self.peer_flags = 0
+        """The flags of the peer's hello on the last stream."""
         self._logged: set[str] = set()
         """What was logged since the last stream that worked for a while: a peer may be away for days."""
         self._packets = context.metrics.counter("transport_packets_sent", peer=peer)
@@ -341,11 +341,11 @@ class StreamWriter:
                 raise fl.FlightCancelledError("the link stops")
             self._greeting_at = self._context.clock.monotonic()
             own = (ONLY if self._only else 0) | (0 if self._context.is_named(self.peer) else WAY_BACK)
-            self.features = self._context.handshake.call(self.peer, self._lane, stream, own)
-            if self._keepalive is not None and self.features & ECHO:
+            self.peer_flags = self._context.handshake.call(self.peer, self._lane, stream, own)
+            if self._keepalive is not None:
                 self._keepalive.begin(self._context.clock.monotonic())
                 self._start_listener(stream, partial(self._echoed, self._keepalive))
-            elif self._hooks is not None and self.features & SPREAD:
+            elif self._hooks is not None:
                 self._active_hooks = self._hooks
                 self._start_listener(stream, self._hooks.heard)
         except BaseException:
@@ -457,7 +457,7 @@ class StreamWriter:
     def _packets_taken(self) -> Iterator[Packet]:
         """What was taken. If it cannot be made into packets the fault is ours, not the stream's: another one would not help."""
         try:
-            yield from self.queue.packets(self.features)
+            yield from self.queue.packets()
         except STREAM_ERRORS as error:
             raise InvariantError(f"messages for node {self.peer} cannot be made into packets: {error}") from error
 

@@ -90,7 +90,7 @@ class PartsQueue:
     def _must_return(self) -> bool:
         return self._woken or self._refusing
 
-    def packets(self, features: int) -> Iterable[Packet]:
+    def packets(self) -> Iterable[Packet]:
         part, codec, peer = self._part, self._striper.codec, self._striper.peer
         if part is None:
             return [codec.encode(peer, Notice(Kind.PART, 0))]

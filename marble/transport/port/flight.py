@@ -30,7 +30,7 @@ from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
 from marble.transport.link.carrier import Arrival, Carrier, FlightCarrier, FlightStream
 from marble.transport.link.detours import slowest_way
-from marble.transport.link.handshake import BUNDLED, CONFIRMS, FAST_PATH, PACKED, Handshake, PeerIncarnations
+from marble.transport.link.handshake import FAST_PATH, Handshake, PeerIncarnations
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.messaging import SEND_TIMEOUT_S, Messaging, OnMessages, Peer
@@ -271,10 +271,10 @@ class FlightTransport(Messaging):
         # Twice in less than an election timeout.
         self._watch.add(break_stuck, self.options.silent_quick_s / 3)
         self._incoming.fast_path = fast_path
-        self._handshake.features |= FAST_PATH | PACKED | BUNDLED | CONFIRMS
+        self._handshake.flags |= FAST_PATH
 
-    def open_fast_path(self, peer: int) -> tuple[FlightStream, int] | None:
-        """A stream for `Lane.FAST_PATH` to `peer`, if that takes such, and is near; and which features it has there.
+    def open_fast_path(self, peer: int) -> FlightStream | None:
+        """A stream for `Lane.FAST_PATH` to `peer`, if that takes such, and is near.
 
         Raises one of `STREAM_ERRORS`, or ProtocolError.
         """

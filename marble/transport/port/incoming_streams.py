@@ -14,7 +14,7 @@ import pyarrow.flight as fl
 from marble.errors import ProtocolError
 from marble.runtime.metrics import Metrics
 from marble.transport.link.carrier import Arrival, FlightArrival
-from marble.transport.link.handshake import ECHO, ONLY, SPREAD, WAY_BACK, Chunk, Handshake
+from marble.transport.link.handshake import ONLY, WAY_BACK, Chunk, Handshake
 from marble.transport.link.latest_streams import LatestStreams
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.options import TransportOptions
@@ -79,14 +79,14 @@ class IncomingStreams:
                 return
             if not self._handshake.confirm(caller, chunks):
                 return
-            with self._peers.visit(hello.sender, hello.endpoint, bool(hello.features & WAY_BACK)) as wanted:
+            with self._peers.visit(hello.sender, hello.endpoint, bool(hello.flags & WAY_BACK)) as wanted:
                 if wanted:
                     self._take_lane(hello, chunks, arrival, newest)
 
     def _take_lane(self, hello: Hello, chunks: Iterator[Chunk], arrival: Arrival, newest: Callable[[], bool]) -> None:
         """What a stream brings that began with `hello`."""
         with contextlib.ExitStack() as stack:
-            if hello.lane in ORDERED and hello.features & SPREAD and not hello.features & ONLY:
+            if hello.lane in ORDERED and not hello.flags & ONLY:
                 chunks = self._assemblies.ordered(hello.sender, chunks, arrival.answer)
                 # It ends with this call, not when it is collected.
                 stack.callback(chunks.close)
@@ -99,7 +99,7 @@ class IncomingStreams:
                     raise ProtocolError(f"node {self._codec.node_id} takes entries on another stream")
                 self.fast_path(hello.sender, *arrival.ends)
             else:
-                echoes = hello.lane is Lane.CONTROL and hello.features & ECHO
+                echoes = hello.lane is Lane.CONTROL
                 self._take_envelopes(hello.sender, chunks, arrival.answer if echoes else None, newest)
 
     def _take_envelopes(

@@ -35,7 +35,10 @@ NO_PEER_OF: Final = "cannot be the id of a peer of node"
 """Stands in the refusal that a node gets from itself."""
 
 HELLO_VERSION: Final = 2
-"""Nodes work together only if they have the same. Raise it when a node would apply another node's entries differently."""
+"""The protocol version. Nodes and marble's own clients work together only if theirs are equal.
+
+Raise it when the last release would misunderstand a message of this one, or apply its entries differently.
+"""
 
 PROTOCOL_VERSION: Final = 1
 """The layout of packets."""
@@ -51,7 +54,7 @@ _COVERED: Final = 16
 _MESSAGE: Final = struct.Struct("<IBBHQQQQQQ")
 """group, kind, flags, priority, term, log_index, log_term, commit, reject_hint, context."""
 _HELLO: Final = struct.Struct("<4sHHQIIQIHHH")
-"""magic, version, founders, checksum; sender, to, incarnation, features, lane, lengths of cluster id and sender's endpoint: UTF-8,
+"""magic, version, founders, checksum; sender, to, incarnation, flags, lane, lengths of cluster id and sender's endpoint: UTF-8,
 which follow."""
 _FOUNDER: Final = struct.Struct("<IQ")
 """node, incarnation: behind those."""
@@ -104,8 +107,8 @@ class Hello(NamedTuple):
     incarnation: int
     """Of its data directory (`marble.replica.identity`); 0 if it has none."""
     lane: Lane
-    features: int
-    """What it understands beyond what every node does, a bit each."""
+    flags: int
+    """The flags of `marble.transport.link.handshake`."""
     question: bool = False
     """It is for whoever is there, and wants nothing but the answer."""
     founders: tuple[tuple[int, int], ...] = ()
@@ -151,14 +154,14 @@ class Codec:
         endpoint: str = "",
         incarnation: int = 0,
         lane: Lane = Lane.CONTROL,
-        features: int = 0,
+        flags: int = 0,
         founders: Sequence[tuple[int, int]] = (),
     ) -> bytes:
         """The metadata that opens a stream with `to`, or answers the one that did; the rest as in `Hello`."""
         name, place = self.cluster_id.encode(), endpoint.encode()
         if len(place) > ENDPOINT_BYTES_MAX:
             raise UsageError(f"the endpoint {endpoint[:80]!r}... has more than {ENDPOINT_BYTES_MAX} bytes")
-        fields = (self.node_id, to, incarnation, features, lane, len(name), len(place))
+        fields = (self.node_id, to, incarnation, flags, lane, len(name), len(place))
         head = _HELLO.pack(_HELLO_MAGIC, HELLO_VERSION, 0, 0, *fields)
         tail = name + place + b"".join(_FOUNDER.pack(*each) for each in founders)
         digest = int(xxh3_64(head[_COVERED:] + tail))
@@ -169,7 +172,7 @@ class Codec:
         if len(metadata) < _HELLO.size:
             raise ProtocolError("the stream does not open with a hello")
         magic, version, count, digest, *fields = _HELLO.unpack_from(metadata)
-        sender, to, incarnation, features, lane, length, place_length = fields
+        sender, to, incarnation, flags, lane, length, place_length = fields
         if magic != _HELLO_MAGIC:
             raise ProtocolError("the stream does not open with a hello")
         if version != HELLO_VERSION:
@@ -192,7 +195,7 @@ class Codec:
         if lane not in _LANES:
             raise ProtocolError(f"node {sender} opens a stream for an unknown purpose, {lane}")
         endpoint, founders = place.decode(errors="replace"), tuple(_FOUNDER.iter_unpack(tail[end:]))
-        return Hello(sender, endpoint, incarnation, _LANES[lane], features, to == NO_NODE, founders)
+        return Hello(sender, endpoint, incarnation, _LANES[lane], flags, to == NO_NODE, founders)
 
     def encode(self, to: int, envelopes: Sequence[Envelope]) -> list[Packet]:
         """Pack `envelopes`, all from this node to `to`, in order. None at all give one packet without messages."""

@@ -36,10 +36,7 @@ class Compression(enum.IntEnum):
     ZSTD = 2
 
 
-FEATURES: Final = {Compression.LZ4: 1, Compression.ZSTD: 2}
-"""The bit of a hello by which a node says that it can unpack this."""
-
-ALL_FEATURES: Final = sum(FEATURES.values())
+CODECS: Final = (Compression.LZ4, Compression.ZSTD)
 
 _HEADER: Final = struct.Struct("<4sHHQII")
 """magic, version, codec; bytes when unpacked, bytes of the packet's metadata, zero. Metadata and compressed batch follow."""
@@ -98,20 +95,20 @@ class Compressor:
             self._seconds_per_byte = (self._seconds_per_byte + latest) / 2 if self._seconds_per_byte else latest
             self._window_bytes, self._window_s = 0, 0.0
 
-    def wants(self, nbytes: int, features: int) -> bool:
+    def wants(self, nbytes: int) -> bool:
         """Whether a payload of `nbytes` is worth a look."""
-        if self._mode == "off" or nbytes < _BYTES_MIN or not features:
+        if self._mode == "off" or nbytes < _BYTES_MIN:
             return False
         return self._mode != "auto" or self._seconds_per_byte >= _fastest(Compression.LZ4)
 
-    def compress(self, body: pa.Buffer, features: int) -> tuple[Compression, pa.Buffer]:
-        """`body` as it is to be sent to a peer with these `features`."""
-        if not self.wants(body.size, features):
+    def compress(self, body: pa.Buffer) -> tuple[Compression, pa.Buffer]:
+        """`body` as it is to be sent."""
+        if not self.wants(body.size):
             return Compression.NONE, body
         if self._skip:
             self._skip -= 1
             return Compression.NONE, body
-        choice = self._choose(body, features)
+        choice = self._choose(body)
         if choice is not Compression.NONE:
             compressed = self._try(choice, body)
             if compressed.size < _GAIN * body.size:
@@ -126,13 +123,12 @@ class Compressor:
         self._known.clear()
         return Compression.NONE, body
 
-    def _choose(self, body: pa.Buffer, features: int) -> Compression:
-        able = [codec for codec, bit in FEATURES.items() if features & bit]
+    def _choose(self, body: pa.Buffer) -> Compression:
         if self._mode != "auto":
-            return next((codec for codec in able if codec.name.lower() == self._mode), Compression.NONE)
+            return next((codec for codec in CODECS if codec.name.lower() == self._mode), Compression.NONE)
         plain = self._seconds_per_byte
         best, least = Compression.NONE, _GAIN * plain
-        for codec in able:
+        for codec in CODECS:
             if codec not in self._known:
                 if plain < _fastest(codec):
                     continue
@@ -177,12 +173,12 @@ def decompress(number: int, compressed: pa.Buffer | memoryview | bytes, size: in
         raise ProtocolError(f"a compressed payload is damaged: {error}") from None
 
 
-def wrap(packet: Packet, compressor: Compressor, features: int) -> Packet:
+def wrap(packet: Packet, compressor: Compressor) -> Packet:
     """A packet of entries as it is to be sent: with its batch, or with that compressed behind its metadata."""
-    if packet.batch is None or not compressor.wants(_BYTES_MIN, features) or packet.batch.nbytes < _BYTES_MIN:
+    if packet.batch is None or not compressor.wants(_BYTES_MIN) or packet.batch.nbytes < _BYTES_MIN:
         return packet
     body = entry_batch.encode_payload(packet.batch)
-    codec, compressed = compressor.compress(body, features)
+    codec, compressed = compressor.compress(body)
     if codec is Compression.NONE:
         return packet
     head = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, codec, body.size, len(packet.metadata), 0)
