@@ -104,8 +104,9 @@ from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.openings import Openings
 from marble.transport.stream.writes import Shared, WriteStream
 from marble.transport.wire.acks import Stamp
-from marble.transport.wire.calls import call_options, having_choice
+from marble.transport.wire.calls import call_options, check_versions, having_choice
 from marble.transport.wire.channel import CONNECT_MS
+from marble.transport.wire.codec import HELLO_VERSION
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import (
@@ -435,7 +436,12 @@ class RemoteBackend:
         """The node's status; None if somebody else waits for it already, in vain so far."""
         timeout_s = max(RETRY_WAIT_MIN_S, min(self._tracker.patience_s(endpoint), deadline - time.monotonic()))
         with self._tracker.presence.asking(endpoint) as asks:
-            return as_object(self._action(endpoint, "status", BRIEF, timeout_s)) if asks else None
+            if not asks:
+                return None
+            status = as_object(self._action(endpoint, "status", BRIEF, timeout_s))
+        # Nodes of version 1 neither report their version nor check the client's.
+        check_versions(HELLO_VERSION, status.get("protocol_version", 1))
+        return status
 
     def _learn(self, status: dict[str, Any]) -> None:
         self._tracker.learn(status)

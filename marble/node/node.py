@@ -58,7 +58,7 @@ from marble.runtime.main_thread import interruptible
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
 from marble.runtime.settling import is_completing
-from marble.transport.wire.codec import Envelope
+from marble.transport.wire.codec import HELLO_VERSION, Envelope
 from marble.types import NO_NODE, RESTORE_GAP, Change, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
@@ -805,6 +805,7 @@ class Node:
 
     def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:
         status = status_of(driver, self.options, self._log, self._clock.wall_us(), self._hosted.endpoints)
+        status["protocol_version"] = HELLO_VERSION
         status["time_us"] = driver.time_us()
         status["incarnations"] = self.incarnations.texts(self.options.node_id, map(int, status["nodes"]))
         applied = self.machine.applied_index

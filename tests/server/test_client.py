@@ -23,6 +23,7 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.calls import call_options
+from marble.transport.wire.codec import HELLO_VERSION
 from marble.transport.wire.errors import to_flight_error
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])
@@ -60,7 +61,13 @@ class Node(fl.FlightServerBase):
 
     def says(self, role: str, leader: str | None, nodes: list[str]) -> None:
         named = {str(number): endpoint for number, endpoint in enumerate(nodes, 1)}
-        self.status = lambda: {"role": role, "term": 1, "leader_endpoint": leader, "nodes": named}
+        self.status = lambda: {
+            "protocol_version": HELLO_VERSION,
+            "role": role,
+            "term": 1,
+            "leader_endpoint": leader,
+            "nodes": named,
+        }
 
 
 @pytest.fixture

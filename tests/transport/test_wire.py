@@ -29,6 +29,7 @@ from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.transport.wire import acks, calls, json_values, tickets
 from marble.transport.wire import tables as wire
+from marble.transport.wire.codec import HELLO_VERSION
 from marble.types import INDEX_MAX
 
 TABLE = TableInfo(7, "t", pa.schema([("a", pa.int64()), ("b", pa.list_(pa.string()))]), ("a",))
@@ -245,8 +246,11 @@ def test_header_decides_whether_a_call_is_forwarded(headers: dict[str, list[str]
     assert calls.CallHeadersFactory().start_call(None, headers).forward is forward
 
 
+VERSION = (b"marble-protocol", b"%d" % HELLO_VERSION)
+
+
 def test_call_options_carry_the_header() -> None:
-    assert calls.call_options(1.0, forward=False).headers == [(b"marble-forward", b"never")]
+    assert calls.call_options(1.0, forward=False).headers == [VERSION, (b"marble-forward", b"never")]
     assert isinstance(calls.call_options(None), flight.FlightCallOptions)
 
 
@@ -281,7 +285,7 @@ def test_stamp_that_is_none_is_a_usage_error(data: bytes, says: str) -> None:
 
 def test_a_call_carries_its_stamp_in_a_header() -> None:
     stamp = acks.Stamp(7, 3)
-    assert calls.call_options(1.0, stamp=stamp).headers == [(b"marble-stamp", b'{"session":7,"sequence":3}')]
+    assert calls.call_options(1.0, stamp=stamp).headers == [VERSION, (b"marble-stamp", b'{"session":7,"sequence":3}')]
     headers = {"Marble-Stamp": ['{"session":7,"sequence":3}']}
     assert calls.CallHeadersFactory().start_call(None, headers).stamp() == stamp
     assert calls.CallHeadersFactory().start_call(None, {}).stamp() is None

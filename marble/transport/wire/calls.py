@@ -13,6 +13,8 @@ from marble.runtime.uninterrupted import assigned
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.acks import Stamp, decode_stamp, encode_stamp
 from marble.transport.wire.channel import CHANNEL_OPTIONS
+from marble.transport.wire.codec import HELLO_VERSION
+from marble.transport.wire.errors import to_flight_error
 
 FORWARD_HEADER: Final = "marble-forward"
 """gRPC header of a call. ``never``: answer NotLeaderError, do not forward. Forwarded calls carry it themselves."""
@@ -28,6 +30,19 @@ INCARNATIONS_HEADER: Final = "marble-incarnations"
 """gRPC header of a call: which cluster its client means, a `marble.model.known_cluster.KnownCluster.text`."""
 CHOICE_HEADER: Final = "marble-choice"
 """gRPC header of a call whose client can ask other nodes: one that has fallen behind refuses at once, where it would catch up first."""
+VERSION_HEADER: Final = "marble-protocol"
+"""gRPC header of each call of marble's own client: its protocol version. Plain Flight clients send none."""
+
+_OWN_VERSION: Final = (VERSION_HEADER.encode(), b"%d" % HELLO_VERSION)
+
+
+def check_versions(client: int, node: int) -> None:
+    """Raise UsageError unless a client and a node have the same protocol version."""
+    if client != node:
+        raise UsageError(
+            f"the client speaks version {client} of the protocol, the node speaks version {node}: "
+            "stop all nodes, upgrade nodes and clients to the same release of marble, and start them again"
+        )
 
 
 class _Caller(threading.local):
@@ -82,7 +97,9 @@ def call_options(
     definition
         See `DEFINITION_HEADER`.
     """
-    headers = [*authority] if forward else [*authority, (FORWARD_HEADER.encode(), FORWARD_NEVER.encode())]
+    headers = [_OWN_VERSION, *authority]
+    if not forward:
+        headers.append((FORWARD_HEADER.encode(), FORWARD_NEVER.encode()))
     if stamp is not None:
         headers.append((STAMP_HEADER.encode(), encode_stamp(stamp)))
     if definition is not None:
@@ -156,12 +173,17 @@ def _number(header: str, texts: Sequence[str]) -> int | None:
 
 
 class CallHeadersFactory(flight.ServerMiddlewareFactory):  # type: ignore[misc]
-    """Reads the headers of every call that a server takes."""
+    """Reads the headers of every call that a server takes, and refuses clients of another protocol version."""
 
     def start_call(self, info: Any, headers: Mapping[str, Sequence[str]]) -> CallHeaders:
         def named(wanted: str) -> list[str]:
             return [value for name, values in headers.items() if name.lower() == wanted for value in values]
 
+        try:
+            if (version := _number(VERSION_HEADER, named(VERSION_HEADER))) is not None:
+                check_versions(version, HELLO_VERSION)
+        except UsageError as error:
+            raise to_flight_error(error) from None
         return CallHeaders(
             FORWARD_NEVER not in named(FORWARD_HEADER),
             named(STAMP_HEADER),
