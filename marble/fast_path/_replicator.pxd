@@ -96,16 +96,13 @@ cdef extern from "group_turns.hpp" namespace "marble" nogil:
         cbool (*receive)(void* self, uint32_t sender, const shared_ptr[CBuffer]* metadata,
                          const shared_ptr[CRecordBatch]* rows) noexcept
 
-    cdef cppclass CPeerSkills "marble::PeerSkills":
-        cbool unpacks, unbundles
-
     cdef cppclass CCallersSyncs "marble::CallersSyncs":
         void Run()
         void End()
 
     cdef cppclass CPeerStreams "marble::PeerStreams":
         CPeerStreams(uint32_t node, uint64_t cluster, int64_t entry_bytes_max, CStreamCallbacks callbacks)
-        void ReadAnswers(uint64_t node, uint32_t lane, shared_ptr[CStreamWriter] writer, shared_ptr[CStreamReader] reader, CPeerSkills peer)
+        void ReadAnswers(uint64_t node, uint32_t lane, shared_ptr[CStreamWriter] writer, shared_ptr[CStreamReader] reader)
         void Serve(uint64_t sender, CStreamReader* reader, CStreamWriter* writer)
         void BreakStuck()
         CCallersSyncs syncs

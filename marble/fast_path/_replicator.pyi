@@ -57,13 +57,8 @@ class PeerStreams:
         lane: int,
         writer: fl.FlightStreamWriter,
         reader: fl.FlightStreamReader,
-        unpacks: bool,
-        unbundles: bool = False,
     ) -> None:
-        """Use this stream to `node` for the groups of `lane`, and hear its answers until it ends.
-
-        `unpacks`: small entries may be sent packed (`marble._core.entry_batch.pack`); `unbundles`: and many such packets in one message.
-        """
+        """Use this stream to `node` for the groups of `lane`, and hear its answers until it ends."""
 
     def serve(self, sender: int, reader: fl.MetadataRecordBatchReader, writer: fl.MetadataRecordBatchWriter) -> None:
         """Take in what `sender` sends on this stream, until it ends."""

@@ -153,12 +153,9 @@ cdef class PeerStreams:
         self.owner = owner
         self.core.reset(new CPeerStreams(node, cluster, entry_bytes_max, callbacks))
 
-    def read_answers(self, uint64_t node, uint32_t lane, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None,
-                     cbool unpacks, cbool unbundles=False):
-        cdef CPeerSkills peer
-        peer.unpacks, peer.unbundles = unpacks, unbundles
+    def read_answers(self, uint64_t node, uint32_t lane, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None):
         with nogil:
-            self.core.get().ReadAnswers(node, lane, MetadataWriterOf(writer.writer), reader.reader, peer)
+            self.core.get().ReadAnswers(node, lane, MetadataWriterOf(writer.writer), reader.reader)
 
     def serve(self, uint64_t sender, _MetadataRecordBatchReader reader not None, _CRecordBatchWriter writer not None):
         with nogil:

@@ -30,12 +30,6 @@ namespace marble {
 using StreamWriter = arrow::flight::MetadataRecordBatchWriter;
 using StreamReader = arrow::flight::MetadataRecordBatchReader;
 
-// What a peer knows of how messages may look.
-struct PeerSkills {
-  bool unpacks = false;    // small entries may come packed behind their packet
-  bool unbundles = false;  // and several such packets in one message
-};
-
 // A packet, and the entries that it brings, if any.
 struct Packet {
   std::shared_ptr<Buffer> metadata;
@@ -53,8 +47,8 @@ inline WireMessage WordOn(uint32_t group, uint64_t term, uint64_t question, bool
 // On which this node sends entries to a peer.
 class PeerStream {
  public:
-  PeerStream(std::shared_ptr<StreamWriter> writer, std::shared_ptr<StreamReader> reader, PeerSkills peer)
-      : writer_(std::move(writer)), reader_(std::move(reader)), peer_(peer) {}
+  PeerStream(std::shared_ptr<StreamWriter> writer, std::shared_ptr<StreamReader> reader)
+      : writer_(std::move(writer)), reader_(std::move(reader)) {}
 
   bool broken() const { return broken_; }
   // Waits for others who write, and for the peer to read. False: it is broken.
@@ -71,7 +65,7 @@ class PeerStream {
       std::vector<std::shared_ptr<Buffer>> small;
       int64_t bytes = 0;
       size_t end = next;
-      for (; peer_.unbundles && end < packets.size() && packets[end].rows == nullptr && small.size() < kBundledMax; ++end) {
+      for (; end < packets.size() && packets[end].rows == nullptr && small.size() < kBundledMax; ++end) {
         bytes += packets[end].metadata->size();
         if (!small.empty() && bytes > kBundledBytesMax) break;
         small.push_back(packets[end].metadata);
@@ -114,7 +108,7 @@ class PeerStream {
 
   // Packs small entries. What cannot be packed goes as it is.
   void Pack(Packet* packet) const {
-    if (packet->rows == nullptr || !peer_.unpacks || packet->rows->payload_bytes() > kPackedBytesMax) return;
+    if (packet->rows == nullptr || packet->rows->payload_bytes() > kPackedBytesMax) return;
     auto packed = PackEntries(packet->metadata->data(), packet->metadata->size(), *packet->rows);
     if (packed.ok()) *packet = {std::move(*packed), nullptr};
   }
@@ -130,7 +124,6 @@ class PeerStream {
 
   const std::shared_ptr<StreamWriter> writer_;
   const std::shared_ptr<StreamReader> reader_;
-  const PeerSkills peer_;
   std::mutex writing_;
   std::atomic<bool> broken_ = false;
   std::atomic<uint64_t> steps_ = 0;  // each write's beginning, and its end
@@ -236,8 +229,8 @@ class PeerStreams {
   }
 
   // The stream to `node` on `lane`, on which it gives its answers; returns when that has ended.
-  void ReadAnswers(uint64_t node, uint32_t lane, std::shared_ptr<StreamWriter> writer, std::shared_ptr<StreamReader> reader, PeerSkills peer) {
-    const auto stream = std::make_shared<PeerStream>(std::move(writer), reader, peer);
+  void ReadAnswers(uint64_t node, uint32_t lane, std::shared_ptr<StreamWriter> writer, std::shared_ptr<StreamReader> reader) {
+    const auto stream = std::make_shared<PeerStream>(std::move(writer), reader);
     {
       const std::lock_guard lock(mutex_);
       streams_[{node, lane}] = stream;

@@ -299,7 +299,7 @@ class FastPathReplication:
                     return
                 self._streams[peer, lane] = stream
             with self._until_direct(peer, lane, stream):
-                self._peer_streams.read_answers(peer, lane, *stream.ends, True, True)
+                self._peer_streams.read_answers(peer, lane, *stream.ends)
         finally:
             with self._lock:
                 self._streams.pop((peer, lane), None)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.flight as fl
-import pytest
 from fast_path.test_native_log import WAIT_S, Owner, command, open_log
 
 from marble._core import entry_batch
@@ -51,15 +50,14 @@ class Streams:
         self.open.set()
 
 
-@pytest.mark.parametrize("unpacks", [True, False])
-def test_small_entries_go_packed_to_who_unpacks_them(tmp_path: Path, unpacks: bool) -> None:
+def test_small_entries_go_packed(tmp_path: Path) -> None:
     log, owner = open_log(tmp_path), Streams()
     streams = PeerStreams(1, 77, 1 << 20, owner)
     replicator = Replicator(0, 1, log.appender, Owner(log), streams)
     with Peer() as peer, fl.connect(f"grpc://127.0.0.1:{peer.port}") as client:
         writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b"entries"))
         writer.begin(ENTRY_SCHEMA)
-        thread = threading.Thread(target=streams.read_answers, args=(2, 0, writer, reader, unpacks), name="answers")
+        thread = threading.Thread(target=streams.read_answers, args=(2, 0, writer, reader), name="answers")
         thread.start()
         try:
             assert owner.open.wait(WAIT_S)
@@ -73,7 +71,7 @@ def test_small_entries_go_packed_to_who_unpacks_them(tmp_path: Path, unpacks: bo
                 replicator.release()
                 replicator.send()
                 metadata, rows = peer.chunks.get(timeout=WAIT_S)
-                packed = unpacks and size == 64
+                packed = size == 64
                 assert packed == (rows is None) == (len(metadata) > PACKET_BYTES)
                 if rows is None:
                     rows = entry_batch.unpack(metadata[PACKET_BYTES:], 1, 1 << 20)
@@ -85,15 +83,14 @@ def test_small_entries_go_packed_to_who_unpacks_them(tmp_path: Path, unpacks: bo
     log.close()
 
 
-@pytest.mark.parametrize(("unbundles", "messages"), [(True, [3]), (False, [1, 1, 1])])
-def test_questions_of_several_groups_share_a_message(tmp_path: Path, unbundles: bool, messages: list[int]) -> None:
+def test_questions_of_several_groups_share_a_message(tmp_path: Path) -> None:
     log, owner = open_log(tmp_path), Streams()
     streams = PeerStreams(1, 77, 1 << 20, owner)
     groups = [Replicator(group, 1, log.appender, Owner(log), streams) for group in range(4)]
     with Peer() as peer, fl.connect(f"grpc://127.0.0.1:{peer.port}") as client:
         writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b"entries"))
         writer.begin(ENTRY_SCHEMA)
-        thread = threading.Thread(target=streams.read_answers, args=(2, QUESTIONS, writer, reader, True, unbundles))
+        thread = threading.Thread(target=streams.read_answers, args=(2, QUESTIONS, writer, reader))
         thread.start()
         try:
             assert owner.open.wait(WAIT_S)
@@ -102,9 +99,7 @@ def test_questions_of_several_groups_share_a_message(tmp_path: Path, unbundles: 
                 group.follow(2, 1, 1, 1, 1)
                 group.release()
             assert confirm(groups, 0.01) == [0] * 4, "nobody has answered"
-            assert [
-                len(split_packets(pa.py_buffer(peer.chunks.get(timeout=WAIT_S)[0]))) or 1 for _ in messages
-            ] == messages
+            assert len(split_packets(pa.py_buffer(peer.chunks.get(timeout=WAIT_S)[0]))) == 3
         finally:
             reader.cancel()
             thread.join(WAIT_S)

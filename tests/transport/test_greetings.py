@@ -151,7 +151,7 @@ def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it
     ("error", "why", "is_moved"),
     [
         (fl.FlightCancelledError("it stops"), "the node gave no answer", True),
-        (to_flight_error(UsageError("there is no action")), "the node is of an earlier version", False),
+        (to_flight_error(UsageError("there is no action")), "the node refuses to name its sockets", False),
     ],
     ids=["broke", "refused"],
 )

@@ -53,7 +53,7 @@ inline arrow::Result<std::optional<SocketOffer>> Unanswered(const arrow::Status&
   const bool refused = why.IsNotImplemented() || code == Code::Unauthenticated || code == Code::Unauthorized ||
                        (detail != nullptr && !detail->extra_info().empty());
   if (!refused) return std::nullopt;
-  return SocketOffer::None("the node is of an earlier version");
+  return SocketOffer::None("the node refuses to name its sockets");
 }
 
 // On the connection of `client`, which adds its own headers to those of `options`.
@@ -75,7 +75,7 @@ inline arrow::Result<std::optional<SocketOffer>> AskForSockets(fl::internal::Cli
     const arrow::Status asked = client->DoAction(options, {std::string(SocketOffer::kAction), arrow::Buffer::FromString(body)}, &results);
     const auto next = asked.ok() ? results->Next() : arrow::Result<std::unique_ptr<fl::Result>>(asked);
     if (!next.ok()) return Unanswered(next.status());
-    if (*next == nullptr || (*next)->body == nullptr) return SocketOffer::None("the node is of an earlier version");
+    if (*next == nullptr || (*next)->body == nullptr) return SocketOffer::None("the node refuses to name its sockets");
     offer = SocketOffer::Decode(std::string_view(*(*next)->body));
   }
   // The name of a remote node's Unix socket is free here, so any local program could listen under it.
