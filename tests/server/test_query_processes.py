@@ -37,7 +37,7 @@ ENDLESS = "levenshtein(repeat('a', 1_000_000), repeat('b', 1_000_000))"
 
 # No `if __name__ == "__main__"`: a child that imported it would print twice, and find the port taken.
 PROGRAM = """
-import os, sys, time
+import os, signal, sys
 import pyarrow as pa
 import marble
 
@@ -53,7 +53,7 @@ with marble.serve(cluster, directory, sql=sql, http=page) as db:
             sys.stdin.readline()
             os._exit(0)
         print("forked", flush=True)
-        time.sleep(600)
+        signal.pause()
 """
 
 
