@@ -24,8 +24,7 @@ from report import machine
 from timing import settle
 from work import Shape
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.runtime.env import SystemFiles
@@ -68,7 +67,7 @@ def log_beside(root: Path, entry_bytes: int, sync_bytes: int | None, paced: bool
         index = 0
         while not took or (time.monotonic() < end if sync_bytes is None else not written.is_set()):
             index += 1
-            log.append(1, HardState(1, 1, index - 1), entry_batch.build(1, index, 1, [proposal]))
+            log.append(1, HardState(1, 1, index - 1), build_entries(1, index, 1, [proposal]))
             started = time.perf_counter()
             log.sync()
             took.append(time.perf_counter() - started)

@@ -31,7 +31,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble.transport.dialer import _client
+from marble._core.net import spin_ucx
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
 
@@ -218,7 +218,7 @@ def main() -> None:
         serve(asked.serve, Link(asked.sockets, asked.ucx), asked.spin_us, wait)
         return
     if asked.to:
-        _client.spin_ucx(asked.spin_us)
+        spin_ucx(asked.spin_us)
         way, figures = ask_marble(asked.to)
         print(json.dumps([way, figures])) if asked.child else show(way, [figures])
         return

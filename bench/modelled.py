@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.placement import place

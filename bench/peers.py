@@ -25,7 +25,7 @@ from rocks import RocksStore
 from rocks_process import Remote
 from work import SCHEMA, Keys, Layout, Pair, Shape, Store, arrow
 
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache
 from marble.database import Database
 from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import CACHE_BYTES_MAX, TableFiles

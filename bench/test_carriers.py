@@ -16,8 +16,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import ENTRY_SCHEMA, Proposal
+from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload
 from marble.testing.relay import Line, RelayProcess
 from marble.transport.inprocess import InProcessNetwork
 from marble.transport.link.carrier import Arrival, FlightArrival, FlightCarrier, Stream
@@ -81,8 +80,8 @@ def test_round_trips(benchmark: Any, stream: Stream) -> None:
 
 @pytest.mark.benchmark(group="64 MiB in chunks of 1 MiB")
 def test_bulk(benchmark: Any, stream: Stream) -> None:
-    payload = entry_batch.encode_payload(pa.record_batch({"a": np.arange(131072, dtype=np.int64)}))
-    batch = entry_batch.build(0, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
+    payload = encode_payload(pa.record_batch({"a": np.arange(131072, dtype=np.int64)}))
+    batch = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
 
     def send() -> None:
         for _ in range(BURST):

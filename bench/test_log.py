@@ -17,8 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, encode_payload
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.runtime.env import SystemAppendFile, SystemFiles
@@ -35,7 +34,7 @@ def size(request: pytest.FixtureRequest) -> str:
 
 def proposal_of(size: str) -> Proposal:
     batch = pa.record_batch({"a": np.arange(ROWS[size], dtype=np.int64)})
-    return Proposal(EntryKind.WRITE, 1, entry_batch.encode_payload(batch))
+    return Proposal(EntryKind.WRITE, 1, encode_payload(batch))
 
 
 @pytest.fixture
@@ -52,7 +51,7 @@ def frame_bytes(proposal: Proposal) -> int:
 
 def entries(proposal: Proposal) -> Iterator[tuple[HardState, pa.RecordBatch]]:
     for index in itertools.count(1):
-        yield HardState(1, 1, index - 1), entry_batch.build(1, index, 1, [proposal])
+        yield HardState(1, 1, index - 1), build_entries(1, index, 1, [proposal])
 
 
 def test_floor_write_and_fdatasync(benchmark: Any, size: str, tmp_path: Path) -> None:
@@ -120,7 +119,7 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> SystemFiles:
     files = SystemFiles(tmp_path_factory.mktemp("filled"))
     log = Log.open(files)
     for first in range(1, 20_000, 10):
-        log.append(1, None, entry_batch.build(1, first, 1, [proposal_of("1KiB")] * 10))
+        log.append(1, None, build_entries(1, first, 1, [proposal_of("1KiB")] * 10))
         log.sync()
     log.close()
     return files

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from marble._core.memtable import Memtable, Snapshot
+from marble._core.lsm import Memtable, Snapshot
 
 ROWS = 1_000_000
 BATCH_ROWS = 1_000

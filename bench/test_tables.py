@@ -9,9 +9,8 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
+from marble._core.raft import Proposal, build_entries
 from marble.database.rows import conform
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -58,12 +57,12 @@ def test_write_of_a_slice_with_lists(benchmark: Any, whole: int) -> None:
 def test_apply(benchmark: Any, entries: int, count: int) -> None:
     machine = TableMachine()
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", SCHEMA, ["id"]))
-    machine.apply(entry_batch.build(1, 1, 1, [create]))
+    machine.apply(build_entries(1, 1, 1, [create]))
     payloads = [payload.encode_rows(rows(count, i * count)) for i in range(entries)]
 
     def setup() -> tuple[tuple[pa.RecordBatch], dict[str, Any]]:
         proposals = [Proposal(EntryKind.WRITE, 1, each) for each in payloads]
-        return (entry_batch.build(1, machine.applied_index + 1, 1, proposals),), {}
+        return (build_entries(1, machine.applied_index + 1, 1, proposals),), {}
 
     benchmark.pedantic(machine.apply, setup=setup, rounds=50, warmup_rounds=2)
     assert machine.read("t").row_count == entries * count

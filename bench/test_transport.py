@@ -17,10 +17,9 @@ import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import ENTRY_SCHEMA, Proposal
+from marble._core.net import shut_down
+from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload, entry_span
 from marble.raft.messages import Message, MessageKind
-from marble.transport.port import _shutdown
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Codec, Envelope
 from marble.types import EntryKind
@@ -33,9 +32,9 @@ def message(size: str, before: int = 0) -> Envelope:
     """The one of a run of appends that comes after the entry `before`, or a heartbeat."""
     if SIZES[size] == 0:
         return Envelope(0, Message(MessageKind.HEARTBEAT, 1, 2, 1))
-    payload = entry_batch.encode_payload(pa.record_batch({"a": np.arange(SIZES[size], dtype=np.int64)}))
-    batch = entry_batch.build(0, before + 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
-    span = entry_batch.span(batch)
+    payload = encode_payload(pa.record_batch({"a": np.arange(SIZES[size], dtype=np.int64)}))
+    batch = build_entries(0, before + 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
+    span = entry_span(batch)
     return Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, before, min(before, 1), entries=span), batch)
 
 
@@ -104,7 +103,7 @@ def bare() -> Iterator[tuple[fl.FlightStreamWriter, fl.FlightStreamReader]]:
     writer.done_writing()
     writer.close()
     client.close()
-    _shutdown.shut_down(server, 1.0)
+    shut_down(server, 1.0)
 
 
 @pytest.mark.parametrize("size", SIZES)

@@ -17,8 +17,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.testing.relay import Line, RelayProcess
 from marble.transport.port.flight import FlightTransport
@@ -63,8 +62,8 @@ class Ways:
             while sent < count and sent - came < UNDER_WAY:
                 self._index += 1
                 proposal = Proposal(EntryKind.WRITE, 1, pa.py_buffer(self.payload), 0, 0)
-                batch = entry_batch.build(0, self._index, 1, [proposal])
-                span = entry_batch.span(batch)
+                batch = build_entries(0, self._index, 1, [proposal])
+                span = entry_span(batch)
                 message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=self._index - 1, entries=span)
                 assert self.one.send(2, [Envelope(0, message, batch)])
                 sent += 1

@@ -29,8 +29,8 @@ from typing import Any, Final, Protocol
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.checksum import xxh3_64
-from marble._core.packing import MESSAGE_SCHEMA
+from marble._core.net import MESSAGE_SCHEMA
+from marble._core.rows import xxh3_64
 from marble.errors import ProtocolError
 from marble.memory import keep_freed_memory
 from marble.transport.arrow_flight import create_arrow_flight_transport

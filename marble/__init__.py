@@ -15,13 +15,11 @@ Its rooms from top to bottom. Imports only run downwards, and rooms in one line 
     transport/link transport/stream         to a peer; a client's stream of writes
     transport/wire                          what is said, to the byte
     transport/security                      who may
-    transport/dialer                        the client's end of a stream
-    transport/ucx                           messages over UCX, beside a plain socket
-    transport/sockets                       plain sockets in the place of gRPC, both ends
     raft logstore lsm database config       the pure core, the log, the tables' files, the tables' API, the configuration
     sql                                     queries over datasets, by DuckDB
-    _core                                   kernels in Cython and C++
+    _core                                   native code, in Cython and C++
     model runtime                           what tables and rows are; the seams to files, time, threads and logs
+    _core/threads                           native locks and queues
     types errors memory                     words that all share
 """
 

@@ -11,11 +11,11 @@ ROOT = Path(__file__).resolve().parents[1]
 
 ROOMS = (
     "types errors memory",
+    "_core/threads",
     "model runtime",
     "_core",
     "sql",
     "raft logstore lsm database config",
-    "transport/dialer",
     "transport/security",
     "transport/wire",
     "transport/link transport/stream",
@@ -37,12 +37,12 @@ PATHS = {
 }
 
 PURE = {"__future__", "bisect", "collections", "collections.abc", "dataclasses", "enum", "itertools", "typing"} | {
-    "marble.types", "marble.errors", "marble._core.term_index"
+    "marble.types", "marble.errors", "marble._core.raft"
 }  # fmt: skip
 """All that the Raft core may import: no time, no chance, no files, no threads, no Arrow."""
 
 WORLD = r"asyncio|io|multiprocessing|os|posix.*|random|select|shutil|signal|socket|subprocess|tempfile|threading|time|libc\.(stdio|time)"
-"""What kernels in `_core` must not touch: they compute."""
+"""What the computing modules of `_core` must not import."""
 
 
 def imports(path: Path) -> set[str]:
@@ -62,6 +62,8 @@ def imports(path: Path) -> set[str]:
 
 
 def room_of(module: str) -> str:
+    if module == "marble._core.client":  # The native half of that package.
+        return "transport/stream"
     first, second = (*module.split(".")[1:], "", "")[:2]
     return f"{first}/{second}" if f"{first}/{second}" in FLOOR else first
 
@@ -91,7 +93,7 @@ def test_no_module_imports_itself_in_a_circle() -> None:
 def test_decisions_are_pure_and_kernels_compute() -> None:
     raft = {used for name, all_used in MODULES.items() if room_of(name) == "raft" for used in all_used}
     assert {used for used in raft - PURE if room_of(used) != "raft"} == set()
-    core = {used for name, all_used in MODULES.items() if room_of(name) == "_core" for used in all_used}
+    core = {used for name in ("rows", "lsm", "raft") for used in MODULES[f"marble._core.{name}"]}
     assert {used for used in core if re.fullmatch(WORLD, used)} == set()
 
 

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[1]
 FUNCTION_LINES_MAX = 70
 """Without the docstring, which is as long as what it has to say."""
 
-SOURCE = (".py", ".pyi", ".pyx", ".pxd", ".hpp", ".txt", ".toml")
+SOURCE = (".py", ".pyi", ".pyx", ".pxi", ".pxd", ".hpp", ".txt", ".toml")
 
 UNFINISHED = re.compile(r"\b(TO" r"DO|FIX" r"ME|X" r"XX|HA" r"CK|NotImplemented" r"Error)\b")
 """Written in halves, or this line would find itself."""
@@ -108,7 +108,7 @@ def test_nothing_is_left_unfinished() -> None:
 
 def test_every_module_says_what_it_is_for() -> None:
     silent = []
-    for path in files("marble", "tests", "bench", endings=(".py", ".pyx", ".pyi")):
+    for path in files("marble", "tests", "bench", endings=(".py", ".pyx", ".pxi", ".pyi")):
         text = path.read_text()
         if text.strip() and not text.lstrip().startswith(('"""', "# ", "# cython")):
             silent.append(relative(path))
@@ -126,7 +126,7 @@ def test_every_module_postpones_its_annotations() -> None:
 
 
 def test_the_package_runs_no_code_from_outside_and_swallows_no_error() -> None:
-    found = [fault for path in files("marble", endings=(".py", ".pyx")) for fault in faults(IN_PACKAGE, path)]
+    found = [fault for path in files("marble", endings=(".py", ".pyx", ".pxi")) for fault in faults(IN_PACKAGE, path)]
     assert found == []
 
 
@@ -155,13 +155,19 @@ def test_every_kernel_has_its_stub() -> None:
     assert bare == []
 
 
+def test_all_native_code_is_in_core() -> None:
+    native = files("marble", endings=(".pyx", ".pxi", ".pxd", ".hpp"))
+    assert native
+    assert [relative(path) for path in native if not relative(path).startswith("marble/_core/")] == []
+
+
 def test_every_c_function_says_how_it_fails() -> None:
     """A cdef function with neither `noexcept` nor `except` would print and go on, or check an error that cannot be.
 
     One that returns a Python object fails by returning none, and Cython allows it no word about it.
     """
     silent = []
-    for path in files("marble", endings=(".pyx", ".pxd")):
+    for path in files("marble", endings=(".pyx", ".pxi", ".pxd")):
         # What C++ declares is C++'s matter; only the lines are kept.
         text = EXTERN.sub(lambda block: "\n" * block[0].count("\n"), path.read_text())
         silent += [

@@ -1,8 +1,8 @@
-"""Kernels in Cython and C++ over Arrow memory: compute only, no file, no socket, no thread, no clock.
+"""marble's native code, in Cython and C++.
 
-They link Arrow's C++ from the pyarrow wheel, whose name carries its major and minor version; a wrong one would end in a bare
-"cannot open shared object file", so it is checked here first. Importing pyarrow first also loads those libraries, so that they are
-found wherever pyarrow is installed.
+It links the Arrow libraries of the pyarrow wheel, whose file names carry the version. Another version would fail with a
+bare "cannot open shared object file", so it is checked here. Importing pyarrow first also loads those libraries,
+wherever pyarrow is installed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def explain(so_version: str, installed: str) -> str | None:
 if (_problem := explain(pa.cpp_build_info.so_version, pa.__version__)) is not None:
     raise ImportError(_problem)
 
-if importlib.util.find_spec("marble._core.entry_batch") is None:
+# In a source tree, Python finds the folder of that name, which has no origin.
+if getattr(importlib.util.find_spec("marble._core.raft"), "origin", None) is None:
     raise ImportError(
         "marble's compiled modules are missing: Python found a source tree, not an installation. Run pip install . there, "
         "and start Python elsewhere or with -P"

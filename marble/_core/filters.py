@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import RowFilter, columns_in
+from marble._core.rows import RowFilter, columns_in
 from marble.model.batches import Batches
 
 

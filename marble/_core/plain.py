@@ -7,7 +7,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.types as pt
 
-from marble._core.plain_table import PlainTable
+from marble._core.rows import PlainTable
 from marble.model.alteration import filled_bytes, mapping
 from marble.model.schema import TableInfo
 from marble.model.table_options import MERGE_OPERATORS, fill, unit_ns

@@ -20,13 +20,13 @@ from types import TracebackType
 from typing import Any, Final
 
 from marble import database
+from marble._core.threads import acquired
 from marble.aio.calls import Calls
 from marble.aio.forgotten import AsyncOnly
 from marble.database.lease import AGAIN_S, ONCE_S, LeaseKeeper, LeaseWait, keeper_id, place_of
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.runtime import deadlines
-from marble.runtime.uninterrupted import acquired
 from marble.runtime.waiting_lines import WaitingLines
 
 WAIT_S: Final = 4.0

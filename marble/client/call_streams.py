@@ -18,14 +18,14 @@ from typing import Final
 
 import pyarrow.flight as fl
 
+from marble._core.client import CallStream
+from marble._core.threads import acquired, between
 from marble.errors import MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.runtime import forks
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
-from marble.runtime.uninterrupted import acquired, between
 from marble.transport.link.detours import until_direct
-from marble.transport.stream._calls import CallStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
 from marble.transport.wire.tables import CALLS, CALLS_SCHEMA

@@ -24,7 +24,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.entry_batch import ENTRY_SCHEMA, decode_payload
+from marble._core.client import Followed
+from marble._core.raft import ENTRY_SCHEMA, decode_payload
 from marble.client.endpoints import EndpointTracker
 from marble.client.leader_client import Backoff
 from marble.client.relays import Relay
@@ -37,7 +38,6 @@ from marble.model.schema import TableInfo
 from marble.runtime import forks
 from marble.runtime.deadlines import within
 from marble.runtime.threads import Event
-from marble.transport.stream._calls import Followed
 from marble.transport.wire.changes import decode_step, encode_changes_ticket, fits_stream
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
 from marble.types import INDEX_MAX

@@ -27,10 +27,11 @@ from typing import Any, Final, Literal
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.entry_batch import decode_payload, encode_payload
+from marble._core.client import Followed, any_pending, forget_choices
 from marble._core.filters import columns_read, filter_batches
 from marble._core.plain import checked_table
-from marble.client._shortcuts import forget_choices
+from marble._core.raft import decode_payload, encode_payload
+from marble._core.threads import acquired
 from marble.client.call_streams import CallStreams
 from marble.client.changes import RemoteChanges, is_too_old
 from marble.client.endpoints import FAREWELL_S, FRESH_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
@@ -94,12 +95,9 @@ from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.main_thread import interruptible
 from marble.runtime.settling import is_telling
 from marble.runtime.threads import Event
-from marble.runtime.uninterrupted import acquired
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.security.credentials import credentials_for
 from marble.transport.security.files import PLAIN, Credentials
-from marble.transport.stream._calls import Followed
-from marble.transport.stream._pipeline import any_pending
 from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.stream.openings import Openings
 from marble.transport.stream.writes import Shared, WriteStream

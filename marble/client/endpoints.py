@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from marble._core.threads import Semaphore, acquired
 from marble.errors import UnavailableError
-from marble.runtime.uninterrupted import Semaphore, acquired
 
 PROBE_TIMEOUT_S: Final = 1.0
 """How long a node may take to answer that it is there, or who leads, before the next one is asked."""

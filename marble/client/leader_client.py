@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow.flight as fl
 
+from marble._core.threads import acquired
 from marble.database.backend import RETRIED
 from marble.errors import (
     ForbiddenError,
@@ -32,7 +33,6 @@ from marble.errors import (
 from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.runtime.deadlines import left_s, until
-from marble.runtime.uninterrupted import acquired
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, HASTY_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp, sequence_start
 from marble.transport.wire.calls import call_options

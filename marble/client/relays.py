@@ -11,11 +11,11 @@ from typing import Final, Protocol
 
 import pyarrow.compute as pc
 
+from marble._core.threads import Condition
 from marble.model.changes import INDEX, ChangeStep, ChangeStream
 from marble.model.selection import filter_rows
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Thread, has_begun
-from marble.runtime.uninterrupted import Condition
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 KEPT_STEPS_MAX: Final = 8192

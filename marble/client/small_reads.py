@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
-from marble.client._shortcuts import ReadShortcut
+from marble._core.client import CallStream, CallTable, ReadShortcut
+from marble._core.threads import Semaphore, acquired
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
 from marble.client.endpoints import EndpointTracker
 from marble.database.backend import AskedKeys
@@ -29,8 +30,6 @@ from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows
 from marble.runtime.deadlines import left_s, until
 from marble.runtime.settling import is_telling
-from marble.runtime.uninterrupted import Semaphore, acquired
-from marble.transport.stream._calls import CallStream, CallTable
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
 

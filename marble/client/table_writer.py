@@ -10,8 +10,8 @@ from typing import Final
 
 import pyarrow as pa
 
+from marble._core.client import WriteShortcut
 from marble._core.plain import checked_table
-from marble.client._shortcuts import WriteShortcut
 from marble.database.entries import limit_of
 from marble.database.window import attempted
 from marble.model.schema import TableInfo

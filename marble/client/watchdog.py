@@ -25,6 +25,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
+from marble._core.client import CallStream
+from marble._core.net import Beginning
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
 from marble.errors import MarbleError, UnavailableError, UsageError
@@ -32,9 +34,7 @@ from marble.model.refusals import is_dropped
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
-from marble.transport.dialer._client import Beginning
 from marble.transport.link.pool import GroupClients
-from marble.transport.stream._calls import CallStream
 from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
 from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.errors import STREAM_ERRORS, is_refusal

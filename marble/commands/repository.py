@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from marble._core.checksum import Xxh3Name
+from marble._core.rows import Xxh3Name
 from marble.commands.repository_store import Store
 from marble.commands.timelines import backup_at, histories_of
 from marble.errors import CorruptionError, UnavailableError, UsageError

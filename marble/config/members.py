@@ -18,7 +18,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import decode_payload, encode_payload
 from marble.errors import InvariantError, ProtocolError
 from marble.types import MEMBERS_MAX, NODE_ID_MAX, Members
 
@@ -126,7 +126,7 @@ def encode_members(members: Members, endpoints: Mapping[int, str]) -> pa.Buffer:
         "endpoints": [endpoints[node] for node in nodes],
     }
     arrays = [pa.array([row[field.name]], field.type) for field in MEMBERS_SCHEMA]
-    return entry_batch.encode_payload(pa.record_batch(arrays, schema=MEMBERS_SCHEMA))
+    return encode_payload(pa.record_batch(arrays, schema=MEMBERS_SCHEMA))
 
 
 def decode_members(payload: pa.Buffer) -> tuple[Members, dict[int, str]]:
@@ -137,7 +137,7 @@ def decode_members(payload: pa.Buffer) -> tuple[Members, dict[int, str]]:
     ProtocolError
         It is no such payload, or what it says breaks a rule.
     """
-    batch = entry_batch.decode_payload(payload, MEMBERS_SCHEMA)
+    batch = decode_payload(payload, MEMBERS_SCHEMA)
     try:
         batch.validate(full=True)
     except pa.ArrowInvalid as error:

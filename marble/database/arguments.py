@@ -10,10 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
-from marble._core.key_codec import type_of_all
-from marble._core.plain_table import PlainTable
-from marble._core.small_batches import batch_of
-from marble._core.validity import copied, mended
+from marble._core.rows import PlainTable, batch_of_columns, copied, mended, type_of_all
 from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of, by_name, without_uuid
@@ -108,7 +105,7 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
         columns.append(
             column if table.lineage is None else with_default(column, field.name, rows, table.lineage.defaults)
         )
-    return batch_of(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
+    return batch_of_columns(columns, table.schema if len(fields) == len(table.schema) else pa.schema(fields))
 
 
 def with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.RecordBatch) -> pa.Array:
@@ -177,7 +174,7 @@ def key_batch(table: TableInfo, keys: object) -> pa.RecordBatch:
             f"table {table.name!r}: an array of truths is no keys: give those that it selects, as keys[mask]"
         )
     if len(table.key) == 1 and isinstance(keys, Sequence) and _type_of(keys) in _PLAIN:
-        batch = batch_of([_checked_column(table, table.key_schema.field(0), keys)], table.key_schema)
+        batch = batch_of_columns([_checked_column(table, table.key_schema.field(0), keys)], table.key_schema)
         check_keys(batch, table)
         return batch
     rows = [_key_row(table, key) for key in keys]
@@ -194,7 +191,9 @@ def dividing_values(table: TableInfo, values: object) -> pa.RecordBatch:
         how = f"is divided by {list(by)}: give a value for each" if by else "has no partitions"
         raise UsageError(f"table {table.name!r} {how}, not {values!r:.200}")
     fields = [table.schema.field(name) for name in by]
-    return batch_of([_column_of(table, *each) for each in zip(fields, zip(given), strict=True)], pa.schema(fields))
+    return batch_of_columns(
+        [_column_of(table, *each) for each in zip(fields, zip(given), strict=True)], pa.schema(fields)
+    )
 
 
 def in_order(table: TableInfo, values: object, columns: Sequence[str]) -> tuple[object, ...]:
@@ -301,7 +300,7 @@ def comparison(
 
 
 def _named(columns: Mapping[str, pa.Array]) -> pa.RecordBatch:
-    return batch_of([*columns.values()], pa.schema([(name, column.type) for name, column in columns.items()]))
+    return batch_of_columns([*columns.values()], pa.schema([(name, column.type) for name, column in columns.items()]))
 
 
 def _check_bounds(table: TableInfo, bounds: Mapping[str, pa.Array]) -> None:
@@ -337,7 +336,7 @@ def addition(
 def absence(table: TableInfo, rows: pa.RecordBatch) -> TableCondition:
     """That there is no row yet with any of the keys of `rows`, which are of `table`."""
     return TableCondition(
-        ConditionKind.ABSENT, table, batch_of([rows.column(name) for name in table.key], table.key_schema)
+        ConditionKind.ABSENT, table, batch_of_columns([rows.column(name) for name in table.key], table.key_schema)
     )
 
 

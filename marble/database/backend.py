@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, Self, get_args, ru
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import expression_type
+from marble._core.rows import expression_type
 from marble.database.indexes import is_integer
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration

@@ -16,13 +16,13 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Final
 
+from marble._core.threads import acquired
 from marble.database.partitions import Partitions
 from marble.errors import UnavailableError
 from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import is_calling_back
-from marble.runtime.uninterrupted import acquired
 
 PATIENCE: Final = 1.1
 """For so many timeouts a follower waits for his turn, and then does without: a little longer than who has it needs to fail."""

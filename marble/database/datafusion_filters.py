@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.expression import RowFilter, columns_in, conjuncts
+from marble._core.rows import RowFilter, columns_in, conjuncts
 
 _NULL_IS_UNKNOWN: Final = 3
 """Arrow's ``SetLookupOptions::INCONCLUSIVE``, which is SQL's rule for ``in``. pyarrow has no name for it."""

@@ -20,8 +20,7 @@ import pyarrow.compute as pc
 import pyarrow.dataset as ds
 import pyarrow.types as pt
 
-from marble._core.expression import columns_in
-from marble._core.text_dictionary import encode_texts
+from marble._core.rows import columns_in, encode_texts
 from marble.database.datafusion_filters import DataFusionFilter
 from marble.database.sql_columns import OTHER_COLUMNS, alike
 from marble.database.values import cast_rows, is_binary, is_number, is_text

@@ -10,8 +10,7 @@ from typing import Final, Protocol, runtime_checkable
 
 import pyarrow as pa
 
-from marble._core.plain_table import bytes_of_buffers
-from marble._core.validity import fault_of, mended
+from marble._core.rows import bytes_of_buffers, fault_of, mended
 from marble.database.values import ENTRY_BYTES_MAX, has_shared, pieces
 
 USUAL_BYTES_MAX: Final = 16 << 20

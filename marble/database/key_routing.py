@@ -14,7 +14,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.database.positions import INDEX_BITS
 from marble.database.window import failed
 from marble.database.write_gathering import Divided

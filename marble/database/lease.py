@@ -28,6 +28,7 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
+from marble._core.threads import mended_by
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.leases import LEASES, LeaseAction, LeaseGoneError, LeaseRequest, check_request
@@ -36,7 +37,6 @@ from marble.runtime import deadlines
 from marble.runtime.errands import Errands
 from marble.runtime.later import later
 from marble.runtime.threads import Event, call_back, wait_for_all
-from marble.runtime.uninterrupted import mended_by
 
 RENEWALS: Final = 3
 """So often a lease is renewed within its time: two attempts may fail."""

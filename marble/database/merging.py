@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec, KeyColumn
+from marble._core.rows import KeyCodec, KeyColumn
 from marble.model.selection import take_rows
 
 PIECE_BYTES: Final = 8 * 1024 * 1024

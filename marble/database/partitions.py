@@ -25,8 +25,8 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, cast
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
+from marble._core.rows import KeyCodec
 from marble.database.backend import (
     AnnouncedBackend,
     AskedKeys,

@@ -16,8 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import conjuncts
-from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.rows import KeyCodec, conjuncts, prefix_end
 from marble.errors import UsageError
 from marble.model.constants import exactly
 from marble.model.key_ranges import Part

@@ -23,7 +23,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.small_batches import column_of
+from marble._core.rows import column_of
 from marble.database.values import is_text, with_leaves
 from marble.model.decimals import check_decimals, check_rescaling, decimals_of
 from marble.model.schema import nearest

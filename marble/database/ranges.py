@@ -1,4 +1,4 @@
-"""Which keys a call means: ranges of encoded keys (`marble._core.key_codec`) out of prefixes and bounds.
+"""Which keys a call means: ranges of encoded keys (`marble._core.rows`) out of prefixes and bounds.
 
 Values become keys by the rules by which keys of look-ups do: what its column cannot hold as it is, is refused.
 """
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.rows import KeyCodec, prefix_end
 from marble.database.arguments import in_order, key_columns
 from marble.errors import UsageError
 from marble.model.schema import TableInfo

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.validity import fault_of, mended
+from marble._core.rows import fault_of, mended
 from marble.database.values import cast, comes_back, durations, is_midnight, is_number, is_text, loosened
 from marble.errors import UsageError
 from marble.model.alteration import with_added

@@ -17,8 +17,8 @@ from typing import Any, Final, Literal, NamedTuple, cast
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
+from marble._core.rows import KeyCodec
 from marble.database.backend import (
     AskedKeys,
     AskedScan,

@@ -16,7 +16,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
+from marble._core.threads import assigned
 from marble.database.arguments import key_batch
 from marble.database.backend import Backend
 from marble.database.table import database_of
@@ -24,7 +25,6 @@ from marble.errors import ConditionError
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s
 from marble.runtime.threads import Event
-from marble.runtime.uninterrupted import assigned
 from marble.runtime.waiting_lines import WaitingLines
 
 UPDATE_ATTEMPTS: Final = 100

@@ -16,8 +16,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.types as pt
 
-from marble._core.expression import columns_in
 from marble._core.filters import filter_batches
+from marble._core.rows import columns_in
 from marble.database.python_values import array_of
 from marble.database.rows import OtherTypeError, check_valid, conform_column
 from marble.database.values import as_column, cast_rows, durations, is_text, loosened, with_leaves

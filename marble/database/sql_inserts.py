@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.database.arguments import absence, key_batch, one_batch, row_batch
 from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.entries import fits, piece_bytes_max

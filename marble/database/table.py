@@ -23,11 +23,8 @@ from uuid import UUID
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import columns_in, key_bounds
 from marble._core.plain import checked_table
-from marble._core.plain_table import bytes_of_buffers
-from marble._core.small_batches import first_row
-from marble._core.validity import copied
+from marble._core.rows import bytes_of_buffers, columns_in, copied, first_row, key_bounds
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,

@@ -10,10 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import TracebackType
 
-from marble._core.key_codec import KeyCodec
-from marble._core.plain_table import PlainTable
-from marble._core.small_batches import begin_alike
-from marble._core.validity import copied
+from marble._core.rows import KeyCodec, PlainTable, begin_alike, copied
+from marble._core.threads import mended_by
 from marble.database.arguments import (
     absence,
     addition,
@@ -30,7 +28,6 @@ from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_table_name
-from marble.runtime.uninterrupted import mended_by
 from marble.types import EntryKind
 
 

@@ -15,8 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.plain_table import bytes_of_buffers
-from marble._core.validity import fault_of, mended
+from marble._core.rows import bytes_of_buffers, fault_of, mended
 from marble.errors import UsageError
 from marble.model.alteration import is_wider
 from marble.model.decimals import check_rescaling

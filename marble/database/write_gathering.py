@@ -28,8 +28,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from marble._core.plain_table import bytes_of_buffers
-from marble._core.validity import mended
+from marble._core.rows import bytes_of_buffers, mended
+from marble._core.threads import Condition
 from marble.database.entries import USUAL_BYTES_MAX
 from marble.database.outcomes import PartialOutcomes
 from marble.database.window import failed
@@ -38,7 +38,6 @@ from marble.model.selection import filter_rows, take_rows
 from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.settling import PendingWrites, is_calling_back
 from marble.runtime.threads import Thread, has_begun
-from marble.runtime.uninterrupted import Condition
 
 SMALL_BYTES_MAX: Final = 64 * 1024
 """What is larger, for one partition, is worth a message of its own."""
@@ -116,7 +115,7 @@ class WriteGathering:
     first_group
         That of partition 0.
     writes_per_entry
-        See `marble._core.plain_table.PlainTable.writes_per_entry`. None: no two writes share an entry. Where keys may move they must go
+        See `marble._core.rows.PlainTable.writes_per_entry`. None: no two writes share an entry. Where keys may move they must go
         `alone` then, or a partition could refuse the first and take the second.
     """
 

@@ -24,12 +24,12 @@ from typing import Final, Protocol, runtime_checkable
 import pyarrow as pa
 import pyarrow.flight as fl
 
+from marble._core.net import PeerStreams, Replicator
+from marble._core.threads import undisturbed
 from marble.errors import MarbleError, ProtocolError
-from marble.fast_path._replicator import PeerStreams, Replicator
 from marble.logstore.log import Log
 from marble.model.machine import Result
 from marble.runtime.metrics import Metrics
-from marble.runtime.uninterrupted import undisturbed
 from marble.transport.link.carrier import FlightStream
 from marble.transport.link.detours import until_direct
 from marble.transport.wire.acks import Ack, encode_ack

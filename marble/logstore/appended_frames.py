@@ -14,10 +14,9 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import check_entries, rows_of_frame
 from marble.logstore.cache import FrameCache
 from marble.logstore.extents import EntryLocation, Extents, term_runs
-from marble.logstore.frame_appender import rows_of
 
 AppendedFrame = tuple[int, int, int, int, int, int, pa.Buffer]
 """Group, first index, end, segment, offset, length and bytes: entries of one group alone."""
@@ -82,8 +81,8 @@ class AppendedFrames:
                 known = extents.last_index + 1
                 if known < end:
                     # Nobody has spoken of them yet.
-                    more = rows_of(data).slice(known - first)
-                    _, first_term, last_term, _, _ = frame.check_entries(more, group)
+                    more = rows_of_frame(data).slice(known - first)
+                    _, first_term, last_term, _, _ = check_entries(more, group)
                     extents.add(known, end, term_runs(more, known, first_term, last_term), more)
         if firsts[1:] != ends[:-1] or not extents.settle_frames(firsts, ends[-1], segments, offsets, lengths):
             for each in frames:
@@ -110,6 +109,8 @@ def _settle_pending(extents: Extents, appended: AppendedFrame, *, late: bool) ->
     while extents.pending and extents.pending[0].first < end:
         pending = extents.pending[0]
         begin, stop = pending.first, min(pending.end, end)
-        if late and (begin < first or extents.term_at(begin) != rows_of(data).column("term")[begin - first].as_py()):
+        if late and (
+            begin < first or extents.term_at(begin) != rows_of_frame(data).column("term")[begin - first].as_py()
+        ):
             break  # Another leader's have taken their place, from there on, and are written after them.
         extents.settle(pending, EntryLocation(begin, stop, segment, offset, length, begin - first))

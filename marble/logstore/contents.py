@@ -21,7 +21,7 @@ import threading
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from marble._core.checksum import Xxh3Name
+from marble._core.rows import Xxh3Name
 from marble.errors import CorruptionError, ProtocolError, UnavailableError, check
 from marble.logstore.partial_file import PartialFile
 from marble.model.machine import FileRef, file_key

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import FRAME_OVERHEAD_BYTES_MAX, FRAME_ROW_BYTES_MAX, clip_entries
 from marble.logstore.extents import Extents, LogStart, Pending
 from marble.types import HardState
 
@@ -44,7 +44,7 @@ class Plan:
         self.states: list[tuple[int, int, int, int]] = []
         self.starts: list[LogStart] = []
         self.ranges: list[tuple[Item, int, int]] = []
-        self.nbytes = frame.OVERHEAD_BYTES_MAX
+        self.nbytes = FRAME_OVERHEAD_BYTES_MAX
 
 
 @dataclass(slots=True)
@@ -104,8 +104,8 @@ def plan_frames(
 
     Every single entry fits a frame, as `marble.logstore.log.Log.append` has made sure.
     """
-    row_bytes = frame.ROW_BYTES_MAX
-    space = frame_bytes_max - frame.OVERHEAD_BYTES_MAX
+    row_bytes = FRAME_ROW_BYTES_MAX
+    space = frame_bytes_max - FRAME_OVERHEAD_BYTES_MAX
     current = Plan()
     current.states = [(group, state.term, state.vote, state.commit) for group, state in states.items()]
     current.starts = starts
@@ -118,7 +118,7 @@ def plan_frames(
             if row or nbytes + row_bytes * item.rows > space:
                 # Half of the space for payloads and half for rows is never too much, and one entry goes in any case.
                 end = min(item.rows, row + max(1, space // 2 // row_bytes))
-                end, nbytes = frame.clip(item.batch, row, end, space // 2)
+                end, nbytes = clip_entries(item.batch, row, end, space // 2)
             nbytes += row_bytes * (end - row)
             if current.nbytes + nbytes > frame_bytes_max:
                 current = Plan()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pyarrow as pa
 
-from marble._core.checksum import Xxh3
+from marble._core.rows import Xxh3
 from marble.errors import CorruptionError, UnavailableError, check
 from marble.logstore.partial_file import PartialFile
 from marble.logstore.snapshot_directory import PART, TEMPORARY, SnapshotDirectory

@@ -26,12 +26,11 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import FRAME_METADATA_BYTES_MAX, EntryGatherer, FrameAppender, check_entries
 from marble.errors import CorruptionError, InvariantError, UsageError, check
 from marble.logstore.appended_frames import AppendedFrame, AppendedFrames
 from marble.logstore.cache import FrameCache
 from marble.logstore.extents import EntryLocation, Extents, OnDisk, Pending, term_runs
-from marble.logstore.frame_appender import FrameAppender
 from marble.logstore.frame_plan import Plan, Work, gather, plan_frames
 from marble.logstore.options import LogOptions
 from marble.logstore.preallocation import SegmentPreallocator
@@ -219,7 +218,7 @@ class Log:
             last, purged = (0, 0) if extents is None else (extents.last_index, extents.purged_index)
             end = last
             if entries is not None:
-                first, first_term, last_term, nbytes, largest = frame.check_entries(entries, group)
+                first, first_term, last_term, nbytes, largest = check_entries(entries, group)
                 limit = self._options.entry_bytes_max
                 if largest > limit:
                     raise UsageError(
@@ -254,7 +253,7 @@ class Log:
         with self._lock:
             self._check_writable()
             extents = self._extents.setdefault(group, Extents())
-            first, first_term, last_term, _, _ = frame.check_entries(entries, group)
+            first, first_term, last_term, _, _ = check_entries(entries, group)
             end = first + entries.num_rows
             known = extents.last_index + 1
             check(first <= known, f"entries from {first} on would leave a gap behind {known - 1} in group {group}")
@@ -271,7 +270,7 @@ class Log:
                 self._appended.late[group] = given
             for pending in extents.pending:
                 if given < pending.first <= last:
-                    nbytes = frame.check_entries(pending.batch, group)[3]
+                    nbytes = check_entries(pending.batch, group)[3]
                     self._queue.append((extents, pending, nbytes))
 
     def roll(self, bytes_min: int = 0, *, full: int | None = None) -> None:
@@ -283,7 +282,7 @@ class Log:
         with self._sync_lock, self._shared():
             self._check_usable()
             tail = self._writer.tail
-            has_enough = tail.end > max(tail.opening, frame.METADATA_BYTES_MAX, bytes_min)
+            has_enough = tail.end > max(tail.opening, FRAME_METADATA_BYTES_MAX, bytes_min)
             if self._writer.is_open and has_enough and full in (None, tail.segment):
                 with self._failing("written"):
                     self._roll()
@@ -476,7 +475,7 @@ class Log:
         place = self._writer.place
         if place is not None:
             tail = self._writer.tail
-            first_frame = max(tail.opening, frame.METADATA_BYTES_MAX)
+            first_frame = max(tail.opening, FRAME_METADATA_BYTES_MAX)
             self.appender.set_end(place.descriptor, tail.segment, tail.end, tail.chain, place.end, first_frame)
 
     def _write(self, work: Work) -> None:
@@ -499,7 +498,7 @@ class Log:
 
     def _roll_before(self, plans: list[Plan]) -> None:
         tail, estimate = self._writer.tail, sum(plan.nbytes for plan in plans)
-        begun = tail.end > max(tail.opening, frame.METADATA_BYTES_MAX)
+        begun = tail.end > max(tail.opening, FRAME_METADATA_BYTES_MAX)
         if begun and tail.end + estimate > self._options.segment_bytes_max:
             self._roll()
 
@@ -674,7 +673,7 @@ class Log:
             An index is not in the log, or a sync failed.
         """
         check(first < end, f"a read of the empty range {first} to {end}")
-        entries = frame.EntryGatherer(group, first, min(bytes_max, _READ_BYTES_MAX))
+        entries = EntryGatherer(group, first, min(bytes_max, _READ_BYTES_MAX))
         reader = EntryReader(self._files, bytes_max)
         while (index := entries.end) < end and not entries.full:
             with self._lock:

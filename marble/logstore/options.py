@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from marble._core import frame
+from marble._core.raft import FRAME_OVERHEAD_BYTES_MAX, FRAME_ROW_BYTES_MAX
 from marble.errors import UsageError
 from marble.logstore.preallocation import PAUSE_S, REST_BYTES
 from marble.logstore.segment import FRAME_BYTES_LIMIT
@@ -42,4 +42,4 @@ class LogOptions:
     @property
     def entry_bytes_max(self) -> int:
         """The largest payload that fits a frame."""
-        return self.frame_bytes_max - frame.OVERHEAD_BYTES_MAX - frame.ROW_BYTES_MAX
+        return self.frame_bytes_max - FRAME_OVERHEAD_BYTES_MAX - FRAME_ROW_BYTES_MAX

@@ -13,7 +13,7 @@ from marble.runtime.writing import write_paced
 
 
 class Hash(Protocol):
-    """A running checksum (`marble._core.checksum`)."""
+    """A running checksum (`marble._core.rows`)."""
 
     def update(self, data: memoryview) -> None: ...
 

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from marble.logstore.frame_appender import zeros_behind as zeros_behind
+from marble._core.raft import zeros_behind as zeros_behind
 from marble.logstore.segment import DIRECTORY, TEMPORARY_SUFFIX, segment_path
 from marble.runtime.env import AppendFile, Files
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import EntryGatherer, copy_frame
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.extents import EntryLocation
 from marble.logstore.segment import WINDOW_BYTES, SegmentReader, segment_path
@@ -41,7 +41,7 @@ class EntryReader:
         """Where the frames lie that were read last, each near the one before."""
         self._window: SegmentReader | None = None
 
-    def load(self, place: EntryLocation, entries: frame.EntryGatherer) -> pa.Buffer:
+    def load(self, place: EntryLocation, entries: EntryGatherer) -> pa.Buffer:
         """Add those at `place` to `entries`. Returns their frame.
 
         Raises
@@ -68,7 +68,7 @@ class EntryReader:
                 "the log was damaged after it had been opened", self._files.describe(path), place.offset
             )
         data, at = window.view(place.offset, place.length)
-        loaded = frame.copy(data, at, seal)
+        loaded = copy_frame(data, at, seal)
         try:
             entries.add(loaded, place.row, place.end - place.first)
         except (CorruptionError, InvariantError) as error:

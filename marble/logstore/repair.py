@@ -16,7 +16,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import encode_frame, encode_header
 from marble.logstore.extents import OnDisk
 from marble.logstore.preallocation import SegmentPreallocator, zeros_behind
 from marble.logstore.scan import Tail
@@ -67,12 +67,12 @@ def create_segment(
 
 def _opening(number: int, chain: int, groups: Mapping[int, OnDisk]) -> tuple[pa.Buffer, Tail]:
     """What a segment begins with, and where that ends: its header and, unless it is the first, the base."""
-    header, checksum = frame.encode_header(FORMAT, number, chain)
+    header, checksum = encode_header(FORMAT, number, chain)
     if number == 1:
         return header, Tail(number, header.size, header.size, checksum, header.size, header.size)
     states = [(group, o.hard_state.term, o.hard_state.vote, o.hard_state.commit) for group, o in groups.items()]
     starts = [(group, o.purged_index, o.purged_term, o.last_index) for group, o in groups.items()]
-    base, _, checksum = frame.encode(states, [], number, header.size, 0, checksum, starts)
+    base, _, checksum = encode_frame(states, [], number, header.size, 0, checksum, starts)
     end = header.size + base.size
     return pa.py_buffer(header.to_pybytes() + base.to_pybytes()), Tail(number, end, end, checksum, end, end)
 

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from marble._core import entry_batch, frame
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex, frame_runs, membership_changes, terms_and_sizes
 from marble.errors import CorruptionError, InvariantError, ProtocolError, check
 from marble.logstore.extents import EntryLocation, Extents, LogStart, term_runs
 from marble.logstore.scan import Scan, ScannedFrame
@@ -89,7 +88,7 @@ class Replay:
 
     def _take(self, scanned: ScannedFrame) -> None:
         batch = scanned.batch
-        for number, kind, row, end, index in frame.runs(batch):
+        for number, kind, row, end, index in frame_runs(batch):
             group = self._group(number)
             if kind == EntryKind.HARD_STATE:
                 group.take_hard_state(number, _hard_state(batch, row))
@@ -104,7 +103,7 @@ class Replay:
     def _take_base(self, scanned: ScannedFrame, *, is_first: bool) -> None:
         states: dict[int, HardState] = {}
         starts: dict[int, LogStart] = {}
-        for number, kind, row, _, _ in frame.runs(scanned.batch):
+        for number, kind, row, _, _ in frame_runs(scanned.batch):
             if kind == EntryKind.HARD_STATE:
                 states[number] = _hard_state(scanned.batch, row)
             else:
@@ -189,11 +188,11 @@ class _Group:
         check(place.first > extents.purged_index, f"entry {place.first} is in a snapshot")
         check(place.first <= extents.last_index + 1, f"a gap in front of entry {place.first}")
         self._truncate(place.first)
-        span = EntrySpan.from_buffers(place.first, *frame.terms_and_sizes(batch, place.row, end))
+        span = EntrySpan.from_buffers(place.first, *terms_and_sizes(batch, place.row, end))
         self.terms.append(span)
         rows = batch if end - place.row == batch.num_rows else batch.slice(place.row, end - place.row)
         extents.recover(place, term_runs(rows, place.first, span.first_term, span.last_term))
-        self.changes += entry_batch.changes(rows)
+        self.changes += membership_changes(rows)
 
     def finish(self) -> GroupState:
         """What the whole log says of the group; what is on disk is what was read."""

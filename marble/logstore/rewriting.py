@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import FRAME_OVERHEAD_BYTES_MAX, FRAME_ROW_BYTES_MAX, EntryGatherer, check_entries
 from marble.logstore.extents import EntryLocation, Extents, Pending, term_runs
 from marble.logstore.frame_plan import Item, Plan, plan_frames
 from marble.logstore.reader import EntryReader
@@ -22,7 +22,7 @@ from marble.types import INDEX_MAX
 
 def frame_bytes(entries: int, payload_bytes: int) -> int:
     """What the copy of so many entries takes at most."""
-    return frame.OVERHEAD_BYTES_MAX + entries * frame.ROW_BYTES_MAX + payload_bytes
+    return FRAME_OVERHEAD_BYTES_MAX + entries * FRAME_ROW_BYTES_MAX + payload_bytes
 
 
 def places_of(extents: Extents) -> list[EntryLocation]:
@@ -63,11 +63,11 @@ def read_for_rewrite(
     reader: EntryReader, group: int, extents: Extents, places: Sequence[EntryLocation], frame_bytes_max: int
 ) -> Rewrite | None:
     """None if one frame does not hold them. Raises as `EntryReader.load`."""
-    entries = frame.EntryGatherer(group, places[0].first, INDEX_MAX)
+    entries = EntryGatherer(group, places[0].first, INDEX_MAX)
     for place in places:
         reader.load(place, entries)
     rows = entries.batch()
-    first, _, _, nbytes, _ = frame.check_entries(rows, group)
+    first, _, _, nbytes, _ = check_entries(rows, group)
     item = Item(extents, Pending(first, first + rows.num_rows, rows, first), nbytes)
     plan, *more = plan_frames({}, [], [item], frame_bytes_max)
     return None if more else Rewrite(extents, places, rows, plan)

@@ -24,7 +24,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import FRAME_METADATA_BYTES_MAX, SEAL_BYTES, SEAL_MAGIC, Seal, decode_frame
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.segment import FORMAT, Mark, SegmentReader, read_mark, segment_numbers, segment_path
 from marble.model.schema import ENTRY_SCHEMA
@@ -61,7 +61,7 @@ class ScannedFrame:
 
     segment: int
     offset: int
-    seal: frame.Seal
+    seal: Seal
     batch: pa.RecordBatch
     base: bool = False
 
@@ -172,13 +172,13 @@ class Scan:
             raise self._damage(number, offset, "a frame does not follow the one before it")
         data, at = window.view(offset, seal.length)
         try:
-            batch = frame.decode(data, at, seal)
+            batch = decode_frame(data, at, seal)
         except (CorruptionError, InvariantError) as error:
             raise self._damage(number, offset, str(error)) from None
         self._frames += 1
         return ScannedFrame(number, offset, seal, batch, base)
 
-    def _advance(self, seal: frame.Seal) -> None:
+    def _advance(self, seal: Seal) -> None:
         """Take a sound frame in. The mark was made at the end of a frame, so it must be met exactly, with the same
         seal."""
         tail, mark = self.tail, self.mark
@@ -192,9 +192,9 @@ class Scan:
             return
         tail.durable = tail.end
 
-    def _header(self, window: SegmentReader, number: int, chain: int | None) -> frame.Seal | None:
+    def _header(self, window: SegmentReader, number: int, chain: int | None) -> Seal | None:
         path = segment_path(number)
-        seal = window.find_frame(number, 0, frame.METADATA_BYTES_MAX)
+        seal = window.find_frame(number, 0, FRAME_METADATA_BYTES_MAX)
         if seal is None:
             return None
         if chain is not None and seal.chain != chain:
@@ -250,14 +250,14 @@ class Scan:
         """
         work_left = _SEARCH_WORK_FACTOR * (window.size - offset)
         position = offset
-        while (seal_at := window.find(frame.SEAL_MAGIC, position)) is not None:
+        while (seal_at := window.find(SEAL_MAGIC, position)) is not None:
             position = seal_at + 1
-            data, at = window.view(seal_at, frame.SEAL_BYTES)
+            data, at = window.view(seal_at, SEAL_BYTES)
             try:
                 length, named, start = (int(data[i : i + 16], 16) for i in (at + 12, at + 28, at + 44))
             except ValueError:
                 continue
-            if named != number or not offset < start < seal_at <= start + frame.METADATA_BYTES_MAX:
+            if named != number or not offset < start < seal_at <= start + FRAME_METADATA_BYTES_MAX:
                 continue
             work_left -= min(length, window.size - start)
             if work_left < 0:

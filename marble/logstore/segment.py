@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from marble._core import frame
-from marble._core.checksum import xxh3_64
+from marble._core.raft import FRAME_METADATA_BYTES_MAX, Seal, check_frame
+from marble._core.rows import xxh3_64
 from marble.runtime.env import Files
 
 DIRECTORY: Final = "log"
@@ -196,13 +196,13 @@ class SegmentReader:
         data, at = self.view(offset, _ALIGNMENT)
         return not any(data[at : at + _ALIGNMENT])
 
-    def find_frame(self, segment: int, offset: int, bytes_max: int = FRAME_BYTES_LIMIT) -> frame.Seal | None:
+    def find_frame(self, segment: int, offset: int, bytes_max: int = FRAME_BYTES_LIMIT) -> Seal | None:
         """The frame at `offset` of the file, or None if there is no sound and whole one."""
-        size = min(frame.METADATA_BYTES_MAX, bytes_max)
+        size = min(FRAME_METADATA_BYTES_MAX, bytes_max)
         while True:
             data, at = self.view(offset, size)
-            found = frame.check(data, at, segment, offset, bytes_max)
-            if isinstance(found, frame.Seal):
+            found = check_frame(data, at, segment, offset, bytes_max)
+            if isinstance(found, Seal):
                 return found
             if found == 0 or found > self.size - offset or found <= len(data) - at:
                 return None

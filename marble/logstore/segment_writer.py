@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core import frame
+from marble._core.raft import encode_frame
 from marble.errors import check
 from marble.logstore.extents import OnDisk
 from marble.logstore.frame_plan import Plan
@@ -89,7 +89,7 @@ class SegmentWriter:
         written: list[WrittenFrame] = []
         for plan in plans:
             ranges = [(item.batch, row, stop) for item, row, stop in plan.ranges]
-            data, batch, chain = frame.encode(plan.states, ranges, tail.segment, end, tail.end, chain, plan.starts)
+            data, batch, chain = encode_frame(plan.states, ranges, tail.segment, end, tail.end, chain, plan.starts)
             file.write(memoryview(data), self._room.behind(end, file.room, data.size))
             written.append(WrittenFrame(plan, end, batch, data.size))
             end += data.size

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from marble._core import entry_batch
+from marble._core.raft import entry_checksum, payload_at
 from marble.logstore.scan import RecoveryReport, Scan
 from marble.runtime.env import Files
 from marble.types import EntryKind
@@ -60,8 +60,8 @@ def rows(files: Files, report: Callable[[RecoveryReport], None] | None = None) -
         batch = scanned.batch
         for at, row in enumerate(batch.drop_columns(["payload"]).to_pylist()):
             kind, group, index = row["kind"], row["group"], row["index"]
-            payload = entry_batch.payload(batch, at)
-            found = entry_batch.entry_checksum(kind, row["session"], row["sequence"], row["table"], payload)
+            payload = payload_at(batch, at)
+            found = entry_checksum(kind, row["session"], row["sequence"], row["table"], payload)
             truncates = 0
             if kind != EntryKind.HARD_STATE:
                 stays = row["sequence"] if kind == EntryKind.SNAPSHOT else index - 1

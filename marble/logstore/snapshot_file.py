@@ -23,8 +23,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.checksum import Xxh3, xxh3_64
-from marble._core.entry_batch import decode_payload
+from marble._core.raft import decode_payload
+from marble._core.rows import Xxh3, xxh3_64
 from marble.errors import CorruptionError, ProtocolError
 from marble.model.machine import FILES, FILES_SCHEMA, SNAPSHOT_SCHEMA, FileRef
 from marble.runtime.env import Files

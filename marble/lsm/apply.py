@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
+from marble._core.rows import KeyCodec
 from marble.errors import MovedError, UnavailableError, UsageError, check
 from marble.lsm import payload
 from marble.lsm.held_keys import check_free

@@ -16,9 +16,9 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.key_codec import KeyCodec
 from marble._core.plain import checked_table
+from marble._core.raft import entry_heads, followed_runs, payload_at
+from marble._core.rows import KeyCodec
 from marble.lsm import payload
 from marble.lsm.apply import stamped
 from marble.lsm.kept_rows import RowsInOrder
@@ -190,8 +190,8 @@ def changes_in(
     """
     by_id = {info.id: changes for changes in tables.values() for info in changes.info.definitions}
     plain = {id_: changes.plain if changes.info.id == id_ else None for id_, changes in by_id.items()}
-    runs = entry_batch.followed_runs(entries, plain, known.refused)
-    heads = entry_batch.heads(entries) if int in map(type, runs) else []
+    runs = followed_runs(entries, plain, known.refused)
+    heads = entry_heads(entries) if int in map(type, runs) else []
     sums = {each.info.origin: RowsInOrder(known.sums.get(each.info.origin, ())) for each in tables.values()}
     former = {origin: RowsInOrder(rows) for origin, rows in (replaced or {}).items()}
     for run in runs:
@@ -201,7 +201,7 @@ def changes_in(
             by_id[table].add_rows(rows, _indexes(indexes, rows), former.get(by_id[table].info.origin), done)
             continue
         index, kind, _, _, time_us, table = heads[run]
-        for operation in _operations(kind, table, entry_batch.payload(entries, run), by_id):
+        for operation in _operations(kind, table, payload_at(entries, run), by_id):
             changes = by_id.get(operation.table)
             if changes is None:
                 continue
@@ -214,7 +214,7 @@ def changes_in(
             if drop == index and id_ in by_id:
                 by_id[id_].add_range(b"", None, index, DROP)
         if resumed and kind == EntryKind.DROP_TABLE:
-            _forget_earlier(payload.decode_drop_table(entry_batch.payload(entries, run)), index, tables, known)
+            _forget_earlier(payload.decode_drop_table(payload_at(entries, run)), index, tables, known)
     found = {id_: changes.take() for id_, changes in tables.items()}
     return {id_: batch for id_, batch in found.items() if batch is not None}
 

@@ -2,7 +2,7 @@
 
 Files, all in one directory; ``G`` is the group as 8 hexadecimal digits, so that groups of one node do not meet:
 
-- ``G-NAME.arrow``: an sstable (`marble._core.sstable`); ``NAME`` is the XXH3-128 of its bytes as 32 hexadecimal digits.
+- ``G-NAME.arrow``: an sstable (`marble._core.lsm`); ``NAME`` is the XXH3-128 of its bytes as 32 hexadecimal digits.
 - ``G-NAME.ID.index``: the entries of that table file's rows in an index (`marble.lsm.indexes`), as an sstable. It is no part of the state:
   one that is missing or damaged is made anew.
 - ``G-outcomes``: what `marble.lsm.outcomes` keeps, if it does. ``G-outcomes-AFTER-LAST``: the same of `marble.lsm.replaced_store` for some
@@ -27,9 +27,8 @@ from typing import Any, Final, Literal
 
 import pyarrow as pa
 
-from marble._core.checksum import Xxh3Name
-from marble._core.lsm import Reader
-from marble._core.sstable import BlockCache, SSTable, SSTableInfo, SSTableWriter
+from marble._core.lsm import BlockCache, Reader, SSTable, SSTableInfo, SSTableWriter
+from marble._core.rows import Xxh3Name
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.indexes import IndexShape, MemoryIndex, shapes_of
 from marble.model.alteration import mapping
@@ -66,7 +65,7 @@ Versions = tuple[pa.RecordBatch, pa.UInt64Array, pa.BooleanArray]
 
 @dataclass(frozen=True, slots=True)
 class TableFile:
-    """A file of a table. Keys are encoded (`marble._core.key_codec`); all ranges include both ends.
+    """A file of a table. Keys are encoded (`marble._core.rows`); all ranges include both ends.
 
     - ``rows`` counts tombstones too.
     - ``ttl_max`` is None if a row has no time: then the file never expires.

@@ -8,9 +8,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
-from marble._core.plain_table import PlainTable
-from marble._core.small_changes import keys_of_parts
+from marble._core.lsm import keys_of_parts
+from marble._core.rows import KeyCodec, PlainTable
 from marble.errors import UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog

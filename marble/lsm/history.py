@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from marble._core.memtable import Snapshot
+from marble._core.lsm import Snapshot
 from marble.errors import UsageError
 from marble.lsm.catalog import Catalog
 from marble.lsm.tree import TableData

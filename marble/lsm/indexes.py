@@ -22,10 +22,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from marble._core.checksum import Xxh3Name
-from marble._core.expression import columns_in, key_bounds
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable, Snapshot
+from marble._core.lsm import Memtable, Reader, Snapshot
+from marble._core.rows import Xxh3Name, columns_in, key_bounds
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import ranges_of
 from marble.model.alteration import column_numbers

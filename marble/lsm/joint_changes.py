@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.entry_batch import decode_payload
+from marble._core.raft import decode_payload
 from marble.errors import CorruptionError, LimitError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.apply import plan_all

@@ -1,6 +1,6 @@
 """Parts of a table by key: from values of the leading key columns to bounds in bytes.
 
-Bounds are in the encoding of `marble._core.key_codec`, and half open: a key lies in a range if ``lower <= key < upper``.
+Bounds are in the encoding of `marble._core.rows`, and half open: a key lies in a range if ``lower <= key < upper``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.rows import KeyCodec, prefix_end
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
 

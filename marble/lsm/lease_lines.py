@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from marble._core.threads import undisturbed
 from marble.errors import LimitError
 from marble.runtime.later import later
 from marble.runtime.threads import Event
-from marble.runtime.uninterrupted import undisturbed
 
 WAITERS_MAX: Final = 131_072
 """For the leases of one group."""

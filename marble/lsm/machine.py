@@ -24,11 +24,9 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.memtable import Snapshot
-from marble._core.plain_table import PlainTable
-from marble._core.small_changes import ChangedTable, TableOutcome, apply_step
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache, ChangedTable, Snapshot, TableOutcome, apply_step
+from marble._core.raft import entry_heads, payload_at, verify_entries
+from marble._core.rows import PlainTable
 from marble.errors import (
     ConditionError,
     CorruptionError,
@@ -379,7 +377,7 @@ class TableMachine:
             return []
         check(not self._failed, "an earlier apply failed half way: this replica's tables cannot be trusted any more")
         self._failed = True
-        heads = entry_batch.heads(entries)
+        heads = entry_heads(entries)
         first, last = heads[0][0], heads[-1][0]
         (begun, done), self._begun = self._begun or (self.applied_index + 1, []), None
         check(
@@ -390,7 +388,7 @@ class TableMachine:
         check(
             len(results) <= entries.num_rows, f"of entries from {first} on more were done than come again, up to {last}"
         )
-        entry_batch.verify(entries)
+        verify_entries(entries)
         ending = self.moments.begin(max(head[4] for head in heads))
         try:
             self._apply_all(entries, heads, results, ending)
@@ -415,7 +413,7 @@ class TableMachine:
             if not done:
                 _, kind, session, sequence, time_us, table = heads[row]
                 self._time_us = max(self._time_us, time_us)
-                data = entry_batch.payload(entries, row)
+                data = payload_at(entries, row)
                 try:
                     done = [self._apply_one(kind, first + row, session, sequence, table, data)]
                 except CorruptionError as error:

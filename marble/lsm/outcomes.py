@@ -23,7 +23,8 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from marble._core.entry_batch import decode_payload, encode_payload
+from marble._core.raft import decode_payload, encode_payload
+from marble._core.threads import Condition
 from marble.errors import ProtocolError, UsageError
 from marble.lsm import payload
 from marble.lsm.kept_rows import KeptRows
@@ -31,7 +32,6 @@ from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.sealed import seal, unseal
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
-from marble.runtime.uninterrupted import Condition
 
 MARK_US: Final = 10_000_000
 """How finely it is known when an entry was applied."""

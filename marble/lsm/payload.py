@@ -1,6 +1,6 @@
 """What the payload of each kind of entry holds: to bytes, and back from bytes that nobody vouches for.
 
-A payload is one encapsulated Arrow IPC record-batch message (see `marble._core.entry_batch`); the schema is known from
+A payload is one encapsulated Arrow IPC record-batch message (see `marble._core.raft`); the schema is known from
 the kind of the entry and its table:
 
 - WRITE: rows of the table, in the schema of the definition that the entry's table names. DELETE: keys, in its key schema. At least one.
@@ -30,11 +30,9 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.entry_batch import decode_payload, encode_payload
-from marble._core.key_codec import KeyCodec
-from marble._core.small_batches import batch_of, first_row
-from marble._core.small_changes import encode_parts, encode_step_row, have_same_operations, read_step
-from marble._core.validity import fault_of
+from marble._core.lsm import encode_parts, encode_step_row, have_same_operations, read_step
+from marble._core.raft import decode_payload, encode_payload
+from marble._core.rows import KeyCodec, batch_of_columns, fault_of, first_row
 from marble.errors import ProtocolError, UsageError
 from marble.model.additions import addend_field
 from marble.model.alteration import Alteration, column_numbers, makes_floats
@@ -214,7 +212,7 @@ LEASE_SCHEMA: Final = pa.schema(
 """The fields of a `marble.model.leases.LeaseRequest`."""
 
 RANGE_SCHEMA: Final = pa.schema([_column("lower", pa.binary()), pa.field("upper", pa.binary())])
-"""The keys from ``lower`` on and before ``upper``, as `marble._core.key_codec.KeyCodec` encodes them. ``upper`` null: to the end."""
+"""The keys from ``lower`` on and before ``upper``, as `marble._core.rows.KeyCodec` encodes them. ``upper`` null: to the end."""
 
 BOUND_BYTES_MAX: Final = 256 * 1024
 """Of one end of a range."""
@@ -507,7 +505,7 @@ def encode_lease(request: LeaseRequest) -> pa.Buffer:
     """The payload of a LEASE. Raises UsageError if `check_request` does."""
     check_request(request)
     columns = [[int(request.action)], [request.name], [request.holder], [request.ttl_us], [request.owner]]
-    return encode_payload(batch_of(columns, LEASE_SCHEMA))
+    return encode_payload(batch_of_columns(columns, LEASE_SCHEMA))
 
 
 def encode_range(lower: bytes, upper: bytes | None) -> pa.Buffer:
@@ -529,7 +527,7 @@ def encode_conditional(conditions: Sequence[Condition], operations: Sequence[Ope
 
 
 _Part = tuple[int, int, pa.Buffer | pa.RecordBatch, tuple[str, ...] | int, int]
-"""See `marble._core.small_changes.encode_parts`."""
+"""See `marble._core.lsm.encode_parts`."""
 
 
 def _encode_parts(parts: Sequence[_Part], *, conditional: bool) -> pa.Buffer:

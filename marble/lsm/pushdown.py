@@ -18,16 +18,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import columns_in, conjuncts, key_bounds
-from marble._core.key_codec import KeyCodec, prefix_end
-from marble._core.memtable import Memtable, Snapshot
+from marble._core.lsm import Memtable, Snapshot
+from marble._core.rows import KeyCodec, columns_in, conjuncts, key_bounds, prefix_end
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, encode_start, prefix_range
 from marble.model.constants import exactly
 from marble.model.schema import TableInfo
 
 MayMatch = Callable[[pa.RecordBatch], pa.BooleanArray]
-"""From the zone maps of a file (`marble._core.sstable.SSTable.zone_maps`) to which of its blocks can hold a row."""
+"""From the zone maps of a file (`marble._core.lsm.SSTable.zone_maps`) to which of its blocks can hold a row."""
 
 CHOICES_MAX: Final = 1000
 """Values of ``in`` that get a range each."""

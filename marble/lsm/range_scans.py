@@ -13,10 +13,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.expression import RowFilter
-from marble._core.lsm import Reader
-from marble._core.memtable import Snapshot
-from marble._core.plain_table import bytes_of_buffers
+from marble._core.lsm import Reader, Snapshot
+from marble._core.rows import RowFilter, bytes_of_buffers
 from marble.errors import CorruptionError, MarbleError
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import Listed, MayMatch

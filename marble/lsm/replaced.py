@@ -17,7 +17,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.errors import UsageError
 from marble.lsm.replaced_store import MEMORY_BYTES_MAX
 from marble.lsm.view import KEYS_AT_ONCE, in_one_batch

@@ -17,7 +17,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import decode_payload, encode_payload
+from marble._core.raft import decode_payload, encode_payload
 from marble.lsm.files import TableFiles
 from marble.lsm.kept_rows import KeptRows
 from marble.lsm.sealed import seal, unseal

@@ -16,8 +16,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.expression import RowFilter
 from marble._core.lsm import Scan, ScanParts
+from marble._core.rows import RowFilter
 from marble.runtime.read_ahead import READERS, ahead_within, alone_first, read_ahead
 
 SCAN_BATCH_ROWS_MAX: Final = 100_000

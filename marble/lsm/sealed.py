@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from marble._core.checksum import Xxh3Name
+from marble._core.rows import Xxh3Name
 
 _NAME_BYTES: Final = 32
 

@@ -1,6 +1,6 @@
 """The state of a `marble.lsm.machine.TableMachine` on its way to a snapshot and back: the manifest of its tables.
 
-A state is rows of `marble.model.machine.SNAPSHOT_SCHEMA`. Each payload is what `marble._core.entry_batch.encode_payload` makes
+A state is rows of `marble.model.machine.SNAPSHOT_SCHEMA`. Each payload is what `marble._core.raft.encode_payload` makes
 of a batch; the sections come in this order:
 
 ==========  ===============  =====================================================================================
@@ -47,8 +47,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.entry_batch import decode_payload, encode_payload
-from marble._core.memtable import Snapshot
+from marble._core.lsm import Snapshot
+from marble._core.raft import decode_payload, encode_payload
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog

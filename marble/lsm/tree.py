@@ -26,12 +26,9 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable, Snapshot
+from marble._core.lsm import ChangedTable, Memtable, Reader, Snapshot, SSTable, TableOutcome
 from marble._core.plain import checked_table, is_as_given
-from marble._core.plain_table import PlainTable
-from marble._core.small_changes import ChangedTable, TableOutcome
-from marble._core.sstable import SSTable
+from marble._core.rows import PlainTable
 from marble.errors import CorruptionError
 from marble.lsm.compaction import Plan
 from marble.lsm.files import TableFile, Versions

@@ -14,11 +14,9 @@ from typing import Any, Final, Literal
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.expression import RowFilter, columns_in
 from marble._core.filters import columns_read
-from marble._core.key_codec import KeyCodec
-from marble._core.lsm import Reader
-from marble._core.memtable import Snapshot
+from marble._core.lsm import Reader, Snapshot
+from marble._core.rows import KeyCodec, RowFilter, columns_in
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange
 from marble.lsm.pushdown import living_blocks, named_keys, push_down

@@ -11,7 +11,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch, small_changes
+from marble._core.lsm import ChangedTable, TableOutcome, apply_small_changes
+from marble._core.raft import write_run
 from marble.errors import ConditionError, check
 from marble.lsm.conditions import Breach
 from marble.lsm.replaced import before_write
@@ -65,7 +66,7 @@ def apply_run(
     """
     if tree.plain is None:
         return []
-    counts, rows, indexes = entry_batch.write_run(entries, row, tree.plain)
+    counts, rows, indexes = write_run(entries, row, tree.plain)
     replaced = None
     if tree.info.options.keep_before and counts:
         assert rows is not None
@@ -91,13 +92,13 @@ def apply_changes(
     heads: Sequence[Head],
     row: int,
     end: int,
-    find: Callable[[int], small_changes.ChangedTable | None],
+    find: Callable[[int], ChangedTable | None],
     trees: Mapping[int, Tree],
     sessions: Sessions,
     time_us: int,
     dated_from: int,
     leases: Leases,
-) -> tuple[list[Result], Sequence[small_changes.TableOutcome]]:
+) -> tuple[list[Result], Sequence[TableOutcome]]:
     """Apply the changes from `row` on and before `end`, which are of `SMALL_KINDS`, into any tables.
 
     Parameters
@@ -125,7 +126,7 @@ def apply_changes(
         held = leases.current(name, max(time_us, *(head[4] for head in heads[row:end])))
         return held is not None and held.token == token
 
-    rows, done, breaches = small_changes.apply_run(entries, row, row + count, dated_from, time_us, find, is_held)
+    rows, done, breaches = apply_small_changes(entries, row, row + count, dated_from, time_us, find, is_held)
     errors = {at: Breach(*breach).error(trees[table].info) for at, (table, breach) in breaches.items()}
     results = _answers(heads[row : row + len(rows)], rows, errors, sessions, time_us)
     check(len(results) == len(rows), "a change was made again that is not new")

@@ -7,7 +7,7 @@ column                type      what
 ====================  ========  ================================================================================================
 ``_marble_operation``  string   one of `WRITE`, `DELETE`, `DELETE_RANGE`, `ALTER` and `DROP`
 ``_marble_index``      int64    the entry of the log that did it
-``_marble_key``        binary   the row's key, encoded as `marble._core.key_codec` does; of a range its first key
+``_marble_key``        binary   the row's key, encoded as `marble._core.rows` does; of a range its first key
 ``_marble_end``        binary   of a range: the first key behind it, null if it has no end
 ====================  ========  ================================================================================================
 

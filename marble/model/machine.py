@@ -136,7 +136,7 @@ class StateMachine(Protocol):
         ...
 
     def apply(self, entries: pa.RecordBatch) -> Sequence[Result]:
-        """Apply the rows of `entries` (schema `marble._core.entry_batch.ENTRY_SCHEMA`), which follow `applied_index`.
+        """Apply the rows of `entries` (schema `marble._core.raft.ENTRY_SCHEMA`), which follow `applied_index`.
 
         Returns one Result for each row. A row whose content is wrong gives an error Result and changes nothing.
         An exception means that this replica cannot go on.

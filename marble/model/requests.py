@@ -41,7 +41,7 @@ class ScanRequest:
     filter
         Only rows for which it is true.
     lower, upper
-        Only rows with ``lower <= key < upper``, encoded as `marble._core.key_codec.KeyCodec` does. None: no bound.
+        Only rows with ``lower <= key < upper``, encoded as `marble._core.rows.KeyCodec` does. None: no bound.
     reverse
         From the largest key down.
     limit

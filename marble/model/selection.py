@@ -16,7 +16,7 @@ def take_rows[Rows: (pa.RecordBatch, pa.Table, pa.Array)](rows: Rows, places: ob
 
 
 def filter_rows[Rows: (pa.RecordBatch, pa.Table, pa.Array)](rows: Rows, wanted: pa.Array) -> Rows:
-    """Those for which `wanted` is true. For an expression there is `marble._core.expression.RowFilter`."""
+    """Those for which `wanted` is true. For an expression there is `marble._core.rows.RowFilter`."""
     return unsliced(rows).filter(wanted)
 
 

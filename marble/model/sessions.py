@@ -61,7 +61,7 @@ _DROP_TOGETHER: Final = 512
 
 
 Head = tuple[int, int, int, int, int, int]
-"""See `marble._core.entry_batch.heads`."""
+"""See `marble._core.raft.heads`."""
 
 
 def _column(name: str, type_: pa.DataType) -> pa.Field:

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core import entry_batch
+from marble._core.raft import payload_at
 from marble.errors import InvariantError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import TableChanges, changes_in
@@ -426,7 +426,7 @@ def _up_to_span(entries: pa.RecordBatch) -> tuple[pa.RecordBatch, KeySpan | None
     row = pc.index(entries.column("kind"), pa.scalar(int(EntryKind.SET_SPAN), entries.column("kind").type)).as_py()
     if row < 0:
         return entries, None
-    return entries.slice(0, row + 1), payload.decode_span(entry_batch.payload(entries, row))
+    return entries.slice(0, row + 1), payload.decode_span(payload_at(entries, row))
 
 
 def _as_changes(changes: TableChanges, view: TableView, span: KeySpan) -> Iterator[pa.RecordBatch]:

@@ -26,8 +26,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
-from marble._core.gathered_writes import GatheredWrites
-from marble._core.plain_table import PlainTable
+from marble._core.rows import GatheredWrites, PlainTable
+from marble._core.threads import Actions, Reminder, undisturbed
 from marble.errors import InvariantError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.lsm.machine import caches_of
@@ -39,13 +39,11 @@ from marble.replica.driver import Driver
 from marble.replica.futures import Offer, OfferStream, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, MachineJob, ScrubJob, WriteJob
-from marble.runtime.actions import Actions, Reminder
 from marble.runtime.env import Clock
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.runtime.settling import completes_calls
-from marble.runtime.uninterrupted import undisturbed
 from marble.runtime.workers import Worker
 from marble.transport.wire.codec import Envelope
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.schema import TableInfo

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.lsm.held_keys import wanted_by
 from marble.lsm.machine import TableMachine

@@ -12,8 +12,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_heads, payload_at
 from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -309,7 +308,7 @@ class HostedGroups:
     def _send_proposal(self, to: int, proposal: Proposal) -> None:
         raft = self.core(0)
         message = Message(MessageKind.PROPOSAL, raft.id, to, raft.term)
-        self._groups.post(to, [Envelope(0, message, entry_batch.build(0, 1, 1, [proposal]))])
+        self._groups.post(to, [Envelope(0, message, build_entries(0, 1, 1, [proposal]))])
 
     def taken_bytes(self, group: int) -> int:
         """See `GroupHost`."""
@@ -322,8 +321,8 @@ class HostedGroups:
         asked, self._groups.asked = self._groups.asked, []
         found = []
         for batch in asked:
-            [(_, kind, _, _, _, table)] = entry_batch.heads(batch)
-            found.append(Proposal(kind, table, entry_batch.payload(batch, 0)))
+            [(_, kind, _, _, _, table)] = entry_heads(batch)
+            found.append(Proposal(kind, table, payload_at(batch, 0)))
         return found
 
     def core(self, group: int) -> Raft:

@@ -12,12 +12,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, Final
 
-from marble._core.entry_batch import Proposal, encode_payload
-from marble._core.gathered_writes import GatheredWrites
-from marble._core.plain_table import PlainTable
+from marble._core.raft import Proposal, encode_payload
+from marble._core.rows import GatheredWrites, PlainTable
+from marble._core.threads import Actions
 from marble.errors import LimitError, MarbleError
 from marble.replica.futures import Committed, Offer, OfferStream
-from marble.runtime.actions import Actions
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.threads import are_greenlets
 from marble.types import EntryKind

@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import JointStep, StepKind

@@ -19,9 +19,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache
+from marble._core.net import Replicator
+from marble._core.raft import Proposal
+from marble._core.rows import KeyCodec
 from marble.config import HttpConfig
 from marble.config.values import check_bool, check_int, check_seconds, check_written_out
 from marble.database import Backend, Database, check_scan
@@ -30,7 +31,6 @@ from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
 from marble.database.window import LATE_CAUSES, outcome
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
-from marble.fast_path._replicator import Replicator
 from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.keyrange import KeyRange

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
+from marble._core.net import Replicator, write_own
 from marble._core.plain import free_table, given_as, is_free, plain_keys
-from marble._core.plain_table import PlainTable
+from marble._core.rows import PlainTable
 from marble.database.window import failed, nothing_done, outcome
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
-from marble.fast_path._replicator import Replicator, write_own
 from marble.lsm.machine import TableMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.requests import TableChange
@@ -39,7 +39,7 @@ KNOWN_MAX: Final = 1024
 """So many tables are kept in mind for transactions; then all are looked at anew, and those that were dropped are forgotten."""
 
 Written = tuple[int, int, bool]
-"""See `marble.fast_path._replicator.write_own`."""
+"""See `marble._core.net.write_own`."""
 
 
 class _Known(NamedTuple):

@@ -16,11 +16,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
-from marble._core.entry_batch import Proposal
-from marble._core.plain_table import PlainTable
+from marble._core.net import Replicator, confirm
+from marble._core.raft import Proposal
+from marble._core.rows import PlainTable
 from marble.config import canonical_endpoint
 from marble.errors import InvariantError, UnavailableError, UsageError
-from marble.fast_path._replicator import Replicator, confirm
 from marble.fast_path.replication import FastPathReplication, NearTransport
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions

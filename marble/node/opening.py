@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 
-from marble._core.term_index import TermIndex
+from marble._core.raft import TermIndex
 from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState

@@ -31,7 +31,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import UnavailableError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog

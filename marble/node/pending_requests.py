@@ -16,6 +16,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
+from marble._core.threads import Condition
 from marble.database.window import failed
 from marble.errors import LimitError, MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm.held_keys import HELD
@@ -33,7 +34,6 @@ from marble.replica.futures import Committed, Offer, PendingFutures, promise, st
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
-from marble.runtime.uninterrupted import Condition
 from marble.types import NO_NODE, Change, ChangeKind, EntryKind, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")

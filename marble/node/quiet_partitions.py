@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm.machine import TableMachine
 from marble.types import EntryKind
 

@@ -22,8 +22,8 @@ from typing import Any, Final, Protocol
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal
+from marble._core.rows import KeyCodec
 from marble.errors import CorruptionError
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange

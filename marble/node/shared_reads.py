@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from marble._core.frame import EntryGatherer
+from marble._core.raft import EntryGatherer
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 RUN_ENTRIES_MIN: Final = 32

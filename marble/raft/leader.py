@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.errors import LimitError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.raft.membership import Membership, leave
 from marble.raft.messages import MembershipProposed, Message, MessageKind

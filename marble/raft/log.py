@@ -25,7 +25,7 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, check
 from marble.raft.messages import Span
 from marble.types import SnapshotMeta

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.errors import ProtocolError
 from marble.types import INDEX_MAX, NODE_ID_MAX, HardState, Members, Role, SnapshotMeta
 

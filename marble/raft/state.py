@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.errors import CorruptionError, check
 from marble.raft.config import RaftConfig, Storage, check_hard_state
 from marble.raft.log import RaftLog

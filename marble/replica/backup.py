@@ -21,8 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, membership_changes
 from marble.config.members import check_endpoints, check_members
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.logstore import contents, segment
@@ -435,7 +434,7 @@ def restore_log(
 
 def _without_changes(batch: pa.RecordBatch) -> pa.RecordBatch:
     """`batch` with a no-op in the place of each entry that changes the members."""
-    changes = entry_batch.changes(batch)
+    changes = membership_changes(batch)
     first = batch.column("index")[0].as_py() if changes else 0
     return with_others(batch, [index - first for index in changes], lambda row: Proposal(EntryKind.NOOP, 0, None))
 

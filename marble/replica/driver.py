@@ -23,8 +23,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.config.members import check_endpoints, encode_members
 from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError, check
 from marble.logstore.snapshots import SnapshotStore
@@ -222,7 +221,7 @@ class Driver:
             self.raft.check_proposal(sizes)
             return self.lending.propose(proposals, self.time_us())
         first = self.raft.propose(sizes)
-        self._staged.add(entry_batch.build(self.group, first.index, first.term, proposals, self.time_us()))
+        self._staged.add(build_entries(self.group, first.index, first.term, proposals, self.time_us()))
         return first
 
     def _with_level(self, creation: Proposal) -> Proposal:
@@ -435,7 +434,7 @@ class Driver:
         for event in ready.events:
             if event.noop_index:
                 noop = Proposal(EntryKind.NOOP, 0, None)
-                self._staged.add(entry_batch.build(self.group, event.noop_index, event.term, [noop], self.time_us()))
+                self._staged.add(build_entries(self.group, event.noop_index, event.term, [noop], self.time_us()))
         for proposed in ready.memberships:
             self._staged.add(self._membership_entry(proposed))
         entries = self._staged.take(ready.append)
@@ -591,7 +590,7 @@ class Driver:
         members = proposed.members
         payload = encode_members(members, {node: known[node] for node in members.all if node in known})
         proposal = Proposal(EntryKind.MEMBERSHIP, 0, payload)
-        return entry_batch.build(self.group, proposed.index, proposed.term, [proposal], self.time_us())
+        return build_entries(self.group, proposed.index, proposed.term, [proposal], self.time_us())
 
 
 def _acknowledges(message: Message) -> bool:

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.machine import Result
 from marble.raft.messages import ReadState

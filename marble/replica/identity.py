@@ -26,7 +26,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from marble._core.checksum import xxh3_64
+from marble._core.rows import xxh3_64
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.model.founding import Founding, marked, unmarked
 from marble.model.refusals import directory_replaced

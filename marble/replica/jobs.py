@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import entry_span, membership_changes, payload_at
 from marble.config.members import decode_members
 from marble.errors import CorruptionError, MarbleError, ProtocolError, UnavailableError, check
 from marble.logstore.snapshot_file import SnapshotInfo
@@ -112,10 +112,10 @@ class ApplyJob:
                 self.stalled = error
                 return
             check(len(results) == batch.num_rows, "apply must answer every entry")
-            for index in entry_batch.changes(batch):
-                payload = entry_batch.payload(batch, index - self.first)
+            for index in membership_changes(batch):
+                payload = payload_at(batch, index - self.first)
                 self.memberships.append(MembershipApplied(index, *decode_members(payload)))
-            span = entry_batch.span(batch)
+            span = entry_span(batch)
             self.applied_bytes = span.bytes
             self.applied = Applied(self.first, span.terms(), results)
         due = self._due

@@ -17,8 +17,7 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, entry_span
 from marble.errors import check
 from marble.model.machine import Result
 from marble.raft.core import Raft
@@ -35,7 +34,7 @@ PATIENCE_S: Final = 0.05
 
 
 class Borrower(Protocol):
-    """Continues the log (`marble.fast_path._replicator.Replicator`).
+    """Continues the log (`marble._core.net.Replicator`).
 
     All but `hold`, `applied`, `reaches`, `take_heard`, `send` and `sync` are for its holder.
     """
@@ -241,7 +240,7 @@ class Lending:
         for batch in runs:
             self._log.extend(self._group, batch)
             self._extended = True
-        spans = [entry_batch.span(batch) for batch in runs]
+        spans = [entry_span(batch) for batch in runs]
         self._raft.absorb(Done(spans, persisted, commit, matches, heard))
         for peer in lost:
             self._raft.report_unreachable(peer)

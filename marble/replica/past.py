@@ -12,7 +12,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.entry_batch import decode_payload
+from marble._core.raft import decode_payload
 from marble.errors import UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState

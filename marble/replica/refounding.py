@@ -18,8 +18,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, concat_entries, entry_heads, group_of_entries, payload_at
 from marble.config.members import decode_members
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -128,10 +127,10 @@ class Refounding:
             index, kind, session, sequence, _, table = heads[row]
             if kind in _OF_OLD_NODES:
                 return Proposal(EntryKind.NOOP, 0, None)
-            data = self._refounded(entry_batch.payload(batch, row), self.created[index])
+            data = self._refounded(payload_at(batch, row), self.created[index])
             return Proposal(kind, table, data, session, sequence)
 
-        heads = entry_batch.heads(batch)
+        heads = entry_heads(batch)
         concerned = [row for row, head in enumerate(heads) if head[1] in _OF_OLD_NODES or head[0] in self.created]
         return with_others(batch, concerned, refounded)
 
@@ -153,7 +152,7 @@ def read_refounding(
     told = (batch.filter(pc.invert(pc.is_in(batch.column("section"), pa.array(_OF_CONTENTS)))) for batch in rows)
     kept = [batch for batch in told if batch.num_rows]
     if not any(DIVIDED in batch.column("section").to_pylist() for batch in kept) and not any(
-        _divides(head) for batch in log.replay(0, after + 1, end) for head in entry_batch.heads(batch)
+        _divides(head) for batch in log.replay(0, after + 1, end) for head in entry_heads(batch)
     ):
         return None
     machine = TableMachine()
@@ -162,14 +161,14 @@ def read_refounding(
     homes = {info.id: info.home for info in machine.tables()}
     created: dict[int, int] = {}
     for batch in log.replay(0, after + 1, end):
-        for head, result in zip(entry_batch.heads(batch), machine.apply(batch), strict=True):
+        for head, result in zip(entry_heads(batch), machine.apply(batch), strict=True):
             if _divides(head) and result.error_code is None:
                 created[head[0]] = result.value
     return Refounding(machine.catalog, homes, created, tuple(sorted(nodes)))
 
 
 def _divides(head: tuple[int, int, int, int, int, int]) -> bool:
-    """Whether an entry with this head (`entry_batch.heads`) makes a table with partitions."""
+    """Whether an entry with this head (`entry_heads`) makes a table with partitions."""
     return (head[5] if head[1] == EntryKind.CREATE_KEEPING else head[1]) in _CREATIONS
 
 
@@ -196,7 +195,7 @@ def partition_lacking(
             members = info.partitioning.founders[number] if start is None else start.members.voters
             if state is not None and state.changes:
                 last = log.read(group, state.changes[-1], state.changes[-1] + 1)
-                members = decode_members(entry_batch.payload(last, 0))[0].voters
+                members = decode_members(payload_at(last, 0))[0].voters
             begun = start is not None or (state is not None and state.last_index > 0)
             if not begun or node not in voters or node not in members:
                 return f"partition {number} of table {info.name!r}"
@@ -207,13 +206,13 @@ def with_others(batch: pa.RecordBatch, rows: Sequence[int], other: Callable[[int
     """`batch` with other entries in the places of `rows`, which ascend: of the same index, term and time."""
     if not rows:
         return batch
-    group, parts, done = entry_batch.group_of(batch), [], 0
+    group, parts, done = group_of_entries(batch), [], 0
     for row in rows:
         if row > done:
             parts.append(batch.slice(done, row - done))
         index, term, time_us = (batch.column(name)[row].as_py() for name in ("index", "term", "time_us"))
-        parts.append(entry_batch.build(group, index, term, [other(row)], time_us))
+        parts.append(build_entries(group, index, term, [other(row)], time_us))
         done = row + 1
     if done < batch.num_rows:
         parts.append(batch.slice(done))
-    return entry_batch.concat(parts)
+    return concat_entries(parts)

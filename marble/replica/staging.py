@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import concat_entries, entry_span
 from marble.errors import check
 from marble.raft.messages import Span
 from marble.raft.status import RaftStatus
@@ -39,7 +39,7 @@ class StagedEntries:
             return None
         parts: list[pa.RecordBatch] = []
         end = appended.end
-        staged = [(batch, entry_batch.span(batch)) for batch in batches]
+        staged = [(batch, entry_span(batch)) for batch in batches]
         while end > appended.first:
             before = end
             # Newest first, which is nearly always the order of the log from its end: one pass, seldom more.
@@ -52,4 +52,4 @@ class StagedEntries:
                     end = low
             check(end < before, f"entry {end - 1} of the core's log was never staged")
         parts.reverse()
-        return parts[0] if len(parts) == 1 else entry_batch.concat(parts)
+        return parts[0] if len(parts) == 1 else concat_entries(parts)

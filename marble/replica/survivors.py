@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import ProtocolError
 from marble.lsm import payload
 from marble.lsm.partition_steps import creation

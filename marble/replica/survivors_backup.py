@@ -6,8 +6,7 @@ import contextlib
 import logging
 from collections.abc import Collection, Sequence
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_paths
 from marble.logstore.snapshot_file import FileReader
@@ -60,4 +59,4 @@ def _copy(backup: Files, log: Log, group: int, snapshot: str | None, number: int
 def _append(log: Log, group: int, entries: Sequence[Proposal]) -> None:
     state = log.groups.get(group)
     last, term = (0, 1) if state is None else (state.last_index, max(1, state.last_term))
-    log.append(group, HardState(term, 0, last + len(entries)), entry_batch.build(group, last + 1, term, entries))
+    log.append(group, HardState(term, 0, last + len(entries)), build_entries(group, last + 1, term, entries))

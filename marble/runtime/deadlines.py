@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Concatenate, Final, Protocol
 
+from marble._core.threads import assigned
 from marble.errors import UnavailableError, UsageError
-from marble.runtime.uninterrupted import assigned
 
 TIMEOUT_MAX_S: Final = 366 * 86_400.0
 """Longer than a year is without end."""

@@ -21,10 +21,10 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from marble._core.threads import BriefLock, Condition
 from marble.runtime.later import later
 from marble.runtime.pool import carry_out
 from marble.runtime.threads import LOOK_AGAIN_S, Outcome, Thread, has_begun
-from marble.runtime.uninterrupted import BriefLock, Condition
 
 WIDTH: Final = 32
 """So many errands about one subject are under way at a time."""

@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from marble._core.threads import BriefLock, Condition
 from marble.runtime.threads import Thread, call_back, has_begun
-from marble.runtime.uninterrupted import BriefLock, Condition
 
 IDLE_S: Final = 5.0
 """The thread ends within so long when all was cancelled."""

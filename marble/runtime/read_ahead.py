@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final
 
+from marble._core.threads import Condition
 from marble.errors import UsageError
 from marble.runtime.threads import Outcome
-from marble.runtime.uninterrupted import Condition
 
 if TYPE_CHECKING:
     import pyarrow as pa

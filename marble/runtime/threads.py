@@ -1,6 +1,6 @@
 """Threads that begin while a node or a client is at work, and what callers wait for of them.
 
-A process may have only so many, and lacks one mostly for a moment. A caller may be interrupted: see `marble.runtime.uninterrupted`.
+A process may have only so many, and lacks one mostly for a moment. A caller may be interrupted: see `marble._core.threads`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import Any, Final, Protocol, TypeGuard
 
+from marble._core.threads import Condition, undisturbed
 from marble.errors import UsageError
-from marble.runtime.uninterrupted import Condition, undisturbed
 
 WAIT_S: Final = 10.0
 """How long a start waits for a thread."""
@@ -26,7 +26,7 @@ LOOK_AGAIN_S: Final = 0.02
 """The kernel tells nobody when there is room for one."""
 
 LACKING: Final = "can't start new thread"
-"""Python's words, and those of `marble/transport/dialer/flight_client.hpp`."""
+"""Python's words, and those of `marble/_core/net/dialer/flight_client.hpp`."""
 
 GRPC_BEGINS_WITH: Final = 10
 """Those of gRPC itself, and of a channel or a server."""

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.small_changes import tables_of_parts
+from marble._core.lsm import tables_of_parts
+from marble._core.net import AWAIT_LEASE, ClientCalls
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
-from marble.fast_path._client_streams import AWAIT_LEASE, ClientCalls
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.joint_changes import StepKind

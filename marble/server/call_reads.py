@@ -1,4 +1,4 @@
-"""What small calls read: Python's part of ``marble/fast_path/called_reads.hpp``.
+"""What small calls read: Python's part of ``marble/_core/net/replication/called_reads.hpp``.
 
 Rule 1: who may not, asks for what is not here, or has to wait for a transaction, is sent another way, which has all answers.
 """
@@ -16,11 +16,10 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.key_codec import KeyCodec
 from marble._core.lsm import Reader
+from marble._core.net import Replicator, scan_small
+from marble._core.rows import KeyCodec
 from marble.errors import MarbleError, UnavailableError
-from marble.fast_path._client_streams import scan_small
-from marble.fast_path._replicator import Replicator
 from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
@@ -86,7 +85,7 @@ def or_elsewhere[**P, T](method: Callable[P, T]) -> Callable[P, T | None]:
 
 
 class CallReads:
-    """Those of one client's stream, whose `context` this is: see `marble.fast_path._client_streams.ClientCalls`."""
+    """Those of one client's stream, whose `context` this is: see `marble._core.net.ClientCalls`."""
 
     def __init__(self, backend: LocalBackend, context: Any) -> None:
         self._backend = backend

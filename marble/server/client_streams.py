@@ -17,12 +17,11 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.fast_path import followed_ids
+from marble._core.net import REFUSED, UNKNOWN, ClientCalls, PartitionWrites, Replicator
 from marble._core.plain import given_as, is_free, plain_keys, plain_table
-from marble._core.plain_table import PlainTable
+from marble._core.raft import followed_ids
+from marble._core.rows import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
-from marble.fast_path._client_streams import REFUSED, UNKNOWN, ClientCalls, PartitionWrites
-from marble.fast_path._replicator import Replicator
 from marble.model.features import LEVEL_OF
 from marble.model.leases import LEASES
 from marble.node.local import LocalBackend

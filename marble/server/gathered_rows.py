@@ -13,7 +13,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from marble._core.filters import filter_batches
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.database.sql_columns import Read
 from marble.lsm.apply import stamped
 from marble.model.batches import Batches, first_rows

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal, Self
 import pyarrow as pa
 
 from marble._core.plain import free_table
-from marble._core.plain_table import PlainTable
+from marble._core.rows import PlainTable
 from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence

@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from marble._core.threads import Condition
 from marble.database.window import undecided
 from marble.errors import LimitError, MarbleError, NotLeaderError, UnavailableError
 from marble.replica.futures import OfferStream
@@ -30,7 +31,6 @@ from marble.runtime.deadlines import left_s, until, within
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import ADVICE, LACKING, Thread, has_begun
-from marble.runtime.uninterrupted import Condition
 from marble.transport.stream import limits
 
 Send = Callable[[pa.RecordBatch], Future[int]]

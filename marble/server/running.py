@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache
 from marble.client.client import ClientOptions
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.config.cluster import ENTRY_BYTES_MAX

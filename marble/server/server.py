@@ -26,7 +26,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.config import HttpConfig, NodeConfig, RaftClusterConfig, SecurityConfig, SqlConfig, canonical_endpoint
 from marble.config.values import check_written_out
 from marble.database import Database

@@ -17,8 +17,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal
+from marble._core.rows import KeyCodec
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.schema import TableInfo

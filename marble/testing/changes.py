@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.fast_path import followed_ids
 from marble._core.plain import plain_table
+from marble._core.raft import followed_ids
 from marble.errors import CorruptionError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in

@@ -16,9 +16,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import slots_of_read
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, slots_of_read
+from marble._core.rows import KeyCodec
 from marble.errors import (
     ConditionError,
     CorruptionError,

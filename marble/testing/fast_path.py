@@ -1,7 +1,7 @@
 """Whoever borrows a group's log, in the simulation: the production kernel, with events for its threads and the simulated disk below.
 
 Rule 1: it takes what it can, and only then hears the core of it: any append of a leader may come here, as if it had a stream of its own.
-Rule 2: an append is answered when its entries are on the disk, as in ``marble/fast_path/replicator.hpp``.
+Rule 2: an append is answered when its entries are on the disk, as in ``marble/_core/net/replication/replicator.hpp``.
 """
 
 from __future__ import annotations
@@ -13,13 +13,10 @@ from typing import Final, Protocol
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import FastPathFollower, FastPathLeader
+from marble._core.lsm import is_certain
 from marble._core.plain import checked_table, is_free
-from marble._core.plain_table import PlainTable
-from marble._core.small_changes import is_certain
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan, FastPathFollower, FastPathLeader, Proposal, entry_span
+from marble._core.rows import PlainTable
 from marble.errors import UnavailableError, check
 from marble.lsm.catalog import Catalog
 from marble.model.machine import Result
@@ -33,7 +30,7 @@ KNOWN: Final = {
     EntryKind.NOOP, EntryKind.WRITE, EntryKind.DELETE, EntryKind.COMMAND, EntryKind.OPEN_SESSION, EntryKind.DELETE_RANGE,
     EntryKind.TRANSACTION, EntryKind.CONDITIONAL, EntryKind.ADJUSTMENT, EntryKind.LEASE,
 }  # fmt: skip
-"""Entries that change nothing that is known of tables; see ``marble/fast_path/client_writes.hpp``."""
+"""Entries that change nothing that is known of tables; see ``marble/_core/net/replication/client_writes.hpp``."""
 
 
 UNCOUNTED: Final = -1
@@ -414,7 +411,7 @@ class SimulatedReplicator:
         check(not self._held, "a borrower acts while somebody holds it")
         for peer in sorted(self._peers):
             while isinstance(self._kernel, FastPathLeader) and (batch := self._kernel.next_append(peer)) is not None:
-                span = entry_batch.span(batch)
+                span = entry_span(batch)
                 term = self._kernel.term
                 message = Message(
                     MessageKind.APPEND_ENTRIES,
@@ -453,7 +450,7 @@ class SimulatedReplicator:
         check(not self._held, "a borrower acts while somebody holds it")
         news = False
         while (kernel := self._kernel) is not None and (runs := kernel.next_write()):
-            first = entry_batch.span(runs[0][1]).first
+            first = entry_span(runs[0][1]).first
             for _, batch in runs:
                 self._log.extend(self._group, batch)
             self._log.reclaim(self._group, first - 1, kernel.given_index)

@@ -14,7 +14,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.partition_tables import as_there

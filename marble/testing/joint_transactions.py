@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.lsm import payload
 from marble.model.joint_changes import CATALOG_GROUP, Answer, StepKind, Steps, carried_out

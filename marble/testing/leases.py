@@ -13,7 +13,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import ConditionError, SessionExpiredError
 from marble.lsm import payload
 from marble.model.conditions import ConditionKind

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.errors import ConditionError, SessionExpiredError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine

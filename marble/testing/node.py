@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions

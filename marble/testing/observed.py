@@ -11,8 +11,7 @@ from typing import Protocol
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, membership_changes, payload_at
 from marble.config.members import decode_members
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
@@ -63,8 +62,8 @@ class ObservedLog:
         if core is not None:
             if core.role is Role.LEADER and terms[-1] == core.term:
                 invariants.log_time_follows_a_majority(ledger, core, entries.column("time_us")[-1:].to_pylist())
-            for index in entry_batch.changes(entries):
-                members, _ = decode_members(entry_batch.payload(entries, index - first))
+            for index in membership_changes(entries):
+                members, _ = decode_members(payload_at(entries, index - first))
                 invariants.membership_changes_one_at_a_time(ledger, core, index, terms[index - first], members)
 
     def extend(self, group: int, entries: pa.RecordBatch) -> None:
@@ -149,8 +148,8 @@ class ObservedMachine(TableMachine):
         names = ("term", "checksum", "session", "sequence")
         columns = [entries.column(name).to_pylist() for name in names]
         invariants.state_machine_safety(self._ledger, self._node, first, columns[0], columns[1], results)
-        for index in entry_batch.changes(entries):
-            members, _ = decode_members(entry_batch.payload(entries, index - first))
+        for index in membership_changes(entries):
+            members, _ = decode_members(payload_at(entries, index - first))
             self._ledger.note_membership(index, members)
         invariants.exactly_once(self._ledger, first, columns[2], columns[3], results)
         invariants.lines_keep_their_order(self._ledger, first, columns[2], columns[3])
@@ -158,11 +157,11 @@ class ObservedMachine(TableMachine):
         kinds, tables, times = (entries.column(name).to_pylist() for name in ("kind", "table", "time_us"))
         if self.model is not None:
             for row in range(self.model.index + 1 - first, len(results)):
-                data = entry_batch.payload(entries, row)
+                data = payload_at(entries, row)
                 self.model.apply(kinds[row], tables[row], data, times[row], results[row], self)
         for witness in self._witnesses:
             for row in range(witness.index + 1 - first, len(results)):
-                data = entry_batch.payload(entries, row)
+                data = payload_at(entries, row)
                 witness.apply(kinds[row], tables[row], data, times[row], results[row])
 
     def prepare(self) -> None:

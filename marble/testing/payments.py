@@ -18,7 +18,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import ConditionError, MovedError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import encoded_keys

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal
+from marble._core.rows import KeyCodec
 from marble.errors import MarbleError, MovedError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine

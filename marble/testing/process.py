@@ -13,9 +13,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import slots_of_change
 from marble._core.plain import checked_table, plain_keys, plain_table
+from marble._core.raft import Proposal, slots_of_change
 from marble.errors import NotLeaderError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -54,7 +53,7 @@ PIECE_BYTES_MAX: Final = 512
 """Small, so that a snapshot travels in many pieces."""
 
 CALLED: Final = frozenset({EntryKind.TRANSACTION, EntryKind.CONDITIONAL, EntryKind.LEASE})
-"""What clients' streams of calls bring without Python (``marble/fast_path/called_changes.hpp``)."""
+"""What clients' streams of calls bring without Python (``marble/_core/net/replication/called_changes.hpp``)."""
 
 ALL_CALLED: Final = CALLED | {EntryKind.WRITE, EntryKind.DELETE, EntryKind.ADJUSTMENT}
 """And in lines (``write_lines.hpp``); see `marble.testing.plan.Plan.all_calls`."""

@@ -11,8 +11,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.checksum import Xxh3Name
-from marble._core.sstable import BlockCache, SSTable
+from marble._core.lsm import BlockCache, SSTable
+from marble._core.rows import Xxh3Name
 from marble.errors import CorruptionError
 from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import DIRECTORY, TableFiles

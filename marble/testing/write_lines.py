@@ -1,6 +1,6 @@
 """Clients that keep several writes of a line under way, and a node's end of such a line.
 
-Rule 1: the production kernel decides what is taken and told. Events stand for the threads of ``marble/fast_path/write_lines.hpp``.
+Rule 1: the production kernel decides what is taken and told. Events stand for the threads of ``write_lines.hpp``.
 Rule 2: a client gives up no write while its session lasts: what has no answer when a line ends goes out again in another, in order.
 """
 
@@ -13,10 +13,9 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import LineOrder
+from marble._core.net import REFUSED, UNKNOWN
+from marble._core.raft import LineOrder, Proposal
 from marble.errors import OutcomeUnknownError, SessionExpiredError, UnavailableError
-from marble.fast_path._client_streams import REFUSED, UNKNOWN
 from marble.lsm import payload
 from marble.replica.futures import Committed, promise
 from marble.testing.clients import OPEN_SESSION, SCHEMA, Workload

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import Final
 
-from marble._core.checksum import xxh3_64
-from marble._core.packing import ReceivedMessage
+from marble._core.net import ReceivedMessage
+from marble._core.rows import xxh3_64
 from marble.config import SecurityConfig, format_endpoint, parse_node_endpoint
 from marble.config.values import check_bool
 from marble.errors import UsageError

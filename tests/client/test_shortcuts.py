@@ -13,7 +13,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
-from marble.client._shortcuts import ReadShortcut, forget_choices
+from marble._core.client import ReadShortcut, forget_choices
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.settling import THIS_THREAD, tells_outcomes
 

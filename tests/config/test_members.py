@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
+from marble._core.raft import encode_payload
 from marble.config.members import (
     ENDPOINT_BYTES_MAX,
     MEMBERS_SCHEMA,
@@ -90,7 +90,7 @@ def row_of(members: Members, endpoints: Mapping[int, str] = {}) -> dict[str, Any
 
 def forged(*rows: dict[str, Any], schema: pa.Schema = MEMBERS_SCHEMA) -> pa.Buffer:
     """A payload that says exactly `rows`, whatever the rules say."""
-    return entry_batch.encode_payload(pa.RecordBatch.from_pylist(list(rows), schema=schema))
+    return encode_payload(pa.RecordBatch.from_pylist(list(rows), schema=schema))
 
 
 @pytest.mark.parametrize(("members", "message"), WRONG)
@@ -144,7 +144,7 @@ def test_other_payloads_are_refused() -> None:
     for payload in (
         pa.py_buffer(b""),
         pa.py_buffer(bytes(64)),
-        entry_batch.encode_payload(pa.record_batch({"a": [1]})),
+        encode_payload(pa.record_batch({"a": [1]})),
         forged(),
         forged(row, row),
         forged(row | {"auto_leave": None}, schema=loose),

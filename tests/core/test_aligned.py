@@ -11,12 +11,9 @@ import decimal
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, SSTable, SSTableWriter
+from marble._core.raft import Proposal, build_entries, encode_payload, payload_at, verify_entries
+from marble._core.rows import KeyCodec
 from marble.types import EntryKind
 
 SCHEMA = pa.schema(
@@ -95,8 +92,8 @@ def test_rows_of_a_memtable_and_of_a_file(rows: pa.RecordBatch) -> None:
 
 
 def test_entries() -> None:
-    data = entry_batch.encode_payload(pa.record_batch([pa.array([b"text"])], names=["command"]))
-    entries = entry_batch.build(3, 7, 1, [Proposal(EntryKind.COMMAND, 0, data)] * 5, 9)
+    data = encode_payload(pa.record_batch([pa.array([b"text"])], names=["command"]))
+    entries = build_entries(3, 7, 1, [Proposal(EntryKind.COMMAND, 0, data)] * 5, 9)
     moved = odd_batch(entries)
-    entry_batch.verify(moved)
-    assert entry_batch.payload(moved, 4).equals(data)
+    verify_entries(moved)
+    assert payload_at(moved, 4).equals(data)

@@ -12,8 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference.sstable import Parts, open_bytes, write
 
-from marble._core.lsm import Reader
-from marble._core.sstable import BlockCache, SSTable
+from marble._core.lsm import BlockCache, Reader, SSTable
 from marble.errors import CorruptionError
 
 SCHEMA = pa.schema([pa.field("k", pa.binary(), False), pa.field("v", pa.string())])

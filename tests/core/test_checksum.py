@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from marble._core.checksum import Xxh3, Xxh3Name, xxh3_64
+from marble._core.rows import Xxh3, Xxh3Name, xxh3_64
 from marble.runtime.env import SystemRandom
 
 

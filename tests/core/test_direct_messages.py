@@ -12,9 +12,8 @@ import pytest
 from nested_columns import some_column, some_field
 from reference.entry_batch import aligned_payload
 
-from marble._core.entry_batch import Proposal, build, decode_payload, encode_payload, write_run
-from marble._core.plain_table import PlainTable
-from marble._core.validity import fault_of
+from marble._core.raft import Proposal, build_entries, decode_payload, encode_payload, write_run
+from marble._core.rows import PlainTable, fault_of
 from marble.errors import ProtocolError
 from marble.types import EntryKind
 
@@ -122,7 +121,7 @@ def test_writes_are_joined_as_by_arrow(rng: Random) -> None:
         types = some_types(rng)
         parts = [some_slice(rng, types) for _ in range(rng.randint(1, 4))]
         parts = [part.add_column(0, "id", pa.array(range(part.num_rows))) for part in parts]
-        entries = build(0, 1, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(part)) for part in parts])
+        entries = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(part)) for part in parts])
         _, joined, _ = write_run(entries, 0, PlainTable(1, parts[0].schema, [0]))
         assert joined is not None
         joined.validate(full=True)

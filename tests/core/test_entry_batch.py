@@ -14,8 +14,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference import entry_batch as reference
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import (
+    Proposal,
+    admit_entries,
+    build_entries,
+    check_contiguous,
+    concat_entries,
+    decode_payload,
+    encode_payload,
+    entry_checksum,
+    entry_heads,
+    entry_span,
+    group_of_entries,
+    membership_changes,
+    pack_entries,
+    payload_at,
+    places_checksum,
+    snapshot_row,
+    unpack_entries,
+    verify_entries,
+)
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.model.schema import ENTRY_SCHEMA
 from marble.types import INDEX_MAX, EntryKind
@@ -39,8 +57,8 @@ def proposal(row: reference.Row) -> Proposal:
 
 
 def entries(count: int = 3, term: int = 2, first: int = 5) -> pa.RecordBatch:
-    payload = entry_batch.encode_payload(pa.record_batch({"a": [1, 2]}))
-    return entry_batch.build(1, first, term, [Proposal(EntryKind.WRITE, 7, payload, 9, at) for at in range(count)])
+    payload = encode_payload(pa.record_batch({"a": [1, 2]}))
+    return build_entries(1, first, term, [Proposal(EntryKind.WRITE, 7, payload, 9, at) for at in range(count)])
 
 
 def changed(batch: pa.RecordBatch, name: str, values: list[object]) -> pa.RecordBatch:
@@ -54,20 +72,20 @@ def changed(batch: pa.RecordBatch, name: str, values: list[object]) -> pa.Record
 @given(st.lists(ROW, max_size=6), U32, st.integers(1, 2**40), st.integers(1, 2**40), TIME)
 def test_build_agrees_with_twin(rows: list[reference.Row], group: int, first: int, term: int, time_us: int) -> None:
     proposals = [proposal(row) for row in rows]
-    batch = entry_batch.build(group, first, term, proposals, time_us)
+    batch = build_entries(group, first, term, proposals, time_us)
     batch.validate(full=True)
     assert batch.equals(reference.build(group, first, term, rows, time_us))
-    entry_batch.verify(batch)
-    entry_batch.check_contiguous(batch)
-    assert entry_batch.places_checksum(batch, 3) == reference.places_checksum(batch, 3)
-    assert entry_batch.changes(batch) == reference.changes(batch)
-    assert entry_batch.heads(batch) == reference.heads(batch)
+    verify_entries(batch)
+    check_contiguous(batch)
+    assert places_checksum(batch, 3) == reference.places_checksum(batch, 3)
+    assert membership_changes(batch) == reference.changes(batch)
+    assert entry_heads(batch) == reference.heads(batch)
     for at, (row, made) in enumerate(zip(rows, proposals, strict=True)):
-        assert entry_batch.payload(batch, at).to_pybytes() == row[4]
+        assert payload_at(batch, at).to_pybytes() == row[4]
         assert made.checksum == reference.entry_checksum(row[0], row[2], row[3], row[1], row[4])
         assert made.nbytes == len(row[4])
     if rows:
-        span = entry_batch.span(batch)
+        span = entry_span(batch)
         assert (span.first, span.end) == (first, first + len(rows))
         assert span.terms() == [term] * len(rows)
         assert span.sizes() == [len(row[4]) for row in rows]
@@ -76,32 +94,32 @@ def test_build_agrees_with_twin(rows: list[reference.Row], group: int, first: in
 @settings(max_examples=40, deadline=None)
 @given(st.lists(ROW, min_size=1, max_size=8), st.data())
 def test_slices_are_read_at_their_offset(rows: list[reference.Row], data: st.DataObject) -> None:
-    whole = entry_batch.build(1, 10, 4, [proposal(row) for row in rows])
+    whole = build_entries(1, 10, 4, [proposal(row) for row in rows])
     first = data.draw(st.integers(0, len(rows) - 1))
     part = whole.slice(first, data.draw(st.integers(1, len(rows) - first)))
-    entry_batch.verify(part)
-    entry_batch.check_contiguous(part)
-    assert entry_batch.span(part).first == 10 + first
-    assert entry_batch.span(part).sizes() == [len(row[4]) for row in rows[first : first + part.num_rows]]
-    assert entry_batch.payload(part, 0).to_pybytes() == rows[first][4]
-    assert entry_batch.places_checksum(part) == reference.places_checksum(part)
-    assert entry_batch.changes(part) == reference.changes(part)
-    assert entry_batch.heads(part) == reference.heads(part)
-    assert entry_batch.concat([whole.slice(0, first), whole.slice(first)]).equals(whole)
+    verify_entries(part)
+    check_contiguous(part)
+    assert entry_span(part).first == 10 + first
+    assert entry_span(part).sizes() == [len(row[4]) for row in rows[first : first + part.num_rows]]
+    assert payload_at(part, 0).to_pybytes() == rows[first][4]
+    assert places_checksum(part) == reference.places_checksum(part)
+    assert membership_changes(part) == reference.changes(part)
+    assert entry_heads(part) == reference.heads(part)
+    assert concat_entries([whole.slice(0, first), whole.slice(first)]).equals(whole)
 
 
 def test_one_proposal_is_not_copied_and_many_start_aligned() -> None:
-    payload = entry_batch.encode_payload(pa.record_batch({"a": [1, 2]}))
-    one = entry_batch.build(1, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
-    assert entry_batch.payload(one, 0).address == payload.address
-    many = entry_batch.build(1, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)] * 3)
-    assert [entry_batch.payload(many, row).address % 64 for row in range(3)] == [0, 0, 0]
+    payload = encode_payload(pa.record_batch({"a": [1, 2]}))
+    one = build_entries(1, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
+    assert payload_at(one, 0).address == payload.address
+    many = build_entries(1, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)] * 3)
+    assert [payload_at(many, row).address % 64 for row in range(3)] == [0, 0, 0]
 
 
 def test_known_checksum() -> None:
     # Fixed for ever, because it is on disk.
-    assert entry_batch.entry_checksum(EntryKind.NOOP, 0, 0, 0) == 804390249423707709
-    assert entry_batch.entry_checksum(3, 0, 1, 0) != entry_batch.entry_checksum(3, 1, 0, 0)
+    assert entry_checksum(EntryKind.NOOP, 0, 0, 0) == 804390249423707709
+    assert entry_checksum(3, 0, 1, 0) != entry_checksum(3, 1, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -131,11 +149,11 @@ def test_build_refuses_places_outside_the_log() -> None:
     noop = Proposal(EntryKind.NOOP)
     for first, term in ((0, 1), (1, 0), (INDEX_MAX, 1)):
         with pytest.raises(InvariantError):
-            entry_batch.build(1, first, term, [noop, noop])
+            build_entries(1, first, term, [noop, noop])
     with pytest.raises(InvariantError, match="taken in at"):
-        entry_batch.build(1, 1, 1, [noop], INDEX_MAX + 1)
+        build_entries(1, 1, 1, [noop], INDEX_MAX + 1)
     with pytest.raises(TypeError):
-        entry_batch.build(1, 1, 1, ["noop"])  # type: ignore[list-item]
+        build_entries(1, 1, 1, ["noop"])  # type: ignore[list-item]
 
 
 @pytest.mark.parametrize(
@@ -163,21 +181,21 @@ def test_build_refuses_places_outside_the_log() -> None:
 )
 def test_check_contiguous_refuses(name: str, values: list[object], message: str) -> None:
     with pytest.raises(ProtocolError, match=message):
-        entry_batch.check_contiguous(changed(entries(), name, values))
+        check_contiguous(changed(entries(), name, values))
 
 
 def test_an_entry_that_closes_no_session_is_refused() -> None:
-    batch = entry_batch.build(1, 5, 2, [Proposal(EntryKind.CLOSE_SESSION, session=4)])
-    entry_batch.check_contiguous(batch)
+    batch = build_entries(1, 5, 2, [Proposal(EntryKind.CLOSE_SESSION, session=4)])
+    check_contiguous(batch)
     with pytest.raises(ProtocolError, match="entry 5 closes no session"):
-        entry_batch.check_contiguous(changed(batch, "session", [0]))
+        check_contiguous(changed(batch, "session", [0]))
 
 
 def test_time_may_go_back_and_is_not_the_proposers() -> None:
     batch = changed(entries(), "time_us", [9, 3, 5])
-    entry_batch.check_contiguous(batch)
-    entry_batch.verify(batch)
-    assert entry_batch.places_checksum(batch) != entry_batch.places_checksum(entries())
+    check_contiguous(batch)
+    verify_entries(batch)
+    assert places_checksum(batch) != places_checksum(entries())
 
 
 @settings(max_examples=40, deadline=None)
@@ -186,27 +204,27 @@ def test_snapshot_row_agrees_with_twin_and_is_no_entry(
     group: int, index: int, term: int, session: int, sequence: int, payload: bytes
 ) -> None:
     buffer = pa.py_buffer(payload) if payload else None
-    batch = entry_batch.snapshot_row(group, index, term, session, sequence, buffer)
+    batch = snapshot_row(group, index, term, session, sequence, buffer)
     batch.validate(full=True)
     assert batch.equals(reference.snapshot_row(group, index, term, session, sequence, payload))
-    entry_batch.verify(batch)
-    assert entry_batch.admit(batch, 1 << 20, snapshot=True).equals(batch)
-    assert entry_batch.changes(batch) == ()
+    verify_entries(batch)
+    assert admit_entries(batch, 1 << 20, snapshot=True).equals(batch)
+    assert membership_changes(batch) == ()
     with pytest.raises(ProtocolError, match="unknown kind 11"):
-        entry_batch.check_contiguous(batch)
+        check_contiguous(batch)
     with pytest.raises(ProtocolError, match="unknown kind 11"):
-        entry_batch.admit(batch, 1 << 20)
+        admit_entries(batch, 1 << 20)
 
 
 def test_snapshot_row_refuses_what_cannot_be() -> None:
     for index, term, payload in ((0, 1, None), (1, 0, None), (INDEX_MAX + 1, 1, None), (1, INDEX_MAX + 1, None)):
         with pytest.raises(InvariantError):
-            entry_batch.snapshot_row(1, index, term, 0, 0, payload)
+            snapshot_row(1, index, term, 0, 0, payload)
     for size in (0, 63, 65):
         with pytest.raises(InvariantError, match="with a payload of"):
-            entry_batch.snapshot_row(1, 1, 1, 0, 0, pa.py_buffer(bytes(size)))
+            snapshot_row(1, 1, 1, 0, 0, pa.py_buffer(bytes(size)))
     with pytest.raises(UsageError):
-        entry_batch.snapshot_row(1, 1, 1, 0, 0, bytes(64))  # type: ignore[arg-type]
+        snapshot_row(1, 1, 1, 0, 0, bytes(64))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -224,12 +242,12 @@ def test_snapshot_row_refuses_what_cannot_be() -> None:
     ],
 )
 def test_admit_of_a_snapshot_refuses(name: str, value: object, message: str) -> None:
-    batch = entry_batch.snapshot_row(1, 5, 2, 7, 9, pa.py_buffer(bytes(64)))
+    batch = snapshot_row(1, 5, 2, 7, 9, pa.py_buffer(bytes(64)))
     with pytest.raises(ProtocolError, match=message):
-        entry_batch.admit(changed(batch, name, [value]), 1 << 20, snapshot=True)
-    two = entry_batch.concat([batch, batch])
+        admit_entries(changed(batch, name, [value]), 1 << 20, snapshot=True)
+    two = concat_entries([batch, batch])
     with pytest.raises(ProtocolError, match="2 rows"):
-        entry_batch.admit(two, 1 << 20, snapshot=True)
+        admit_entries(two, 1 << 20, snapshot=True)
 
 
 def test_nulls_and_other_schemas_are_refused() -> None:
@@ -240,26 +258,26 @@ def test_nulls_and_other_schemas_are_refused() -> None:
         changed(entries(), "term", [1, None, 2]),
     ):
         with pytest.raises(ProtocolError):
-            entry_batch.check_contiguous(batch)
+            check_contiguous(batch)
         with pytest.raises(CorruptionError):
-            entry_batch.verify(batch)
+            verify_entries(batch)
         with pytest.raises(UsageError):
-            entry_batch.span(batch)
+            entry_span(batch)
     with pytest.raises(UsageError, match=r"expected a pyarrow\.RecordBatch"):
-        entry_batch.verify(pa.table({"a": [1]}))
+        verify_entries(pa.table({"a": [1]}))
     with pytest.raises(UsageError):
-        entry_batch.span(entries().slice(0, 0))
+        entry_span(entries().slice(0, 0))
     with pytest.raises(IndexError):
-        entry_batch.payload(entries(), 3)
+        payload_at(entries(), 3)
     with pytest.raises(UsageError):
-        entry_batch.concat([])
-    entry_batch.check_contiguous(entries().slice(0, 0))
-    entry_batch.verify(entries().slice(3))
+        concat_entries([])
+    check_contiguous(entries().slice(0, 0))
+    verify_entries(entries().slice(3))
 
 
 def test_verify_names_the_damaged_entry() -> None:
     batch = entries()
-    payloads = [bytearray(entry_batch.payload(batch, row).to_pybytes()) for row in range(3)]
+    payloads = [bytearray(payload_at(batch, row).to_pybytes()) for row in range(3)]
     payloads[1][-1] ^= 1
     for name, values in (
         ("payload", [bytes(payload) for payload in payloads]),
@@ -270,7 +288,7 @@ def test_verify_names_the_damaged_entry() -> None:
         ("checksum", [batch["checksum"][0].as_py(), 1, batch["checksum"][2].as_py()]),
     ):
         with pytest.raises(CorruptionError, match="entry 6 of term 2, group 1"):
-            entry_batch.verify(changed(batch, name, values))
+            verify_entries(changed(batch, name, values))
 
 
 def wide_batch() -> pa.RecordBatch:
@@ -291,10 +309,10 @@ def wide_batch() -> pa.RecordBatch:
 
 @pytest.mark.parametrize("batch", [wide_batch(), wide_batch().slice(1, 1), wide_batch().slice(0, 0)])
 def test_payload_round_trip_shares_memory_if_aligned(batch: pa.RecordBatch) -> None:
-    payload = entry_batch.encode_payload(batch)
+    payload = encode_payload(batch)
     assert payload.size % 64 == 0
     assert payload.address % 64 == 0
-    decoded = entry_batch.decode_payload(payload, batch.schema)
+    decoded = decode_payload(payload, batch.schema)
     decoded.validate(full=True)
     assert decoded.equals(batch)
     if batch.num_rows:
@@ -303,7 +321,7 @@ def test_payload_round_trip_shares_memory_if_aligned(batch: pa.RecordBatch) -> N
         assert start % 64 == 0
     moved = pa.allocate_buffer(payload.size + 64)
     memoryview(moved)[1 : 1 + payload.size] = memoryview(payload)
-    again = entry_batch.decode_payload(moved.slice(1, payload.size), batch.schema)
+    again = decode_payload(moved.slice(1, payload.size), batch.schema)
     assert again.equals(batch)
     if batch.num_rows:
         assert again.column(0).buffers()[1].address % 8 == 0
@@ -311,7 +329,7 @@ def test_payload_round_trip_shares_memory_if_aligned(batch: pa.RecordBatch) -> N
 
 def test_payload_of_any_ipc_writer_is_taken() -> None:
     batch = wide_batch()
-    assert entry_batch.decode_payload(pa.py_buffer(reference.encode_payload(batch)), batch.schema).equals(batch)
+    assert decode_payload(pa.py_buffer(reference.encode_payload(batch)), batch.schema).equals(batch)
 
 
 def padded(buffer: pa.Buffer) -> pa.Buffer:
@@ -327,12 +345,12 @@ def test_compressed_payload_is_refused() -> None:
             stream.write_batch(batch)
         messages = list(pa.ipc.MessageReader.open_stream(sink.getvalue()))
         with pytest.raises(ProtocolError, match="compressed"):
-            entry_batch.decode_payload(padded(messages[1].serialize()), batch.schema)
+            decode_payload(padded(messages[1].serialize()), batch.schema)
 
 
 def test_what_is_not_a_payload_is_refused() -> None:
     batch = pa.record_batch({"a": [1, 2], "b": ["x", "y"]})
-    payload = entry_batch.encode_payload(batch)
+    payload = encode_payload(batch)
     data = payload.to_pybytes()
     only_a = batch.schema.remove(1)
     wider = batch.schema.append(pa.field("c", pa.int64()))
@@ -349,24 +367,24 @@ def test_what_is_not_a_payload_is_refused() -> None:
         (pa.py_buffer(b"\xff\xff\xff\xff" + struct.pack("<i", 2**31 - 1) + data[8:]), batch.schema),
     ):
         with pytest.raises(ProtocolError):
-            entry_batch.decode_payload(buffer, schema)
+            decode_payload(buffer, schema)
     with pytest.raises(UsageError):
-        entry_batch.decode_payload(data, batch.schema)
+        decode_payload(data, batch.schema)
     with pytest.raises(UsageError):
-        entry_batch.decode_payload(payload, "a: int64")
+        decode_payload(payload, "a: int64")
 
 
 def test_no_damaged_payload_crashes() -> None:
     """Every byte of a small payload damaged three ways: refused, or a batch that full validation can judge."""
     batch = pa.record_batch({"key": [1, 2, 3], "text": ["a", None, "ccc"], "list": [[1], [], None]})
-    good = entry_batch.encode_payload(batch).to_pybytes()
+    good = encode_payload(batch).to_pybytes()
     outcomes = set()
     for at in range(len(good)):
         for flip in (0x01, 0x80, 0xFF):
             bad = bytearray(good)
             bad[at] ^= flip
             try:
-                entry_batch.decode_payload(pa.py_buffer(bytes(bad)), batch.schema).validate(full=True)
+                decode_payload(pa.py_buffer(bytes(bad)), batch.schema).validate(full=True)
                 outcomes.add("valid")
             except ProtocolError:
                 outcomes.add("refused")
@@ -389,9 +407,9 @@ def test_small_payloads_are_read_and_written_as_arrow_does() -> None:
             pa.array([random.choice(values) for _ in range(rows + before)]).cast(type_) for type_ in schema.types
         ]
         batch = pa.RecordBatch.from_arrays(columns, schema=schema).slice(before)
-        payload = entry_batch.encode_payload(batch)
+        payload = encode_payload(batch)
         assert pa.ipc.read_record_batch(payload, schema).equals(batch)
-        assert entry_batch.decode_payload(payload, schema).equals(batch)
+        assert decode_payload(payload, schema).equals(batch)
 
 
 def test_a_payload_does_not_depend_on_what_its_thread_wrote_before() -> None:
@@ -400,7 +418,7 @@ def test_a_payload_does_not_depend_on_what_its_thread_wrote_before() -> None:
 
     def first_and_later() -> list[bytes]:
         batches = rows.slice(0, 1), pa.record_batch({"a": [1], "b": [11]}), rows.slice(0, 1)
-        return [entry_batch.encode_payload(batch).to_pybytes() for batch in batches]
+        return [encode_payload(batch).to_pybytes() for batch in batches]
 
     with ThreadPoolExecutor(1) as fresh:
         assert len(set(fresh.submit(first_and_later).result())) == 1
@@ -411,41 +429,41 @@ def test_encode_refuses_what_arrow_cannot_write() -> None:
     for _ in range(70):
         nested = pa.ListArray.from_arrays([0, 1], nested)
     with pytest.raises(UsageError):
-        entry_batch.encode_payload(pa.record_batch({"deep": nested}))
+        encode_payload(pa.record_batch({"deep": nested}))
     with pytest.raises(UsageError):
-        entry_batch.encode_payload({"a": [1]})
+        encode_payload({"a": [1]})
 
 
 def test_admit_copies_into_one_aligned_allocation() -> None:
     batch = entries()
-    admitted = entry_batch.admit(batch, 1 << 20)
+    admitted = admit_entries(batch, 1 << 20)
     assert admitted.equals(batch)
-    assert entry_batch.group_of(admitted) == 1
+    assert group_of_entries(admitted) == 1
     starts = [buffer.address for column in admitted.columns for buffer in column.buffers() if buffer is not None]
     assert all(start % 64 == 0 for start in starts)
-    assert entry_batch.payload(admitted, 0).address != entry_batch.payload(batch, 0).address
+    assert payload_at(admitted, 0).address != payload_at(batch, 0).address
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(PAYLOAD, min_size=1, max_size=9), st.binary(max_size=100), st.data())
 def test_packed_entries_come_out_as_they_went_in(payloads: list[bytes], front: bytes, data: st.DataObject) -> None:
     proposals = [Proposal(EntryKind.WRITE, 7, pa.py_buffer(payload), 3, row) for row, payload in enumerate(payloads)]
-    batch = entry_batch.build(1, 5, 2, proposals, 9)
+    batch = build_entries(1, 5, 2, proposals, 9)
     batch = batch.slice(data.draw(st.integers(0, len(payloads) - 1)))
-    packed = entry_batch.pack(batch, front).to_pybytes()
+    packed = pack_entries(batch, front).to_pybytes()
     assert packed.startswith(front)
-    found = entry_batch.unpack(packed[len(front) :], batch.num_rows, 1 << 20)
+    found = unpack_entries(packed[len(front) :], batch.num_rows, 1 << 20)
     found.validate(full=True)
     assert found.equals(batch)
-    assert entry_batch.payload(found, 0).address % 64 == 0
+    assert payload_at(found, 0).address % 64 == 0
 
 
 @pytest.mark.parametrize(("nbytes", "front", "shared"), [(32 << 10, 64, True), (32 << 10, 8, False), (64, 64, False)])
 def test_packed_entries_are_copied_unless_large_and_aligned(nbytes: int, front: int, shared: bool) -> None:
-    batch = entry_batch.build(1, 5, 2, [Proposal(EntryKind.WRITE, 7, pa.py_buffer(bytes(nbytes)))], 9)
-    packed = entry_batch.pack(batch, bytes(front))
-    found = entry_batch.unpack(packed.slice(front), 1, 1 << 20)
-    payload = entry_batch.payload(found, 0)
+    batch = build_entries(1, 5, 2, [Proposal(EntryKind.WRITE, 7, pa.py_buffer(bytes(nbytes)))], 9)
+    packed = pack_entries(batch, bytes(front))
+    found = unpack_entries(packed.slice(front), 1, 1 << 20)
+    payload = payload_at(found, 0)
     assert (packed.address < payload.address < packed.address + packed.size) == shared
     assert payload.address % 64 == 0
     del packed
@@ -454,8 +472,8 @@ def test_packed_entries_are_copied_unless_large_and_aligned(nbytes: int, front: 
 
 def test_unpack_refuses_what_a_peer_may_not_send() -> None:
     batch = entries()
-    packed = entry_batch.pack(batch, b"").to_pybytes()
-    assert entry_batch.unpack(packed, 3, len(packed)).equals(batch)
+    packed = pack_entries(batch, b"").to_pybytes()
+    assert unpack_entries(packed, 3, len(packed)).equals(batch)
     offsets = 9 * 64  # Each column of three entries has 64 bytes.
     for bad, rows in (
         (b"", 0),
@@ -468,13 +486,13 @@ def test_unpack_refuses_what_a_peer_may_not_send() -> None:
         (packed + bytes(64), 3),
         (packed[:offsets] + b"\1" + packed[offsets + 1 :], 3),
         (packed[: offsets + 4] + b"\xff\xff\xff\xff" + packed[offsets + 8 :], 3),
-        (entry_batch.pack(changed(batch, "index", [5, 6, 8]), b"").to_pybytes(), 3),
-        (entry_batch.pack(changed(batch, "sequence", [0, 1, 9]), b"").to_pybytes(), 3),
+        (pack_entries(changed(batch, "index", [5, 6, 8]), b"").to_pybytes(), 3),
+        (pack_entries(changed(batch, "sequence", [0, 1, 9]), b"").to_pybytes(), 3),
     ):
         with pytest.raises(ProtocolError):
-            entry_batch.unpack(bad, rows, 1 << 20)
+            unpack_entries(bad, rows, 1 << 20)
     with pytest.raises(ProtocolError, match="are allowed"):
-        entry_batch.unpack(packed, 3, len(packed) - 1)
+        unpack_entries(packed, 3, len(packed) - 1)
 
 
 def test_admit_refuses_what_a_peer_may_not_send() -> None:
@@ -487,8 +505,8 @@ def test_admit_refuses_what_a_peer_may_not_send() -> None:
         changed(batch, "term", [2, None, 2]),
     ):
         with pytest.raises(ProtocolError):
-            entry_batch.admit(bad, 1 << 20)
+            admit_entries(bad, 1 << 20)
     with pytest.raises(ProtocolError, match="are allowed"):
-        entry_batch.admit(batch, 64)
+        admit_entries(batch, 64)
     with pytest.raises(UsageError):
-        entry_batch.group_of(batch.slice(0, 0))
+        group_of_entries(batch.slice(0, 0))

@@ -9,7 +9,7 @@ import pyarrow.compute as pc
 import pytest
 from reference import key_codec
 
-from marble._core.expression import expression_type, key_bounds
+from marble._core.rows import expression_type, key_bounds
 from marble.errors import UsageError
 
 TEXTS = ["", "a", "a\0", "a\0b", "ab", "abc", "b", "\x7f", "é", "\U0010ffff"]

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference import key_codec as twin
 
-from marble._core.key_codec import KeyCodec, KeyColumn
+from marble._core.rows import KeyCodec, KeyColumn
 from marble.errors import UsageError
 
 

@@ -12,10 +12,8 @@ from reference import key_codec
 from reference.lsm import Tree, write_file
 from reference.memtable import INT_SCHEMA, int_keys, ints, rows_of
 
-from marble._core.expression import conjuncts
-from marble._core.lsm import Reader, Scan, VersionScan
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, Scan, SSTable, SSTableWriter, VersionScan
+from marble._core.rows import conjuncts
 from marble.errors import CorruptionError, UsageError
 
 

@@ -11,7 +11,7 @@ import pytest
 from reference.memtable import INT_SCHEMA, int_keys, ints, rows_of
 from reference.memtable import Memtable as Twin
 
-from marble._core.memtable import Memtable, Scan, Snapshot
+from marble._core.lsm import Memtable, MemtableScan, Snapshot
 from marble.errors import InvariantError, UsageError
 
 Row = dict[str, object]
@@ -329,7 +329,7 @@ def test_wrong_scans_are_refused(options: dict[str, object], message: str) -> No
         Memtable(INT_SCHEMA, ["k"]).snapshot().scan(**options)
 
 
-@pytest.mark.parametrize("class_", [Snapshot, Scan])
+@pytest.mark.parametrize("class_", [Snapshot, MemtableScan])
 def test_objects_are_made_by_the_memtable_only(class_: type) -> None:
     with pytest.raises(TypeError, match="comes from"):
         class_()

@@ -11,7 +11,7 @@ from reference import key_codec
 from reference.memtable import INT_SCHEMA, int_keys, ints, rows_of
 from reference.memtable import Memtable as Twin
 
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
 from marble.errors import UsageError
 
 Row = dict[str, object]

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 import pytest
 from reference.memtable import INT_SCHEMA, int_keys, ints, rows_of
 
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
 
 
 class Memory:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from reference.memtable import int_keys
 
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
 
 VALUE_TYPES = [
     pa.null(),

@@ -12,9 +12,7 @@ from reference.lsm import write_file
 from reference.memtable import Memtable as Twin
 from reference.memtable import rows_of
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, SSTable, SSTableWriter
 from marble.errors import CorruptionError
 
 INTS = pa.schema([("k", pa.int64()), ("v", pa.int64())])

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core.packing import CLOSED, FULL, QUEUED, WAKE, Outbox, ReceivedMessage, pack, unpack
+from marble._core.net import CLOSED, FULL, QUEUED, WAKE, Outbox, ReceivedMessage, pack_messages, unpack_messages
 from marble.errors import InvariantError, ProtocolError
 from tests.reference import packing as reference
 
@@ -109,11 +109,11 @@ def test_what_was_packed_is_unpacked(items: list[bytes]) -> None:
     run, lengths = reference.pack(items)
     out = pa.allocate_buffer(len(run))
     mixed = [pa.py_buffer(item) if at % 2 else item for at, item in enumerate(items)]
-    assert pack(mixed, out) == lengths
+    assert pack_messages(mixed, out) == lengths
     assert out.to_pybytes() == run
-    messages = unpack(out, lengths, 7)
+    messages = unpack_messages(out, lengths, 7)
     assert [bytes(message) for message in messages] == reference.unpack(run, lengths) == items
-    assert [bytes(message) for message in unpack(out, lengths, 7, skip=3)] == items[3:]
+    assert [bytes(message) for message in unpack_messages(out, lengths, 7, skip=3)] == items[3:]
     assert [message.sender for message in messages] == [7] * len(items)
     assert [len(message) for message in messages] == list(map(len, items))
 
@@ -125,17 +125,17 @@ def test_lengths_that_do_not_fit_are_refused(run: bytes, lengths: bytes) -> None
         expected = reference.unpack(run, lengths)
     except ProtocolError:
         with pytest.raises(ProtocolError):
-            unpack(run, lengths, 1)
+            unpack_messages(run, lengths, 1)
     else:
-        assert [bytes(message) for message in unpack(run, lengths, 1)] == expected
+        assert [bytes(message) for message in unpack_messages(run, lengths, 1)] == expected
 
 
 @pytest.mark.parametrize("size", [2, 4])
 def test_messages_fill_their_run_exactly(size: int) -> None:
     with pytest.raises(InvariantError):
-        pack([b"abc"], bytearray(size))
+        pack_messages([b"abc"], bytearray(size))
     with pytest.raises(BufferError):
-        pack([b"abc"], b"abc")
+        pack_messages([b"abc"], b"abc")
 
 
 def test_messages_share_the_memory_of_their_run_and_keep_it() -> None:
@@ -144,7 +144,7 @@ def test_messages_share_the_memory_of_their_run_and_keep_it() -> None:
 
     run = Memory(b"onetwo")
     gone = weakref.ref(run)
-    first, second = unpack(run, reference.pack([b"one", b"two"])[1], 1)
+    first, second = unpack_messages(run, reference.pack([b"one", b"two"])[1], 1)
     run[0] = ord("0")
     del run
     assert (bytes(first), second.data.tobytes()) == (b"0ne", b"two")

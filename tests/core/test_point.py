@@ -16,9 +16,7 @@ from core.test_memtable_scan import TABLES
 from reference.lsm import write_file
 from reference.memtable import INT_SCHEMA, ints
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache, Memtable, Reader
 from marble.errors import CorruptionError, UsageError
 
 VALUES: list[tuple[pa.DataType, list[Any]]] = [

@@ -18,8 +18,7 @@ from reference import key_codec
 from reference.memtable import INT_SCHEMA, int_keys, ints
 from reference.sstable import PART_BYTES, Parts, as_version_1, open_bytes, rows_of, write
 
-from marble._core.lsm import Reader
-from marble._core.sstable import SSTable
+from marble._core.lsm import Reader, SSTable
 from marble.errors import CorruptionError
 
 SCHEMA = pa.schema(
@@ -381,7 +380,7 @@ def test_what_is_in_memory_is_mapped_ahead(tmp_path: Any) -> None:
     (tmp_path / "t.arrow").write_bytes(data)
     with pa.memory_map(str(tmp_path / "t.arrow")) as mapped:
         buffer = mapped.read_buffer()
-    from marble._core.sstable import BlockCache
+    from marble._core.lsm import BlockCache
 
     table = SSTable.open(buffer, INT_SCHEMA, ["k"], BlockCache(0))
     assert 0 <= table.map_ahead(1 << 20) <= 1 << 20

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core.small_batches import batch_of, column_of
+from marble._core.rows import batch_of_columns, column_of
 from marble.database import python_values
 from marble.errors import UsageError
 
@@ -141,7 +141,7 @@ def test_the_rest_is_left_to_pyarrow(type_: pa.DataType) -> None:
 
 def test_a_batch_has_the_columns_of_its_schema() -> None:
     schema = pa.schema([pa.field("id", pa.int64(), nullable=False), ("names", TEXTS)])
-    batch = batch_of([pa.array([1, 2]), [("a",), None]], schema)
+    batch = batch_of_columns([pa.array([1, 2]), [("a",), None]], schema)
     assert batch.schema.equals(schema)
     assert batch.to_pylist() == [{"id": 1, "names": ["a"]}, {"id": 2, "names": None}]
 
@@ -158,4 +158,4 @@ def test_a_batch_has_the_columns_of_its_schema() -> None:
 )
 def test_what_is_no_batch_is_refused(columns: list[Any], text: str) -> None:
     with pytest.raises(UsageError, match=text):
-        batch_of(columns, pa.schema([("id", pa.int64()), ("names", TEXTS)]))
+        batch_of_columns(columns, pa.schema([("id", pa.int64()), ("names", TEXTS)]))

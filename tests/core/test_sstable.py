@@ -18,7 +18,7 @@ from reference import key_codec
 from reference.memtable import INT_SCHEMA, int_keys, ints
 from reference.sstable import Parts, open_bytes, rows_of, write
 
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, SSTable, SSTableWriter
 from marble.errors import UsageError
 
 COMPRESSIONS = [None, "lz4", "zstd"]

@@ -12,7 +12,7 @@ import pytest
 from reference.memtable import INT_SCHEMA, int_keys, ints
 from reference.sstable import Parts, open_bytes, rows_of, write
 
-from marble._core.sstable import SSTable
+from marble._core.lsm import SSTable
 from marble.errors import CorruptionError, UsageError
 
 SCHEMA = pa.schema([pa.field("k", pa.string(), False), pa.field("v", pa.string()), pa.field("n", pa.list_(pa.int8()))])

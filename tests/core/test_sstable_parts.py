@@ -15,7 +15,7 @@ from reference import key_codec
 from reference.memtable import INT_SCHEMA, int_keys, ints
 from reference.sstable import Parts, bloom_has, open_bytes, rows_of, write
 
-from marble._core.sstable import BlockCache, SSTable
+from marble._core.lsm import BlockCache, SSTable
 
 
 def test_the_filter_knows_every_key_and_few_others() -> None:

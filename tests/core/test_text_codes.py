@@ -10,9 +10,7 @@ import pyarrow as pa
 import pytest
 from reference.lsm import write_file
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, SSTable, SSTableWriter
 from marble.errors import UsageError
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), ("t", pa.string()), ("l", pa.large_string())])

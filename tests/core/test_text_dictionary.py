@@ -7,7 +7,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core.text_dictionary import encode_texts
+from marble._core.rows import encode_texts
 from marble.errors import UsageError
 
 

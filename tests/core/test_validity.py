@@ -11,8 +11,7 @@ import pyarrow.compute as pc
 import pytest
 from nested_columns import some_column, some_field, values_of
 
-from marble._core.plain_table import PlainTable, bytes_of_buffers
-from marble._core.validity import fault_of, mended
+from marble._core.rows import PlainTable, bytes_of_buffers, fault_of, mended
 from marble.errors import UsageError
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")

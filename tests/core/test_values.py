@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from marble._core.key_codec import type_of_all
+from marble._core.rows import type_of_all
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@
 #include <cstdlib>
 #include <thread>
 
-#include "lsm.hpp"
-#include "memtable.hpp"
-#include "sstable_writer.hpp"
+#include "lsm/lsm.hpp"
+#include "lsm/memtable.hpp"
+#include "lsm/sstable_writer.hpp"
 
 using namespace marble;
 

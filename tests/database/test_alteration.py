@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 import pytest
 
 import marble
-from marble._core.entry_batch import Proposal, build
+from marble._core.raft import Proposal, build_entries
 from marble.database import Database, Table
 from marble.database import table as table_module
 from marble.errors import ConditionError, CorruptionError, UsageError
@@ -338,9 +338,9 @@ def test_an_older_marble_refuses_altered_tables_and_no_others(monkeypatch: pytes
     machine = TableMachine()
     create = Proposal(EntryKind.CREATE_TABLE, FIRST_TABLE_LEVEL, payload.encode_create_table("t", SCHEMA, ["id"]))
     alter = Proposal(EntryKind.ALTER_TABLE, 1, payload.encode_alter_table(Alteration(drop=("city",))))
-    machine.apply(build(0, 1, 1, [create]))
+    machine.apply(build_entries(0, 1, 1, [create]))
     before = list(machine.capture().batches())
-    machine.apply(build(0, 2, 1, [alter]))
+    machine.apply(build_entries(0, 2, 1, [alter]))
     after = list(machine.capture().batches())
     monkeypatch.setattr("marble.lsm.snapshot.LATEST_LEVEL", FIRST_TABLE_LEVEL)
     TableMachine().restore(1, before)

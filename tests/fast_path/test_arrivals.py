@@ -14,9 +14,9 @@ import pytest
 from fast_path.test_native_log import WAIT_S, Owner, command, numbers, open_log
 from transport.pki import LOCAL, authority, client
 
-from marble._core import entry_batch
+from marble._core.net import PeerStreams, Replicator, split_packets
+from marble._core.raft import build_entries, entry_span, pack_entries
 from marble.commands.certs import issue
-from marble.fast_path._replicator import PeerStreams, Replicator, split_packets
 from marble.raft.messages import Message, MessageKind
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
@@ -67,11 +67,11 @@ def follower(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Followe
 
 
 def append(group: int, index: int, term: int = 1) -> pa.Buffer:
-    rows = entry_batch.build(group, index, term, [command(index)])
+    rows = build_entries(group, index, term, [command(index)])
     before = min(1, index - 1)
-    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, index - 1, before, entries=entry_batch.span(rows))
+    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, index - 1, before, entries=entry_span(rows))
     (packet,) = LEADER.encode(2, [Envelope(group, message, rows)])
-    return entry_batch.pack(rows, packet.metadata)
+    return pack_entries(rows, packet.metadata)
 
 
 def answers_to(follower: Follower, appends: Sequence[pa.Buffer]) -> list[Place]:

@@ -7,8 +7,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import FastPathLeader
+from marble._core.raft import FastPathLeader, Proposal
 from marble.types import EntryKind
 
 

@@ -1,4 +1,4 @@
-"""Which entry a read waits for (``marble/_core/last_writes.hpp``): never one before the last that changed what it reads."""
+"""Which entry a read waits for (``marble/_core/raft/last_writes.hpp``): never one before the last that changed what it reads."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import FastPathLeader, slots_of_change, slots_of_read
-from marble._core.key_codec import KeyCodec
-from marble._core.plain_table import PlainTable
+from marble._core.raft import FastPathLeader, Proposal, slots_of_change, slots_of_read
+from marble._core.rows import KeyCodec, PlainTable
 from marble.types import EntryKind
 
 LENT_AT = 10

@@ -13,10 +13,9 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.net import Replicator
+from marble._core.raft import Proposal, build_entries, payload_at, verify_entries
 from marble.errors import InvariantError
-from marble.fast_path._replicator import Replicator
 from marble.logstore.appended_frames import HELD_SYNCS
 from marble.logstore.log import Log, LogOptions
 from marble.runtime.env import SystemAppendFile, SystemFiles
@@ -87,8 +86,8 @@ class Alone:
 def numbers(log: Log, group: int, first: int, end: int) -> list[int]:
     found = []
     for batch in log.replay(group, first, end):
-        entry_batch.verify(batch)
-        found += [int.from_bytes(entry_batch.payload(batch, row).to_pybytes(), "little") for row in range(len(batch))]
+        verify_entries(batch)
+        found += [int.from_bytes(payload_at(batch, row).to_pybytes(), "little") for row in range(len(batch))]
     return found
 
 
@@ -105,7 +104,7 @@ def test_two_writers_share_a_log_that_is_found_whole(tmp_path: Path, seed: int) 
         else:
             other += 1
             state = HardState(1, 1, other - 1)
-            log.append(1, state, entry_batch.build(1, other, 1, [command(other)]))
+            log.append(1, state, build_entries(1, other, 1, [command(other)]))
             log.sync()
         if rng.random() < 0.3:
             assert alone.tell_log() == last
@@ -296,7 +295,7 @@ def test_what_a_write_under_way_leaves_is_overruled_by_what_took_its_place(
     replicator.release()
     log.reclaim(0, given)
     begin, wanted = (5, [1, 2, 3, 4, 50]) if follows else (3, [1, 2, 50])
-    log.append(0, HardState(2, 0, 2), entry_batch.build(0, begin, 2, [command(50)]))
+    log.append(0, HardState(2, 0, 2), build_entries(0, begin, 2, [command(50)]))
     syncing = threading.Thread(target=log.sync)
     if first == "sync":
         syncing.start()
@@ -323,7 +322,7 @@ def test_another_leader_replaces_many_writes_of_which_the_log_has_not_heard(tmp_
     given = alone.replicator.stop()
     alone.replicator.release()
     log.reclaim(0, given)
-    log.append(0, HardState(2, 0, 2), entry_batch.build(0, 3, 2, [command(50)]))
+    log.append(0, HardState(2, 0, 2), build_entries(0, 3, 2, [command(50)]))
     log.sync()
     assert numbers(log, 0, 1, log.last_index(0) + 1) == [1, 2, 50]
     found = Log.open(SystemFiles(tmp_path), writable=False)

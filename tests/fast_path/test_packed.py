@@ -10,8 +10,8 @@ import pyarrow as pa
 import pyarrow.flight as fl
 from fast_path.test_native_log import WAIT_S, Owner, command, open_log
 
-from marble._core import entry_batch
-from marble.fast_path._replicator import PeerStreams, Replicator, confirm, split_packets
+from marble._core.net import PeerStreams, Replicator, confirm, split_packets
+from marble._core.raft import payload_at, unpack_entries
 from marble.fast_path.replication import QUESTIONS
 from marble.model.schema import ENTRY_SCHEMA
 
@@ -74,8 +74,8 @@ def test_small_entries_go_packed(tmp_path: Path) -> None:
                 packed = size == 64
                 assert packed == (rows is None) == (len(metadata) > PACKET_BYTES)
                 if rows is None:
-                    rows = entry_batch.unpack(metadata[PACKET_BYTES:], 1, 1 << 20)
-                assert int.from_bytes(entry_batch.payload(rows, 0).to_pybytes(), "little") == size
+                    rows = unpack_entries(metadata[PACKET_BYTES:], 1, 1 << 20)
+                assert int.from_bytes(payload_at(rows, 0).to_pybytes(), "little") == size
         finally:
             reader.cancel()
             thread.join(WAIT_S)

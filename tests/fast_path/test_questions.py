@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from marble._core.fast_path import FastPathFollower, FastPathLeader
+from marble._core.raft import FastPathFollower, FastPathLeader
 
 
 def leader_of(voters: int, commit: int = 0, last_question: int = 0) -> FastPathLeader:

@@ -34,9 +34,7 @@ def test_no_sanitizer_finds_anything(tmp_path: Path, program: str, sanitizer: st
     libraries = pa.get_library_dirs()[0]
     command = [compiler, "-std=c++20", "-g1", "-w", OPTIMIZATION[sanitizer], *KEEP_GARBAGE]
     command += [f"-fsanitize={sanitizer}", "-fno-sanitize-recover=all"]
-    command += [
-        f"-I{ROOT / 'marble' / folder}" for folder in ("_core", "fast_path", "transport/dialer", "transport/sockets")
-    ]
+    command += [f"-I{ROOT / 'marble' / '_core'}"]
     command += ["-isystem", pa.get_include(), "-isystem", sysconfig.get_paths()["include"], str(ROOT / program)]
     command += [str(Path(__file__).with_name("stalls.cc")), "-Wl,--wrap=pthread_mutex_unlock"]
     command += ["-o", str(tmp_path / "program"), f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-pthread"]

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
-from marble._core.fast_path import FastPathLeader
+from marble._core.raft import FastPathLeader, Proposal
 from marble.lsm import payload
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.types import EntryKind

@@ -14,11 +14,11 @@
 #include <set>
 #include <thread>
 
-#include "../transport/stream/call_stream.hpp"
-#include "client_calls.hpp"
-#include "own_readers.hpp"
-#include "own_writers.hpp"
-#include "partition_writes.hpp"
+#include "client/call_stream.hpp"
+#include "net/replication/client_calls.hpp"
+#include "net/replication/own_readers.hpp"
+#include "net/replication/own_writers.hpp"
+#include "net/replication/partition_writes.hpp"
 
 using namespace marble;
 

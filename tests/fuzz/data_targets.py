@@ -8,8 +8,7 @@ import pyarrow as pa
 from fuzz.target import Finding, Target, aligned, batch_of, stream_of
 from fuzz.wire_targets import ENDPOINTS, META, SCHEMA, TABLE
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.config.members import decode_members, encode_members
 from marble.database.arguments import addition
 from marble.database.rows import conform, conform_keys
@@ -239,7 +238,7 @@ def _parse_entry(data: bytes) -> None:
     machine = TableMachine()
     machine.begins_closed = kind == EntryKind.FILL_SPAN
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("people", SCHEMA, ["id"], TABLE.options))
-    (made,) = machine.apply(entry_batch.build(0, 1, 1, [create], 5))
+    (made,) = machine.apply(build_entries(0, 1, 1, [create], 5))
     if made.error_code is not None:
         raise Finding(f"the table was not made: {made.message}")
     named = (
@@ -256,7 +255,7 @@ def _parse_entry(data: bytes) -> None:
     )
     table = made.value if kind in named else 0
     table = int(EntryKind.CREATE_TABLE) if kind == EntryKind.CREATE_KEEPING else table
-    (result,) = machine.apply(entry_batch.build(0, 2, 1, [Proposal(kind, table, aligned(data[1:]))], 6))
+    (result,) = machine.apply(build_entries(0, 2, 1, [Proposal(kind, table, aligned(data[1:]))], 6))
     for info in machine.tables():
         if info.partitioning is not None:
             continue

@@ -22,10 +22,9 @@ from logstore.support import SEGMENT, SYNCED, contents, disk, entries
 from reference import frame as frame_twin
 from reference import sstable as sstable_twin
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import Proposal
 from marble._core.lsm import Reader
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import xxh3_64
 from marble.commands.reading.reader import read_rows
 from marble.config import parse_config
 from marble.errors import CorruptionError, UsageError
@@ -194,7 +193,7 @@ def _states() -> list[bytes]:
         Proposal(EntryKind.WRITE, 2, payload.encode_rows(_rows(STORED)[0])),
         Proposal(EntryKind.DELETE, 1, payload.encode_rows(_rows()[0].select(["id"]).slice(2)), 3, 2),
     ]
-    machine.apply(entry_batch.build(0, 1, 1, proposals, 5))
+    machine.apply(build_entries(0, 1, 1, proposals, 5))
     rows = [row for batch in machine.capture().batches() for row in batch.to_pylist()]
     parts = [join(row["section"].encode(), struct.pack("<I", row["table"]), row["payload"]) for row in rows]
     return [join(*parts, *([b""] * (_SECTIONS - len(parts)))), join(*parts[:2], *([b""] * (_SECTIONS - 2)))][:1]

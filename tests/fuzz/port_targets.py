@@ -12,9 +12,9 @@ import pyarrow as pa
 from fuzz.target import Finding, Target, batch_of, join, split, stream_of
 from fuzz.wire_targets import ONE, TWO, _messages
 
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import encode_payload
-from marble._core.packing import MESSAGE_SCHEMA, unpack
+from marble._core.net import MESSAGE_SCHEMA, unpack_messages
+from marble._core.raft import encode_payload
+from marble._core.rows import xxh3_64
 from marble.config import HttpConfig
 from marble.errors import ProtocolError, UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
@@ -92,7 +92,7 @@ def _parse_user_messages(data: bytes) -> None:
     header, body = _MESSAGES_TWO.decode(1, metadata, batch_of(stream) if stream else None)
     assert body.size <= PIECE_BYTES_MAX
     if header.offset == 0 and header.total == body.size:
-        messages = unpack(body, header.lengths, 1)
+        messages = unpack_messages(body, header.lengths, 1)
         assert sum(len(bytes(each)) for each in messages) == body.size
 
 

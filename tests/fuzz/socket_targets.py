@@ -15,8 +15,8 @@ import pyarrow as pa
 import pyarrow.flight as fl
 from fuzz.target import Finding, Target
 
+from marble._core.net import SCHEME
 from marble.errors import MarbleError, ProtocolError
-from marble.transport.dialer._client import SCHEME
 from marble.transport.port.connections import sockets
 from marble.transport.port.limits import ServerLimits
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error

@@ -12,8 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.errors import MovedError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -149,7 +148,7 @@ def play(seed: int) -> int:
     creations = [payload.encode_create_table(f"t{n}", SCHEMA, ["k"], random.choice(OPTIONS)) for n in range(2)]
     proposals = [Proposal(*payload.creation_of(body), body) for body in creations]
     for step in range(1, 61):
-        results = machine.apply(entry_batch.build(0, machine.applied_index + 1, 1, proposals, time_us=step * 50_000))
+        results = machine.apply(build_entries(0, machine.applied_index + 1, 1, proposals, time_us=step * 50_000))
         done += sum(result.error_code is None for result in results)
         if step % 15 == 0:
             state, client.machine = machine.capture(), TableMachine()

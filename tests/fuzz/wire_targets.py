@@ -12,13 +12,22 @@ import pyarrow as pa
 import pyarrow.flight as flight
 from fuzz.target import Finding, Target, batch_of, join, split, stream_of
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import Proposal
+from marble._core.net import join_packets, split_packets
+from marble._core.raft import (
+    Proposal,
+    build_entries,
+    encode_payload,
+    entry_checksum,
+    entry_span,
+    membership_changes,
+    pack_entries,
+    places_checksum,
+    unpack_entries,
+)
+from marble._core.rows import xxh3_64
 from marble.config import parse_endpoint, parse_url
 from marble.config.members import encode_members
 from marble.errors import MarbleError, ProtocolError, UsageError
-from marble.fast_path._replicator import join_packets, split_packets
 from marble.model.changes import ChangesRequest
 from marble.model.requests import EntryRanges, ScanRequest
 from marble.model.schema import ENTRY_SCHEMA, TableInfo
@@ -67,11 +76,11 @@ def _mend_hello(data: bytes) -> bytes:
 
 
 def _messages() -> list[Envelope]:
-    payload = entry_batch.encode_payload(pa.record_batch({"a": [1, 2, 3]}))
+    payload = encode_payload(pa.record_batch({"a": [1, 2, 3]}))
     members = encode_members(META.members, ENDPOINTS)
     kinds = [(EntryKind.WRITE, payload), (EntryKind.MEMBERSHIP, members), (EntryKind.OPEN_SESSION, None)]
-    batch = entry_batch.build(7, 5, 3, [Proposal(kind, 0, body) for kind, body in kinds], 77)
-    spans: dict[str, Any] = {"entries": entry_batch.span(batch), "changes": entry_batch.changes(batch)}
+    batch = build_entries(7, 5, 3, [Proposal(kind, 0, body) for kind, body in kinds], 77)
+    spans: dict[str, Any] = {"entries": entry_span(batch), "changes": membership_changes(batch)}
     append = Message(MessageKind.APPEND_ENTRIES, 1, 2, 4, log_index=4, log_term=2, commit=3, **spans)
     offer = Message(MessageKind.INSTALL_SNAPSHOT, 1, 2, 4, log_index=9, log_term=3, members=META.members)
     piece = Message(MessageKind.SNAPSHOT_PIECE, 1, 2, 4, log_index=9, log_term=3, context=64)
@@ -117,19 +126,19 @@ def _mend_packet(data: bytes) -> bytes:
         if len(metadata) >= 40:
             metadata = metadata[:36] + struct.pack("<I", batch.num_rows) + metadata[40:]
     if len(metadata) >= 40:
-        seed = 0 if batch is None or not batch.schema.equals(ENTRY_SCHEMA) else entry_batch.places_checksum(batch)
+        seed = 0 if batch is None or not batch.schema.equals(ENTRY_SCHEMA) else places_checksum(batch)
         metadata = metadata[:8] + struct.pack("<Q", xxh3_64(metadata[16:], seed)) + metadata[16:]
     return join(metadata, stream)
 
 
 def _packed() -> list[bytes]:
     batches = [each.batch for each in _messages() if each.message.kind is MessageKind.APPEND_ENTRIES]
-    return [struct.pack("<I", batch.num_rows) + entry_batch.pack(batch, b"").to_pybytes() for batch in batches if batch]
+    return [struct.pack("<I", batch.num_rows) + pack_entries(batch, b"").to_pybytes() for batch in batches if batch]
 
 
 def _parse_packed(data: bytes) -> None:
     rows = int.from_bytes(data[:4], "little")
-    entry_batch.unpack(data[4:], rows, 1 << 20).validate(full=True)
+    unpack_entries(data[4:], rows, 1 << 20).validate(full=True)
 
 
 def _bundles() -> list[bytes]:
@@ -144,7 +153,7 @@ def _parse_bundle(data: bytes) -> None:
 
 
 def _row_checksum(kind: int, session: int, sequence: int, table: int, payload: bytes) -> int:
-    return int(entry_batch.entry_checksum(kind, session, sequence, table, pa.py_buffer(payload)))
+    return int(entry_checksum(kind, session, sequence, table, pa.py_buffer(payload)))
 
 
 # -- of clients ----------------------------------------------------------------------------------------------------------

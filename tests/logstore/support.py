@@ -7,7 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from marble._core import entry_batch, frame
+from marble._core.raft import Seal, check_frame, entry_checksum, verify_entries
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.model.schema import ENTRY_SCHEMA
@@ -27,7 +27,7 @@ def entries(
     rows = []
     for index, term in enumerate(terms, start=first):
         payload = (f"{group}/{index}/{term}/{mark};".encode() * (size // 8 + 1))[:size]
-        checksum = entry_batch.entry_checksum(kind, mark, index, 1, pa.py_buffer(payload))
+        checksum = entry_checksum(kind, mark, index, 1, pa.py_buffer(payload))
         rows.append((group, index, term, kind, mark, index, 10 * index + mark, 1, checksum, payload))
     columns = list(zip(*rows, strict=True))
     arrays = [pa.array(column, field.type) for column, field in zip(columns, ENTRY_SCHEMA, strict=True)]
@@ -45,7 +45,7 @@ def contents(log: Log) -> dict[int, tuple[HardState, list[dict[str, Any]]]]:
         rows: list[dict[str, Any]] = []
         for batch in log.replay(group, state.first_index, state.last_index + 1):
             batch.validate(full=True)
-            entry_batch.verify(batch)
+            verify_entries(batch)
             rows += batch.to_pylist()
         assert [row["index"] for row in rows] == list(range(state.first_index, state.last_index + 1))
         if rows:
@@ -65,8 +65,8 @@ def frame_ends(files: SimulatedFiles, path: str, number: int) -> list[int]:
     """0, and where each frame of a segment ends; behind the last one there may be room."""
     data, ends = files.read(path), [0]
     while any(data[ends[-1] : ends[-1] + 64]):
-        seal = frame.check(data, ends[-1], number, ends[-1], 1 << 30)
-        assert isinstance(seal, frame.Seal)
+        seal = check_frame(data, ends[-1], number, ends[-1], 1 << 30)
+        assert isinstance(seal, Seal)
         ends.append(ends[-1] + seal.length)
     return ends
 

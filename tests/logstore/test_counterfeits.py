@@ -9,8 +9,8 @@ import pytest
 from logstore.support import SEGMENT, SMALL, contents, disk, entries, reopened
 from reference import frame as twin
 
-from marble._core import frame
-from marble._core.checksum import xxh3_64
+from marble._core.raft import encode_frame, encode_header
+from marble._core.rows import xxh3_64
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -22,7 +22,7 @@ UNCACHED = LogOptions(cache_bytes_max=0)
 
 
 def encoded(batch: pa.RecordBatch, position: int, synced: int, chain: int) -> bytes:
-    return frame.encode([], [(batch, 0, batch.num_rows)], 1, position, synced, chain)[0].to_pybytes()
+    return encode_frame([], [(batch, 0, batch.num_rows)], 1, position, synced, chain)[0].to_pybytes()
 
 
 def ipc_header(schema: pa.Schema) -> bytes:
@@ -66,7 +66,7 @@ def test_log_with_other_columns_is_refused() -> None:
 @pytest.mark.parametrize(("wrong_chain", "wrong_synced"), [(1, 0), (0, 64)])
 def test_frame_sealed_for_another_log_is_damage(wrong_chain: int, wrong_synced: int) -> None:
     """Its seal is sound, but it was made behind other frames, or by a writer that knew more to be durable."""
-    header, chain = frame.encode_header("1", 1, 0)
+    header, chain = encode_header("1", 1, 0)
     files = disk()
     counterfeit = encoded(entries(1, [1]), header.size, header.size + wrong_synced, chain + wrong_chain)
     files.put(SEGMENT(1), header.to_pybytes() + counterfeit)
@@ -86,7 +86,7 @@ def test_frame_sealed_for_another_log_is_damage(wrong_chain: int, wrong_synced: 
     ],
 )
 def test_frame_that_is_sealed_but_holds_no_entries_is_damage(offset: int, layout: str, number: int) -> None:
-    header, chain = frame.encode_header("1", 1, 0)
+    header, chain = encode_header("1", 1, 0)
     data = resealed(encoded(entries(1, [1, 1]), header.size, header.size, chain), offset, layout, number)
     assert twin.is_sound(data)
     files = disk()

@@ -12,7 +12,21 @@ from hypothesis import strategies as st
 from logstore.support import entries
 from reference import frame as twin
 
-from marble._core import entry_batch, frame
+from marble._core.raft import (
+    EntryGatherer,
+    Seal,
+    check_entries,
+    check_frame,
+    clip_entries,
+    decode_frame,
+    encode_frame,
+    encode_header,
+    entry_checksum,
+    frame_runs,
+    payload_at,
+    snapshot_row,
+    terms_and_sizes,
+)
 from marble.errors import CorruptionError, InvariantError
 from marble.model.schema import ENTRY_SCHEMA
 from marble.types import EntryKind
@@ -22,16 +36,16 @@ LIMIT = 1 << 30
 
 def hard_state_row(group: int, term: int, vote: int, commit: int) -> dict[str, Any]:
     row = {"group": group, "index": commit, "term": term, "kind": 1, "session": vote, "sequence": 0}
-    return {**row, "time_us": 0, "table": 0, "checksum": entry_batch.entry_checksum(1, vote, 0, 0), "payload": b""}
+    return {**row, "time_us": 0, "table": 0, "checksum": entry_checksum(1, vote, 0, 0), "payload": b""}
 
 
-def snapshot_row(group: int, index: int, term: int, last: int) -> dict[str, Any]:
-    return entry_batch.snapshot_row(group, index, term, 0, last).to_pylist()[0]
+def start_row(group: int, index: int, term: int, last: int) -> dict[str, Any]:
+    return snapshot_row(group, index, term, 0, last).to_pylist()[0]
 
 
-def sound(data: bytes, segment: int = 3, position: int = 768, offset: int = 0) -> frame.Seal:
-    seal = frame.check(data, offset, segment, position, LIMIT)
-    assert isinstance(seal, frame.Seal)
+def sound(data: bytes, segment: int = 3, position: int = 768, offset: int = 0) -> Seal:
+    seal = check_frame(data, offset, segment, position, LIMIT)
+    assert isinstance(seal, Seal)
     return seal
 
 
@@ -61,28 +75,28 @@ def parts(draw: st.DrawFn) -> tuple[States, States, list[tuple[pa.RecordBatch, i
 @settings(max_examples=60, deadline=None)
 def test_frame_has_exactly_the_documented_bytes(drawn: Any, position: int, chain: int) -> None:
     states, starts, ranges = drawn
-    rows = [hard_state_row(*state) for state in states] + [snapshot_row(*start) for start in starts]
+    rows = [hard_state_row(*state) for state in states] + [start_row(*start) for start in starts]
     for batch, row, end in ranges:
         rows += batch.slice(row, end - row).to_pylist()
-    data, batch, checksum = frame.encode(states, ranges, 7, position, position // 2, chain, starts)
+    data, batch, checksum = encode_frame(states, ranges, 7, position, position // 2, chain, starts)
     assert data.to_pybytes() == twin.encode(rows, 7, position, position // 2, chain)
     assert twin.is_sound(data.to_pybytes())
     assert batch.to_pylist() == rows
     batch.validate(full=True)
     seal = sound(data, 7, position)
     assert (seal.length, seal.chain, seal.checksum, seal.synced) == (data.size, chain, checksum, position // 2)
-    decoded = frame.decode(data, 0, seal)
+    decoded = decode_frame(data, 0, seal)
     decoded.validate(full=True)
     assert decoded.to_pylist() == rows
     assert decoded.schema == ENTRY_SCHEMA
 
 
 def test_arrow_reads_header_and_frames_as_one_stream() -> None:
-    header, chain = frame.encode_header("1", 3, 99)
+    header, chain = encode_header("1", 3, 99)
     batches = [entries(1, [1] * 5), entries(6, [2] * 3, size=0), entries(9, [2], size=100_000)]
     stream, position = header.to_pybytes(), header.size
     for batch in batches:
-        data, _, chain = frame.encode([], [(batch, 0, batch.num_rows)], 3, position, 0, chain)
+        data, _, chain = encode_frame([], [(batch, 0, batch.num_rows)], 3, position, 0, chain)
         stream += data.to_pybytes()
         position += data.size
     reader = pa.ipc.open_stream(io.BytesIO(stream))
@@ -93,69 +107,69 @@ def test_arrow_reads_header_and_frames_as_one_stream() -> None:
 
 
 def test_payloads_are_aligned_in_the_file_and_in_memory() -> None:
-    data, batch, checksum = frame.encode([(1, 1, 0, 0)], [(entries(1, [1] * 7, size=192), 0, 7)], 1, 768, 0, 0)
-    decoded = frame.decode(b"\0" * 8 + data.to_pybytes(), 8, sound(data, 1))
+    data, batch, checksum = encode_frame([(1, 1, 0, 0)], [(entries(1, [1] * 7, size=192), 0, 7)], 1, 768, 0, 0)
+    decoded = decode_frame(b"\0" * 8 + data.to_pybytes(), 8, sound(data, 1))
     for rows in (batch, decoded):
         for row in range(1, 8):
-            assert entry_batch.payload(rows, row).address % 64 == 0
+            assert payload_at(rows, row).address % 64 == 0
     assert data.size % 64 == 0
     assert data.to_pybytes().index(b"1/1/1/0;") % 64 == 0
     assert checksum
 
 
 def test_every_flipped_bit_is_found() -> None:
-    header, chain = frame.encode_header("1", 1, 0)
-    data, _, _ = frame.encode([(1, 1, 1, 0)], [(entries(1, [1, 1]), 0, 2)], 1, 768, 768, chain)
+    header, chain = encode_header("1", 1, 0)
+    data, _, _ = encode_frame([(1, 1, 1, 0)], [(entries(1, [1, 1]), 0, 2)], 1, 768, 768, chain)
     for original, position in ((header.to_pybytes(), 0), (data.to_pybytes(), 768)):
-        assert isinstance(frame.check(original, 0, 1, position, LIMIT), frame.Seal)
+        assert isinstance(check_frame(original, 0, 1, position, LIMIT), Seal)
         damaged = bytearray(original)
         for bit in range(8 * len(damaged)):
             damaged[bit // 8] ^= 1 << bit % 8
-            found = frame.check(damaged, 0, 1, position, LIMIT)
+            found = check_frame(damaged, 0, 1, position, LIMIT)
             # Either it is no frame, or it claims to be longer than what there is.
-            assert not isinstance(found, frame.Seal)
+            assert not isinstance(found, Seal)
             assert found == 0 or found > len(damaged)
             damaged[bit // 8] ^= 1 << bit % 8
 
 
 def test_every_missing_tail_is_asked_for() -> None:
-    data = frame.encode([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
+    data = encode_frame([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
     for size in range(len(data)):
-        found = frame.check(data[:size], 0, 3, 768, LIMIT)
+        found = check_frame(data[:size], 0, 3, 768, LIMIT)
         assert isinstance(found, int)
         assert size < found <= len(data)
-    assert isinstance(frame.check(data + b"more", 0, 3, 768, LIMIT), frame.Seal)
+    assert isinstance(check_frame(data + b"more", 0, 3, 768, LIMIT), Seal)
 
 
 def test_frame_is_sound_at_its_own_place_only() -> None:
-    data = frame.encode([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
-    assert frame.check(data, 0, 3, 832, LIMIT) == 0
-    assert frame.check(data, 0, 4, 768, LIMIT) == 0
-    assert frame.check(data, 0, 3, 768, len(data) - 1) == 0
-    assert isinstance(frame.check(data, 0, 3, 768, len(data)), frame.Seal)
+    data = encode_frame([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
+    assert check_frame(data, 0, 3, 832, LIMIT) == 0
+    assert check_frame(data, 0, 4, 768, LIMIT) == 0
+    assert check_frame(data, 0, 3, 768, len(data) - 1) == 0
+    assert isinstance(check_frame(data, 0, 3, 768, len(data)), Seal)
     with pytest.raises(IndexError):
-        frame.check(data, len(data) + 1, 3, 768, LIMIT)
+        check_frame(data, len(data) + 1, 3, 768, LIMIT)
     with pytest.raises(IndexError):
-        frame.check(data, -1, 3, 768, LIMIT)
+        check_frame(data, -1, 3, 768, LIMIT)
 
 
 def test_seal_does_not_open_another_buffer() -> None:
-    data = frame.encode([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
+    data = encode_frame([], [(entries(1, [1]), 0, 1)], 3, 768, 0, 0)[0].to_pybytes()
     seal = sound(data)
     with pytest.raises(IndexError):
-        frame.decode(data[:-1], 0, seal)
+        decode_frame(data[:-1], 0, seal)
     with pytest.raises(CorruptionError):
-        frame.decode(bytes(len(data)), 0, seal)
-    header = frame.encode_header("1", 3, 0)[0]
+        decode_frame(bytes(len(data)), 0, seal)
+    header = encode_header("1", 3, 0)[0]
     with pytest.raises(CorruptionError):
-        frame.decode(header, 0, sound(header, 3, 0))
+        decode_frame(header, 0, sound(header, 3, 0))
 
 
 @given(st.binary(max_size=2000))
 @settings(max_examples=200, deadline=None)
 def test_garbage_is_no_frame(data: bytes) -> None:
     for text in (data, b"\xff\xff\xff\xff\xf8\x02\x00\x00" + data):
-        assert not isinstance(frame.check(text, 0, 1, 0, LIMIT), frame.Seal)
+        assert not isinstance(check_frame(text, 0, 1, 0, LIMIT), Seal)
 
 
 def replaced(batch: pa.RecordBatch, column: str, values: list[Any]) -> pa.RecordBatch:
@@ -164,7 +178,7 @@ def replaced(batch: pa.RecordBatch, column: str, values: list[Any]) -> pa.Record
 
 
 def test_check_entries_accepts_a_run() -> None:
-    assert frame.check_entries(entries(5, [2, 2, 3], group=4, size=64), 4) == (5, 2, 3, 192, 64)
+    assert check_entries(entries(5, [2, 2, 3], group=4, size=64), 4) == (5, 2, 3, 192, 64)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +201,7 @@ def test_check_entries_accepts_a_run() -> None:
 )
 def test_check_entries_refuses(batch: pa.RecordBatch, words: str) -> None:
     with pytest.raises(InvariantError, match=words):
-        frame.check_entries(batch, 1)
+        check_entries(batch, 1)
 
 
 def test_check_entries_refuses_offsets_that_validate_lets_pass() -> None:
@@ -197,7 +211,7 @@ def test_check_entries_refuses_offsets_that_validate_lets_pass() -> None:
         payload = pa.Array.from_buffers(pa.binary(), 2, buffers)
         bad = pa.RecordBatch.from_arrays([*good.columns[:-1], payload], schema=ENTRY_SCHEMA)
         with pytest.raises(InvariantError, match="offsets"):
-            frame.check_entries(bad, 1)
+            check_entries(bad, 1)
 
 
 def test_runs_split_by_group_gap_and_rows_that_are_no_entries() -> None:
@@ -208,8 +222,8 @@ def test_runs_split_by_group_gap_and_rows_that_are_no_entries() -> None:
         (entries(6, [1], group=2), 0, 1),
     ]
     starts = [(1, 8, 2, 8), (1, 9, 2, 9)]
-    _, batch, _ = frame.encode([(1, 1, 2, 9), (2, 1, 0, 0)], ranges, 1, 0, 0, 0, starts)
-    assert frame.runs(batch) == [
+    _, batch, _ = encode_frame([(1, 1, 2, 9), (2, 1, 0, 0)], ranges, 1, 0, 0, 0, starts)
+    assert frame_runs(batch) == [
         (1, EntryKind.HARD_STATE, 0, 1, 9),
         (2, EntryKind.HARD_STATE, 1, 2, 0),
         (1, EntryKind.SNAPSHOT, 2, 3, 8),
@@ -229,8 +243,8 @@ def test_clip_and_sizes_are_as_their_twin(sizes: list[int], data: st.DataObject)
     row = data.draw(st.integers(0, len(sizes) - 1))
     end = data.draw(st.integers(row + 1, len(sizes)))
     bytes_max = data.draw(st.sampled_from([-1, 0, 1, 63, 64, 65, 1000, 2**63 - 1]))
-    assert frame.clip(batch, row, end, bytes_max) == twin.clip(sizes, row, end, bytes_max)
-    terms, found = frame.terms_and_sizes(batch, row, end)
+    assert clip_entries(batch, row, end, bytes_max) == twin.clip(sizes, row, end, bytes_max)
+    terms, found = terms_and_sizes(batch, row, end)
     assert list(memoryview(found).cast("Q")) == sizes[row:end]
     assert list(memoryview(terms).cast("Q")) == [1] * (end - row)
 
@@ -239,15 +253,15 @@ def test_ranges_outside_a_batch_are_refused() -> None:
     batch = entries(1, [1, 1])
     for row, end in ((0, 3), (1, 1), (-1, 1), (2, 3)):
         with pytest.raises(InvariantError):
-            frame.encode([], [(batch, row, end)], 1, 0, 0, 0)
+            encode_frame([], [(batch, row, end)], 1, 0, 0, 0)
         with pytest.raises(IndexError):
-            frame.clip(batch, row, end, 10)
+            clip_entries(batch, row, end, 10)
         with pytest.raises(IndexError):
-            frame.terms_and_sizes(batch, row, end)
+            terms_and_sizes(batch, row, end)
     with pytest.raises(InvariantError, match="without rows"):
-        frame.encode([], [], 1, 0, 0, 0)
+        encode_frame([], [], 1, 0, 0, 0)
     with pytest.raises(TypeError):
-        frame.runs("not a batch")  # type: ignore[arg-type]
+        frame_runs("not a batch")  # type: ignore[arg-type]
 
 
 @given(st.lists(st.sampled_from([0, 64, 1024]), min_size=1, max_size=20), st.data())
@@ -255,10 +269,10 @@ def test_ranges_outside_a_batch_are_refused() -> None:
 def test_entries_are_gathered_from_frames_and_batches_up_to_a_size(sizes: list[int], data: st.DataObject) -> None:
     whole = replaced(entries(5, [1] * len(sizes)), "payload", [bytes([at]) * size for at, size in enumerate(sizes)])
     bytes_max = data.draw(st.sampled_from([1, 65, 1100, 2**63 - 1]))
-    gathered = frame.EntryGatherer(1, 5, bytes_max)
+    gathered = EntryGatherer(1, 5, bytes_max)
     while (row := gathered.end - 5) < len(sizes) and not gathered.full:
         end = data.draw(st.integers(row + 1, len(sizes)))
-        sources = frame.encode([(2, 1, 0, 0)], [(whole, row, len(sizes))], 1, 0, 0, 0)
+        sources = encode_frame([(2, 1, 0, 0)], [(whole, row, len(sizes))], 1, 0, 0, 0)
         gathered.add(sources[data.draw(st.integers(0, 1))], 1, end - row)
     assert gathered.batch().equals(whole.slice(0, twin.clip(sizes, 0, len(sizes), bytes_max)[0]))
 
@@ -268,20 +282,20 @@ def test_entries_are_gathered_from_frames_and_batches_up_to_a_size(sizes: list[i
     [(2, 5, 1, 2), (1, 6, 1, 2), (1, 5, 0, 1), (1, 5, 1, 3), (1, 5, -1, 1), (1, 5, 1, 0), (1, 5, 1, 2**63 - 1)],
 )
 def test_only_the_next_entries_are_gathered(group: int, first: int, row: int, count: int) -> None:
-    gathered = frame.EntryGatherer(group, first, LIMIT)
+    gathered = EntryGatherer(group, first, LIMIT)
     with pytest.raises(InvariantError):
-        gathered.add(frame.encode([(1, 1, 0, 5)], [(entries(5, [1, 1]), 0, 2)], 1, 0, 0, 0)[0], row, count)
+        gathered.add(encode_frame([(1, 1, 0, 5)], [(entries(5, [1, 1]), 0, 2)], 1, 0, 0, 0)[0], row, count)
     assert gathered.end == first
 
 
 def test_a_frame_with_any_other_byte_is_read_as_arrow_reads_it_or_not_at_all() -> None:
-    data = frame.encode([], [(entries(5, [1, 1, 2]), 0, 3)], 3, 768, 0, 0)[0].to_pybytes()
+    data = encode_frame([], [(entries(5, [1, 1, 2]), 0, 3)], 3, 768, 0, 0)[0].to_pybytes()
     seal, refused = sound(data), 0
     for at in range(len(data)):
         for bits in (1, 64, 128):
             other = data[:at] + bytes([data[at] ^ bits]) + data[at + 1 :]
             try:
-                rows = frame.decode(other, 0, seal)
+                rows = decode_frame(other, 0, seal)
             except CorruptionError:
                 refused += 1
                 continue

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from logstore.support import SEGMENT, SMALL, contents, disk, entries, reopened
 
-from marble._core import entry_batch
+from marble._core.raft import payload_at, verify_entries
 from marble.errors import CorruptionError, InvariantError, UsageError
 from marble.logstore.extents import FRAME_COST
 from marble.logstore.log import Log
@@ -162,9 +162,9 @@ def test_read_from_disk_is_as_from_memory_and_aligned() -> None:
     assert len(files.list("log")) > 3
     whole = log.read(7, 1, 41)
     whole.validate(full=True)
-    entry_batch.verify(whole)
+    verify_entries(whole)
     assert whole.column("index").to_pylist() == list(range(1, 41))
-    assert all(entry_batch.payload(whole, row).address % 64 == 0 for row in range(40))
+    assert all(payload_at(whole, row).address % 64 == 0 for row in range(40))
     assert sum(batch.num_rows for batch in log.replay(7, 5, 20)) == 15
     log.close()
 

@@ -13,7 +13,7 @@ import pytest
 from logstore.recycling import KIB, OPTIONS, read_by_arrow, recycled, write_segments
 from logstore.support import SEGMENT, SMALL, SYNCED, contents, disk, entries, frame_ends, reopened
 
-from marble._core import frame
+from marble._core.raft import Seal, check_frame
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -142,8 +142,8 @@ def test_any_subset_of_the_sectors_of_the_last_write_is_the_write_or_a_torn_tail
         left = torn(files, before, after, kept)
         log = Log.open(left, OPTIONS)
         assert log.report.lost_durable_bytes == 0
-        whole = frame.check(left.read(SEGMENT(4)), (end := frame_ends(files, SEGMENT(4), 4)[-2]), 4, end, 1 << 20)
-        assert log.last_index(1) == last + isinstance(whole, frame.Seal)
+        whole = check_frame(left.read(SEGMENT(4)), (end := frame_ends(files, SEGMENT(4), 4)[-2]), 4, end, 1 << 20)
+        assert log.last_index(1) == last + isinstance(whole, Seal)
         assert len(contents(log)[1][1]) == log.last_index(1) - 2
         assert (log.report.cut_bytes > 0) == (bool(kept) and changed[0] in kept and log.last_index(1) == last)
         log.append(1, None, entries(log.last_index(1) + 1, [2]))
@@ -188,7 +188,7 @@ def frame_is_whole(data: bytes, after: bytes) -> bool:
     while not any(after[end - TERMINATOR_BYTES : end]):
         end -= TERMINATOR_BYTES
     starts = [0]
-    while (seal := frame.check(after, starts[-1], 4, starts[-1], 1 << 20)) and isinstance(seal, frame.Seal):
+    while (seal := check_frame(after, starts[-1], 4, starts[-1], 1 << 20)) and isinstance(seal, Seal):
         starts.append(starts[-1] + seal.length)
     return data[: starts[-1]] == after[: starts[-1]]
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from logstore.support import SEGMENT, SMALL, SYNCED, contents, disk, entries, frame_ends, reopened
 
-from marble._core import frame
+from marble._core.raft import encode_frame, encode_header
 from marble.errors import CorruptionError
 from marble.logstore import segment as segment_module
 from marble.logstore.log import Log
@@ -375,7 +375,7 @@ def test_older_state_of_the_last_segment_is_not_the_synced_one() -> None:
 
 def test_torn_header_of_a_segment_that_was_just_started_is_made_anew() -> None:
     files, states = written(3)
-    header = frame.encode_header("1", 2, 1)[0].to_pybytes()
+    header = encode_header("1", 2, 1)[0].to_pybytes()
     for size in (0, 1, 64, 767):
         torn = files.copy()
         torn.put(SEGMENT(2), header[:size])
@@ -396,7 +396,7 @@ def test_torn_header_of_a_segment_that_was_just_started_is_made_anew() -> None:
 
 def test_other_format_is_named() -> None:
     files = disk()
-    files.put(SEGMENT(1), frame.encode_header("2", 1, 0)[0].to_pybytes())
+    files.put(SEGMENT(1), encode_header("2", 1, 0)[0].to_pybytes())
     with pytest.raises(CorruptionError, match="format 2, this marble reads format 1"):
         Log.open(files)
 
@@ -408,8 +408,8 @@ def test_sound_frames_that_contradict_each_other_are_damage() -> None:
         ([(1, 2, 1, 0), (1, 2, 3, 0)], [], "vote"),
         ([], [(entries(1, [3]), 0, 1), (entries(2, [2], mark=1), 0, 1)], "term"),
     ):
-        header, chain = frame.encode_header("1", 1, 0)
-        data = frame.encode(states, batches, 1, header.size, header.size, chain)[0]
+        header, chain = encode_header("1", 1, 0)
+        data = encode_frame(states, batches, 1, header.size, header.size, chain)[0]
         files = disk()
         files.put(SEGMENT(1), header.to_pybytes() + data.to_pybytes())
         with pytest.raises(CorruptionError, match=words) as caught:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from logstore.support import SEGMENT, contents, disk, entries
 
-from marble._core import frame
+from marble._core.raft import encode_frame, encode_header
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
 from marble.testing.disk import SimulatedFiles
@@ -23,12 +23,12 @@ def crafted(segments: dict[int, Sequence[Frame]]) -> SimulatedFiles:
     """A log of these frames, sealed as one that was written."""
     files, chain = disk(), 7
     for number, frames in segments.items():
-        header, chain = frame.encode_header("1", number, 0 if number == 1 else chain)
+        header, chain = encode_header("1", number, 0 if number == 1 else chain)
         data = header.to_pybytes()
         for states, starts, batches in frames:
             ranges = [(batch, 0, batch.num_rows) for batch in batches]
             at = len(data)
-            made, _, chain = frame.encode(list(states), ranges, number, at, at, chain, starts)
+            made, _, chain = encode_frame(list(states), ranges, number, at, at, chain, starts)
             data += made.to_pybytes()
         files.put(SEGMENT(number), data)
     return files

@@ -17,8 +17,7 @@ import pyarrow.compute as pc
 import pytest
 from lsm.harness import TINY, Harness
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import Alteration
@@ -92,7 +91,7 @@ class Life:
         machine = self.machine
         first = machine.applied_index + 1
         for index in range(first, len(self.log) + 1):
-            (result,) = machine.apply(entry_batch.build(1, index, 1, [self.log[index - 1]], index))
+            (result,) = machine.apply(build_entries(1, index, 1, [self.log[index - 1]], index))
             if index <= len(self.results):
                 assert result == self.results[index - 1], "an entry gives the same in every life"
             else:

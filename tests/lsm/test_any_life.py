@@ -14,9 +14,8 @@ import pyarrow.compute as pc
 import pytest
 from lsm.harness import Harness
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries, payload_at
+from marble._core.rows import KeyCodec
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
 from marble.model.table_options import TableOptions
@@ -63,12 +62,10 @@ class Life:
         machine = self.harness.machine
         for index in range(machine.applied_index + 1, len(self.log) + 1):
             proposal, time_us = self.log[index - 1]
-            entries = entry_batch.build(1, index, 1, [proposal], time_us)
+            entries = build_entries(1, index, 1, [proposal], time_us)
             (result,) = machine.apply(entries)
             if index > self.model.index:
-                self.model.apply(
-                    proposal.kind, proposal.table, entry_batch.payload(entries, 0), time_us, result, machine
-                )
+                self.model.apply(proposal.kind, proposal.table, payload_at(entries, 0), time_us, result, machine)
 
     def operation(self) -> payload.Operation:
         chance, table = self.chance, self.chance.choice((1, 2))

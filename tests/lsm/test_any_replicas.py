@@ -22,8 +22,7 @@ import pytest
 from lsm.harness import TINY, Harness
 from lsm.test_any_life import bounds
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, payload_at
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.machine import TableMachine
@@ -86,10 +85,10 @@ class Log:
         self.now_us += later_us or self.chance.randrange(-500_000, 2_000_000)
         self.entries.append((proposal, self.now_us))
         index = len(self.entries)
-        built = entry_batch.build(1, index, 1, [proposal], self.now_us)
+        built = build_entries(1, index, 1, [proposal], self.now_us)
         (result,) = self._machine.apply(built)
         self.results.append(result)
-        data = entry_batch.payload(built, 0)
+        data = payload_at(built, 0)
         self.model.apply(proposal.kind, proposal.table, data, self.now_us, result, self._machine)
 
     def draw(self) -> None:
@@ -141,7 +140,7 @@ class Replica:
             if index > len(log.entries):
                 return
             proposal, time_us = log.entries[index - 1]
-            assert machine.apply(entry_batch.build(1, index, 1, [proposal], time_us)) == [log.results[index - 1]]
+            assert machine.apply(build_entries(1, index, 1, [proposal], time_us)) == [log.results[index - 1]]
 
     def restart(self) -> None:
         self._open(self.harness.files)

@@ -22,8 +22,7 @@ import pyarrow.compute as pc
 import pytest
 from lsm.harness import TINY, Harness
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.database.ranges import key_range
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
@@ -215,7 +214,7 @@ class Life:
         machine, results = self.harness.machine, self.model.results
         for index in range(machine.applied_index + 1, len(self.log) + 1):
             proposal, time_us = self.log[index - 1]
-            (result,) = machine.apply(entry_batch.build(1, index, 1, [proposal], time_us))
+            (result,) = machine.apply(build_entries(1, index, 1, [proposal], time_us))
             if index <= len(results):
                 assert result == results[index - 1], "Rule 2"
             else:

@@ -9,9 +9,8 @@ import pyarrow as pa
 import pytest
 from lsm.harness import Harness
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec, prefix_end
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec, prefix_end
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -72,7 +71,7 @@ def proposal(*operations: Operation) -> Proposal:
 
 
 def apply(machine: TableMachine, *proposals: Proposal, time_us: int = 0) -> list[Result]:
-    return machine.apply(entry_batch.build(7, machine.applied_index + 1, 1, list(proposals), time_us))
+    return machine.apply(build_entries(7, machine.applied_index + 1, 1, list(proposals), time_us))
 
 
 def content(machine: TableMachine, table: str) -> list[Row]:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from lsm.harness import TINY, Harness
 
-from marble._core.entry_batch import Proposal, build
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
@@ -23,7 +23,7 @@ SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.int64())])
 
 
 def entries(first: int, *proposals: Proposal) -> pa.RecordBatch:
-    return build(0, first, 1, list(proposals))
+    return build_entries(0, first, 1, list(proposals))
 
 
 def create(level: int) -> Proposal:

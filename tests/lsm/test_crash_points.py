@@ -21,7 +21,7 @@ from lsm.test_crashes import LOG
 from node.ring import Ring
 from replica.test_rebuilding import eager
 
-from marble._core import entry_batch
+from marble._core.raft import build_entries
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -84,7 +84,7 @@ class Life:
         machine = self.harness.machine
         first = machine.applied_index
         if end > first:
-            machine.apply(entry_batch.build(1, first + 1, 1, list(LOG[first:end])))
+            machine.apply(build_entries(1, first + 1, 1, list(LOG[first:end])))
 
     def check(self) -> None:
         """What is there is the state after some entry, whichever, and after the rest of the log that of its end."""
@@ -106,7 +106,7 @@ def facts(machine: TableMachine) -> Any:
 def facts_after(index: int) -> Any:
     twin = TableMachine()
     if index:
-        twin.apply(entry_batch.build(1, 1, 1, list(LOG[:index])))
+        twin.apply(build_entries(1, 1, 1, list(LOG[:index])))
     return facts(twin)
 
 

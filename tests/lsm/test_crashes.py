@@ -16,8 +16,7 @@ from lsm.harness import GROUP, Harness
 from lsm.test_machine import NOOP, create, delete, drop, proposal, steps, write
 from lsm.test_snapshot import everything
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.lsm.machine import TableMachine
 from marble.runtime.env import SystemRandom
 from marble.testing.disk import DiskCrash, SimulatedFiles
@@ -66,14 +65,14 @@ class Life:
     def apply(self, end: int) -> None:
         first = self.harness.machine.applied_index
         if end > first:
-            self.harness.machine.apply(entry_batch.build(1, first + 1, 1, list(self.log[first:end])))
+            self.harness.machine.apply(build_entries(1, first + 1, 1, list(self.log[first:end])))
         self.end = max(self.end, end)
 
     def check(self) -> None:
         """Content as if nothing had happened, and no file too many."""
         twin = TableMachine()
         if self.end:
-            twin.apply(entry_batch.build(1, 1, 1, list(self.log[: self.end])))
+            twin.apply(build_entries(1, 1, 1, list(self.log[: self.end])))
         assert everything(self.harness.machine) == everything(twin)
         kept = self.harness.snapshots.kept()
         assert {name[9:-6] for name in self.harness.names()} == kept

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import TableFile, TableFiles
@@ -35,7 +35,7 @@ class Bench:
 
     def apply(self, kind: EntryKind, table: int, data: pa.Buffer, time_us: int) -> None:
         index = self.machine.applied_index + 1
-        (result,) = self.machine.apply(build(0, index, 1, [Proposal(kind, table, data)], time_us))
+        (result,) = self.machine.apply(build_entries(0, index, 1, [Proposal(kind, table, data)], time_us))
         result.raise_for_error()
 
     def create(self, name: str, options: TableOptions) -> None:

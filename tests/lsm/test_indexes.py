@@ -13,8 +13,8 @@ import pyarrow.compute as pc
 import pytest
 from lsm.harness import Harness
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
@@ -62,7 +62,7 @@ class Life:
     def apply(self, kind: EntryKind, data: pa.Buffer, table: int | None = None) -> Any:
         self.time_us += self.random.randrange(2_000_000)
         proposal = Proposal(kind, self.info.id if table is None else table, data)
-        entries = build(0, self.machine.applied_index + 1, 1, [proposal], self.time_us)
+        entries = build_entries(0, self.machine.applied_index + 1, 1, [proposal], self.time_us)
         (result,) = self.machine.apply(entries)
         return result
 

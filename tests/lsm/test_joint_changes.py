@@ -7,8 +7,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.errors import ConditionError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.joint_changes import with_parts
@@ -37,7 +36,7 @@ class Group:
     def apply(self, kind: EntryKind, body: pa.Buffer, table: int = 0, stamp: tuple[int, int] = (0, 0)) -> int:
         self.now += 1
         proposal = Proposal(kind, table, body, *stamp)
-        (result,) = self.machine.apply(entry_batch.build(0, self.machine.applied_index + 1, 1, [proposal], self.now))
+        (result,) = self.machine.apply(build_entries(0, self.machine.applied_index + 1, 1, [proposal], self.now))
         return result.raise_for_error()
 
     def step(

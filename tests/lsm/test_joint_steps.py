@@ -13,8 +13,8 @@ import pytest
 from lsm.test_small_changes import OPTIONS, SCHEMA, proposal, step
 from reference.entry_batch import aligned_payload
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.small_changes import encode_step_row, have_same_operations, keys_of_parts, read_step, tables_of_parts
+from marble._core.lsm import encode_step_row, have_same_operations, keys_of_parts, read_step, tables_of_parts
+from marble._core.raft import Proposal, build_entries
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import wanted_by
@@ -91,7 +91,7 @@ def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Rando
     ]
     if kind == "altered":
         begin.append(Proposal(EntryKind.ALTER_TABLE, 1, payload.encode_alter_table(Alteration(drop=("n",)))))
-    assert not any(result.error_code for result in machine.apply(build(0, 1, 1, begin, 1)))
+    assert not any(result.error_code for result in machine.apply(build_entries(0, 1, 1, begin, 1)))
     known = 0
     for index in range(1, 2000):
         entry = proposal(rng, index)
@@ -109,7 +109,7 @@ def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Rando
 def test_steps_that_are_read_without_the_lock_of_python() -> None:
     machine, rows = TableMachine(), pa.record_batch({"id": pa.array(range(100_000), pa.int64())})
     create = payload.encode_create_table("a", rows.schema, ["id"])
-    machine.apply(build(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, create)], 1))
+    machine.apply(build_entries(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, create)], 1))
     one, other = (
         payload.encode_step(
             JointStep(StepKind.HOLD, 1), [payload.Operation(EntryKind.WRITE, 1, payload.encode_rows(each))]

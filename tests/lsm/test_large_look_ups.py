@@ -8,9 +8,7 @@ import pytest
 from reference.lsm import write_file
 
 import marble
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache
+from marble._core.lsm import BlockCache, Memtable, Reader
 from marble.errors import UsageError
 from marble.lsm.view import TableView
 

@@ -14,7 +14,7 @@ import pytest
 from reference.key_filters import KEY, VALUES, A, B, C, all_keys, any_filter
 from reference.lsm import Tree
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.lsm import range_scans
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import CHOICES_MAX, push_down, ranges_of

@@ -12,8 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal, encode_payload
+from marble._core.raft import Proposal, build_entries, encode_payload, entry_checksum
 from marble.errors import CorruptionError, InvariantError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -50,7 +49,7 @@ def delete(*ids: int, table: int = 1) -> Proposal:
 
 
 def apply(machine: TableMachine, *proposals: Proposal) -> list[Result]:
-    return machine.apply(entry_batch.build(1, machine.applied_index + 1, 1, list(proposals)))
+    return machine.apply(build_entries(1, machine.applied_index + 1, 1, list(proposals)))
 
 
 def content(machine: TableMachine, table: str | int = "t") -> list[tuple[int, str | None]]:
@@ -203,7 +202,7 @@ def damaged(batch: pa.RecordBatch, row: int) -> pa.RecordBatch:
 
 
 def test_damage_stops_the_replica_and_nothing_becomes_visible(machine: TableMachine) -> None:
-    entries = entry_batch.build(1, 3, 1, [write((1, "a")), write((2, "b"))])
+    entries = build_entries(1, 3, 1, [write((1, "a")), write((2, "b"))])
     with pytest.raises(CorruptionError, match="4"):
         machine.apply(damaged(entries, 1))
     assert machine.applied_index == 2
@@ -227,20 +226,20 @@ def test_a_command_that_raises_stops_the_replica(machine: TableMachine) -> None:
 @pytest.mark.parametrize("first", [1, 2, 4])
 def test_entries_must_follow(machine: TableMachine, first: int) -> None:
     with pytest.raises(InvariantError, match=f"entries {first} to {first} .1 rows. do not follow applied index 2"):
-        machine.apply(entry_batch.build(1, first, 1, [NOOP]))
+        machine.apply(build_entries(1, first, 1, [NOOP]))
 
 
 def test_entries_must_be_consecutive(machine: TableMachine) -> None:
-    gap = pa.Table.from_batches([entry_batch.build(1, index, 1, [NOOP]) for index in (3, 5)]).combine_chunks()
+    gap = pa.Table.from_batches([build_entries(1, index, 1, [NOOP]) for index in (3, 5)]).combine_chunks()
     with pytest.raises(InvariantError, match="do not follow"):
         machine.apply(gap.to_batches()[0])
 
 
 def test_a_kind_of_a_later_version_stops_the_replica(machine: TableMachine) -> None:
-    entry = entry_batch.build(1, 3, 1, [NOOP]).to_pylist()[0]
-    for kind, checksum in ((99, entry_batch.entry_checksum(99, 0, 0, 0)), (int(EntryKind.HARD_STATE), 0)):
+    entry = build_entries(1, 3, 1, [NOOP]).to_pylist()[0]
+    for kind, checksum in ((99, entry_checksum(99, 0, 0, 0)), (int(EntryKind.HARD_STATE), 0)):
         machine = TableMachine()
-        entry |= {"index": 1, "kind": kind, "checksum": checksum or entry_batch.entry_checksum(kind, 0, 0, 0)}
+        entry |= {"index": 1, "kind": kind, "checksum": checksum or entry_checksum(kind, 0, 0, 0)}
         with pytest.raises(InvariantError, match=f"entry 1 is of kind {kind}, which this version"):
             machine.apply(pa.RecordBatch.from_pylist([entry], ENTRY_SCHEMA))
 

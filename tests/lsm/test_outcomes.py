@@ -10,8 +10,8 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from marble._core.checksum import Xxh3Name
-from marble._core.entry_batch import decode_payload, encode_payload
+from marble._core.raft import decode_payload, encode_payload
+from marble._core.rows import Xxh3Name
 from marble.lsm.files import DIRECTORY, TableFiles
 from marble.lsm.outcomes import MARK_US, MARKS_MAX, OUTCOMES_SCHEMA, Outcomes
 from marble.model.machine import Result

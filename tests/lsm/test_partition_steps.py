@@ -7,8 +7,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
@@ -24,7 +23,7 @@ NODES = ((1,),)
 
 def propose(machine: TableMachine, *proposals: Proposal) -> list[str | None]:
     """Apply `proposals`; what was refused says why."""
-    batch = entry_batch.build(0, machine.applied_index + 1, 1, list(proposals))
+    batch = build_entries(0, machine.applied_index + 1, 1, list(proposals))
     return [result.message if result.error_code else None for result in machine.apply(batch)]
 
 

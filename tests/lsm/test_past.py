@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 from lsm.harness import Harness
 from lsm.test_machine import NOOP, apply, content, create, delete, drop, keys, proposal, steps, write
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal, encode_payload
+from marble._core.raft import Proposal, build_entries, encode_payload
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -116,7 +115,7 @@ def timed(*values: tuple[int, int | None]) -> Proposal:
 
 
 def at(machine: TableMachine, time_us: int, *proposals: Proposal) -> list[Result]:
-    return machine.apply(entry_batch.build(1, machine.applied_index + 1, 1, list(proposals), time_us))
+    return machine.apply(build_entries(1, machine.applied_index + 1, 1, list(proposals), time_us))
 
 
 def ids_of(machine: TableMachine, index: int | None = None) -> list[int]:

@@ -7,7 +7,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core.entry_batch import encode_payload
+from marble._core.raft import encode_payload
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.model.schema import TableInfo, check_table

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -31,7 +30,7 @@ class Group:
         self.apply(EntryKind.CREATE_TABLE, payload.encode_create_table("t", SCHEMA, ["k"], options), 0)
 
     def apply(self, kind: EntryKind, body: pa.Buffer, table: int = 1) -> int:
-        entry = entry_batch.build(0, self.machine.applied_index + 1, 1, [Proposal(kind, table, body)])
+        entry = build_entries(0, self.machine.applied_index + 1, 1, [Proposal(kind, table, body)])
         (result,) = self.machine.apply(entry)
         return result.raise_for_error()
 

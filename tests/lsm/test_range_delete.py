@@ -9,8 +9,7 @@ import pyarrow as pa
 import pytest
 from lsm.harness import TINY, Harness
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.errors import CorruptionError
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange, between_range, encode_start, prefix_range
@@ -65,7 +64,7 @@ def proposal(*operations: Operation) -> Proposal:
 
 
 def apply(machine: TableMachine, *proposals: Proposal, time_us: int = 0) -> list[Result]:
-    return machine.apply(entry_batch.build(7, machine.applied_index + 1, 1, list(proposals), time_us))
+    return machine.apply(build_entries(7, machine.applied_index + 1, 1, list(proposals), time_us))
 
 
 def with_tables(machine: TableMachine) -> TableMachine:
@@ -140,7 +139,7 @@ def test_a_damaged_file_ends_the_entry_before_anything_was_done(harness: Harness
     harness = harness.reopened()
     flip(harness, 4, 50)
     entry = proposal(*[write(PLAIN, 1, [1000])] * several, delete_range(PLAIN, between_range(PLAIN, [0], [4, 51])))
-    entries = entry_batch.build(7, harness.machine.applied_index + 1, 1, [entry], 0)
+    entries = build_entries(7, harness.machine.applied_index + 1, 1, [entry], 0)
     with pytest.raises(CorruptionError):
         harness.machine.apply(entries)
     flip(harness, 4, 50)
@@ -337,7 +336,7 @@ def test_such_a_memtable_stays_if_the_entry_cannot_be_done(harness: Harness) -> 
     harness = harness.reopened()
     apply(harness.machine, proposal(write(PLAIN, 4, [51])))
     flip(harness, 4, 50)
-    entry = entry_batch.build(7, harness.machine.applied_index + 1, 1, [proposal(window(PLAIN, 4))], 0)
+    entry = build_entries(7, harness.machine.applied_index + 1, 1, [proposal(window(PLAIN, 4))], 0)
     with pytest.raises(CorruptionError):
         harness.machine.apply(entry)
     assert active_entries(harness.machine) == 1

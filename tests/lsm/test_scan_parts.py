@@ -14,9 +14,7 @@ from lsm.test_view import INFO, NOON, SCHEMA, make_filter, make_row, plain
 from reference.lsm import Tree, write_file
 from reference.memtable import INT_SCHEMA, ints
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, SSTable, SSTableWriter
 from marble.errors import CorruptionError
 from marble.lsm import scan_ahead
 from marble.lsm.keyrange import KeyRange

@@ -13,9 +13,8 @@ import pyarrow.compute as pc
 import pytest
 from reference.entry_batch import aligned_payload
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.lsm import Reader
-from marble._core.small_changes import TableOutcome, apply_step, encode_parts
+from marble._core.lsm import Reader, TableOutcome, apply_step, encode_parts
+from marble._core.raft import Proposal, build_entries
 from marble.errors import ConditionError, SessionExpiredError, UnavailableError
 from marble.lsm import machine, payload
 from marble.lsm.files import TableFiles
@@ -177,11 +176,11 @@ class History:
         if kind == "indexed":
             begin += [Proposal(EntryKind.INDEX_TABLE, id_, payload.encode_index(["small"])) for id_ in (1, 2)]
         self.found: list[object] = []
-        self.apply(build(0, 1, 1, begin, 1), together)
+        self.apply(build_entries(0, 1, 1, begin, 1), together)
         while self.tables.applied_index < 700:
             index = self.tables.applied_index + 1
             batch = [proposal(rng, index + i) for i in range(rng.choice([1, 5, 30]))]
-            self.apply(build(0, index, 1, batch, index * 10 - rng.randrange(30)), together)
+            self.apply(build_entries(0, index, 1, batch, index * 10 - rng.randrange(30)), together)
             self.found.append(self.tables.read(1).scan(["id"], filter=pc.field("small") == 5).read_all().to_pydict())
             if rng.random() < 0.1:
                 self.tables.spill = True
@@ -274,8 +273,8 @@ def test_conditions_that_fail_end_the_same_sessions_whoever_judges_them(monkeypa
     later = [Proposal(EntryKind.CONDITIONAL, 0, failing, 2, sequence) for sequence in range(1, 9)]
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 16)
     tables = TableMachine()
-    tables.apply(build(0, 1, 1, first, 1))
-    results = tables.apply(build(0, 5, 1, [*later, Proposal(EntryKind.CONDITIONAL, 0, failing, 3, 1)], 1))
+    tables.apply(build_entries(0, 1, 1, first, 1))
+    results = tables.apply(build_entries(0, 5, 1, [*later, Proposal(EntryKind.CONDITIONAL, 0, failing, 3, 1)], 1))
     assert (results[0].error_code, results[-1].error_code) == (ConditionError.code, SessionExpiredError.code)
 
 
@@ -304,7 +303,9 @@ def with_leases(seed: int, together: bool) -> tuple[list[Result], object]:
     """Leases end in the midst of what is applied together, by their time and by entries, and clocks go back."""
     rng, tables = random.Random(seed), TableMachine()
     results = tables.apply(
-        build(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))], 1)
+        build_entries(
+            0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))], 1
+        )
     )
     while (index := tables.applied_index + 1) < 1500:
         parts = []
@@ -317,7 +318,7 @@ def with_leases(seed: int, together: bool) -> tuple[list[Result], object]:
                 conditions = [on_lease(rng, tables) for _ in range(rng.choice([1, 1, 1, 2]))]
                 written = payload.Operation(EntryKind.WRITE, rng.choice([1] * 30 + [LEASES.id]), rows(rng))
                 entry = Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional(conditions, [written]))
-            parts.append(build(0, at, 1, [entry], (at + rng.randrange(4)) * TTL_US_MIN // 25))
+            parts.append(build_entries(0, at, 1, [entry], (at + rng.randrange(4)) * TTL_US_MIN // 25))
         for entries in [pa.concat_batches(parts)] if together else parts:
             results += tables.apply(entries)
     return results, str(tables.read(1).scan().read_all().to_pylist())
@@ -356,7 +357,7 @@ def with_damaged_parts(seed: int) -> tuple[list[Result], str]:
             at = rng.choice([rng.randrange(min(len(data), 560)), len(data) - 1 - rng.randrange(128)])
             data[at] = rng.choice([0, 1, 0x7F, 0x80, 0xFF, data[at] ^ 1 << rng.randrange(8)])
         proposals.append(Proposal(kind, 0, pa.py_buffer(bytes(data))))
-    results = tables.apply(build(0, 1, 1, proposals, 1))
+    results = tables.apply(build_entries(0, 1, 1, proposals, 1))
     return results, str([tables.read(id_).scan().read_all().to_pylist() for id_ in (1, 2)])
 
 

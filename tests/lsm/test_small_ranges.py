@@ -11,8 +11,8 @@ from core.test_point import KEYS as ANY_KEYS
 from lsm import test_small_changes
 from lsm.test_small_changes import KEYS, OPTIONS, History, operation, proposal
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec
 from marble.lsm import machine, payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.tree import Tree
@@ -76,7 +76,7 @@ def test_a_range_of_many_keys_is_left_to_who_drops_files(count: int, is_left: bo
         Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction([everything])),
     ]
     tables = TableMachine()
-    results = [tables.apply(build(0, index, 1, [entry], 1))[0] for index, entry in enumerate(entries, 1)]
+    results = [tables.apply(build_entries(0, index, 1, [entry], 1))[0] for index, entry in enumerate(entries, 1)]
     assert (results[-1].value, tables.read(1).row_count, bool(by_python)) == (count, 0, is_left)
 
 
@@ -86,7 +86,7 @@ def test_keys_of_any_type_in_any_place(type_: pa.DataType, values: list[Any], by
     rows = pa.RecordBatch.from_pylist([{"v": 1, "n": n, "k": values[1]} for n in range(5)], schema)
     tables = TableMachine()
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, ["k", "n"]))
-    tables.apply(build(0, 1, 1, [create, Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))], 1))
+    tables.apply(build_entries(0, 1, 1, [create, Proposal(EntryKind.WRITE, 1, payload.encode_rows(rows))], 1))
     keys = pa.record_batch([rows["k"], rows["n"]], schema=tables.table(1).key_schema)
     ends = KeyCodec(keys.schema).encode(keys).to_pylist()
     operations = [
@@ -94,6 +94,6 @@ def test_keys_of_any_type_in_any_place(type_: pa.DataType, values: list[Any], by
         payload.Operation(EntryKind.DELETE, 1, payload.encode_rows(keys.slice(2, 2))),
     ]
     entry = Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction(operations))
-    assert tables.apply(build(0, 3, 1, [entry], 1))[0].value == 3
+    assert tables.apply(build_entries(0, 3, 1, [entry], 1))[0].value == 3
     assert tables.read(1).scan().read_all()["n"].to_pylist() == [0, 4]
     assert not by_python or type_ == pa.float64()  # Its key is a zero.

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from marble._core.entry_batch import Proposal, build
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import machine, payload
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
@@ -81,10 +81,10 @@ def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tu
     """What entries at their times give, and the rows after each turn of them, of which some go to files."""
     tables, seen = TableMachine(files=TableFiles(MemoryFiles())), []
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, ["id"], options))
-    tables.apply(build(0, 1, 1, [create], 1))
+    tables.apply(build_entries(0, 1, 1, [create], 1))
     for number, turn in enumerate(turns):
         first = tables.applied_index + 1
-        parts = [build(0, first + i, 1, [entry], time_us) for i, (entry, time_us) in enumerate(turn)]
+        parts = [build_entries(0, first + i, 1, [entry], time_us) for i, (entry, time_us) in enumerate(turn)]
         results = tables.apply(pa.concat_batches(parts))
         rows = tables.read(1).scan().read_all()
         rows.validate(full=True)

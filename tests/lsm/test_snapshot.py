@@ -12,8 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from lsm.test_machine import NOOP, SCHEMA, apply, content, create, delete, drop, keys, proposal, rows, steps, write
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal, encode_payload
+from marble._core.raft import Proposal, build_entries, concat_entries, encode_payload
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm import payload
@@ -355,7 +354,7 @@ def test_without_a_sequence_it_is_executed_each_time(machine: TableMachine) -> N
 
 
 def at(machine: TableMachine, time_us: int, *proposals: Proposal) -> list[Result]:
-    return machine.apply(entry_batch.build(1, machine.applied_index + 1, 1, list(proposals), time_us))
+    return machine.apply(build_entries(1, machine.applied_index + 1, 1, list(proposals), time_us))
 
 
 def test_time_is_that_of_entries_and_never_goes_back() -> None:
@@ -405,8 +404,8 @@ def test_any_history_with_runs_and_snapshots_in_any_places(history: list[Any], d
     while len(found) < len(proposals):
         length = data.draw(st.integers(1, len(proposals) - len(found)))
         part = proposals[len(found) : len(found) + length]
-        batches = [entry_batch.build(1, len(found) + 1 + i, 1, [each], when) for i, (each, when) in enumerate(part)]
-        found += other.apply(entry_batch.concat(batches))
+        batches = [build_entries(1, len(found) + 1 + i, 1, [each], when) for i, (each, when) in enumerate(part)]
+        found += other.apply(concat_entries(batches))
         if data.draw(st.booleans()):
             other = restored(other.capture())
     assert found == results

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 import pytest
 from reference.lsm import Tree
 
-from marble._core.memtable import Memtable
+from marble._core.lsm import Memtable
 from marble.errors import UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, between_range, encode_start, prefix_range
 from marble.lsm.pushdown import named_keys, push_down

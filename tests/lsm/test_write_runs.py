@@ -7,8 +7,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal, encode_payload
+from marble._core.raft import Proposal, build_entries, encode_payload
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
@@ -61,7 +60,7 @@ def test_entries_give_the_same_whether_they_come_alone_or_together(seed: int) ->
     begin += [Proposal(EntryKind.OPEN_SESSION)] * 2
     index = 1
     for entries in (begin, *(proposals(rng, [3, 4]) for _ in range(6))):
-        batch = entry_batch.build(0, index, 1, entries, time_us=1_000_000 * index)
+        batch = build_entries(0, index, 1, entries, time_us=1_000_000 * index)
         one_by_one: list[Result] = []
         for row in range(batch.num_rows):
             one_by_one += alone.apply(batch.slice(row, 1))
@@ -76,9 +75,7 @@ def test_entries_give_the_same_whether_they_come_alone_or_together(seed: int) ->
 def test_a_run_is_taken_at_once_and_ends_before_what_it_cannot_take(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = TableMachine()
     machine.apply(
-        entry_batch.build(
-            0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))]
-        )
+        build_entries(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("a", SCHEMA, ["id"]))])
     )
     taken = []
 
@@ -90,7 +87,7 @@ def test_a_run_is_taken_at_once_and_ends_before_what_it_cannot_take(monkeypatch:
     monkeypatch.setattr("marble.lsm.machine.apply_run", noting)
     rows = [pa.RecordBatch.from_pylist([{"id": i, "v": "v"}], SCHEMA) for i in range(10)]
     rows[6] = pa.RecordBatch.from_pylist([{"id": 6, "v": LARGE}], SCHEMA)
-    machine.apply(entry_batch.build(0, 2, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(batch)) for batch in rows]))
+    machine.apply(build_entries(0, 2, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(batch)) for batch in rows]))
     assert taken == [6, 0, 3]  # The large one goes another way.
     assert machine.read(1).scan().read_all().num_rows == 10
 
@@ -104,9 +101,9 @@ def test_writes_whose_former_rows_are_too_much_only_together_are_all_made(monkey
         return look_up(view, keys)
 
     machine, body = TableMachine(), payload.encode_create_table("a", SCHEMA, ["id"], TableOptions(keep_before=True))
-    machine.apply(entry_batch.build(0, 1, 1, [Proposal(*payload.creation_of(body), body)]))
+    machine.apply(build_entries(0, 1, 1, [Proposal(*payload.creation_of(body), body)]))
     monkeypatch.setattr(TableView, "get_many", few)
     rows = [pa.RecordBatch.from_pylist([{"id": each, "v": "v"}], SCHEMA) for each in range(12)]
     writes = [Proposal(EntryKind.WRITE, 1, encode_payload(each)) for each in rows]
-    assert machine.apply(entry_batch.build(0, 2, 1, writes)) == [Result(1)] * 12
+    assert machine.apply(build_entries(0, 2, 1, writes)) == [Result(1)] * 12
     assert machine.read(1).scan().read_all()["id"].to_pylist() == [*range(12)]

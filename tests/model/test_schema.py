@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.errors import UsageError
 from marble.model.schema import (
     COLUMNS_MAX,

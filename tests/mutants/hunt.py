@@ -32,8 +32,8 @@ def mutants() -> dict[str, dict[str, Any]]:
 
 
 def header_of(mutant: dict[str, Any], root: Path = ROOT) -> Path:
-    """The C++ file that has the place of the bug. It lies beside its module."""
-    return root.joinpath(*mutant["module"].split(".")).with_name(mutant["header"])
+    """The C++ file that has the place of the bug. It lies in its module's folder."""
+    return root.joinpath(*mutant["module"].split("."), mutant["header"])
 
 
 def planted(mutant: dict[str, Any], path: Path) -> str:
@@ -50,14 +50,14 @@ def compiled(mutant: dict[str, Any], folder: Path) -> Path:
     import pyarrow as pa
 
     header, built = header_of(mutant, folder), folder / "mutant.so"
-    shutil.copytree(header_of(mutant).parent, header.parent)
+    core, source = header.parents[1], folder / "mutant.cpp"
+    shutil.copytree(ROOT / "marble" / "_core", core)
     header.write_text(planted(mutant, header))
-    source = header.with_name(mutant["module"].rpartition(".")[2] + ".cpp")
     cython = [sys.executable, "-m", "cython", "--cplus", "-3", "--module-name", mutant["module"]]
-    subprocess.run([*cython, header_of(mutant).with_name(source.stem + ".pyx"), "-o", source], check=True, cwd=ROOT)
+    subprocess.run([*cython, header_of(mutant).parent.with_suffix(".pyx"), "-o", source], check=True, cwd=ROOT)
     libraries = pa.get_library_dirs()[0]
     command = ["g++", "-std=c++20", "-w", "-shared", "-fPIC", "-fvisibility=hidden", str(source), "-o", str(built)]
-    command += [f"-I{each}" for each in (pa.get_include(), np.get_include(), sysconfig.get_paths()["include"])]
+    command += [f"-I{each}" for each in (core, pa.get_include(), np.get_include(), sysconfig.get_paths()["include"])]
     command += [f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
     command += [f"-l:lib{name}.so.{pa.cpp_build_info.so_version}" for name in ("arrow", "arrow_python")]
     subprocess.run(command, check=True)

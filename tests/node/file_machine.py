@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from marble._core.checksum import Xxh3Name
-from marble._core.entry_batch import encode_payload
+from marble._core.raft import encode_payload
+from marble._core.rows import Xxh3Name
 from marble.errors import CorruptionError
 from marble.lsm.machine import TableMachine
 from marble.lsm.snapshot import TableState
@@ -82,7 +82,7 @@ class FileMachine(TableMachine):
 
     def split(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """The rows of a piece in pieces of which most do not change when rows are added."""
-        from marble._core.entry_batch import decode_payload
+        from marble._core.raft import decode_payload
         from marble.lsm.snapshot import _aligned, _piece
 
         info = self.tables()[0]
@@ -114,7 +114,7 @@ class FileMachine(TableMachine):
         self.refs = refs
 
     def _read(self, batches: Iterable[pa.RecordBatch], refs: list[FileRef]) -> Iterator[pa.RecordBatch]:
-        from marble._core.entry_batch import decode_payload
+        from marble._core.raft import decode_payload
         from marble.lsm.snapshot import _aligned
 
         for batch in batches:

@@ -11,7 +11,7 @@ from random import Random
 
 import pyarrow as pa
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.snapshots import SnapshotStore

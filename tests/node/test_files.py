@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import CorruptionError, UnavailableError
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy

@@ -11,7 +11,6 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core import entry_batch
 from marble.errors import ConditionError
 from marble.lsm.changes import TableChanges
 
@@ -55,7 +54,7 @@ def test_both_ways_give_the_same(seed: int, before: bool) -> None:
         def followed() -> list[dict[str, pa.RecordBatch]]:
             return [*db.changes(["one", "two", "summed"], since=0, timeout_s=0, before=before)]
 
-        with mock.patch.object(entry_batch, "followed_runs", one_by_one):
+        with mock.patch("marble.lsm.changes.followed_runs", one_by_one):
             expected = followed()
         assert sum(len(batch) for step in expected for batch in step.values()) > 300
         assert followed() == expected

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm.kept_rows import PACKED_ROWS, KeptRows
 from marble.model.key_ranges import KeySpan

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import UnavailableError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine

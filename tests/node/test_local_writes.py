@@ -17,8 +17,7 @@ import pytest
 
 import marble
 import marble.aio
-from marble._core.gathered_writes import GatheredWrites
-from marble._core.plain_table import PlainTable
+from marble._core.rows import GatheredWrites, PlainTable
 from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.partitioning import LOCAL_GROUP

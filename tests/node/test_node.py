@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 from server.cluster import eventually
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.config.members import encode_members
 from marble.database import Database
 from marble.errors import InvariantError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
@@ -61,7 +61,7 @@ def command(text: bytes = b"x") -> tuple[EntryKind, int, object]:
 
 
 def propose(node: Node, text: bytes = b"x", term: int | None = None) -> Future[Committed]:
-    from marble._core.entry_batch import Proposal
+    from marble._core.raft import Proposal
 
     return node.propose(Proposal(*command(text)), term)
 

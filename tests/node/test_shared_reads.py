@@ -11,9 +11,7 @@ from server.cluster import Cluster
 from server.conftest import make_cluster
 
 import marble
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.frame import EntryGatherer
+from marble._core.raft import EntryGatherer, Proposal, build_entries
 from marble.logstore.log import Log
 from marble.node import shared_reads
 from marble.node.shared_reads import SharedReads
@@ -27,7 +25,7 @@ ENTRIES = 1000
 class CountingLog:
     def __init__(self, chance: random.Random) -> None:
         payloads = (pa.py_buffer(chance.randbytes(64 * chance.choice([1, 1, 2, 40]))) for _ in range(ENTRIES))
-        self.entries = entry_batch.build(0, 1, 1, [Proposal(EntryKind.COMMAND, 0, each) for each in payloads])
+        self.entries = build_entries(0, 1, 1, [Proposal(EntryKind.COMMAND, 0, each) for each in payloads])
         self.given = 0
 
     def first_index(self, group: int) -> int:

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pyarrow as pa
 import pytest
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.partitioning import Partitioning, group_of

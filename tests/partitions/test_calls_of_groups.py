@@ -15,10 +15,10 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 from server.test_calls import ANSWER, CALL
 
 import marble
+from marble._core.net import REFUSED
 from marble.client.call_streams import CallStreams
 from marble.client.leader_client import open_session
 from marble.config import SqlConfig
-from marble.fast_path._client_streams import REFUSED
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.requests import TableChange

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pyarrow as pa
 import pytest
 
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.database import merging
 from marble.database.merging import merged
 from marble.errors import UsageError

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import OutcomeUnknownError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine

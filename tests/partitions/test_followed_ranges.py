@@ -12,9 +12,8 @@ from typing import Any, cast
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec
 from marble.database.partitions import Partitions
 from marble.database.range_changes import FollowedKeys
 from marble.lsm import payload
@@ -55,7 +54,7 @@ class Groups:
         self._value = 0
         definition, voters = payload.encode_create_table("t", SCHEMA, ["k"]), ((1,),) * PARTITIONS
         body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters))
-        self.catalog.apply(entry_batch.build(0, 1, 1, [Proposal(EntryKind.CREATE_RANGED, 0, body)], 1))
+        self.catalog.apply(build_entries(0, 1, 1, [Proposal(EntryKind.CREATE_RANGED, 0, body)], 1))
         for number in range(PARTITIONS):
             group = group_of(ORIGIN, number)
             machine = self.machines[group] = TableMachine()
@@ -78,7 +77,7 @@ class Groups:
     def apply(self, group: int, kind: EntryKind, table: int, body: pa.Buffer) -> bool:
         """Whether the entry took effect."""
         machine = self.machines[group]
-        entry = entry_batch.build(group, machine.applied_index + 1, 1, [Proposal(kind, table, body)], 1)
+        entry = build_entries(group, machine.applied_index + 1, 1, [Proposal(kind, table, body)], 1)
         self.entries[group].append(entry)
         [result] = machine.apply(entry)
         return result.error_code is None
@@ -168,7 +167,7 @@ class Groups:
 
     def _tell(self, body: pa.Buffer) -> None:
         proposal = Proposal(EntryKind.SPLIT_RANGE, 0, body)
-        self.catalog.apply(entry_batch.build(0, self.catalog.applied_index + 1, 1, [proposal], 1))
+        self.catalog.apply(build_entries(0, self.catalog.applied_index + 1, 1, [proposal], 1))
 
 
 def row(key: int, value: int) -> pa.RecordBatch:

@@ -13,13 +13,13 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
+from marble._core.threads import acquired
 from marble.client.changes import RemoteChanges
 from marble.database import beginnings
 from marble.database.partitions import Partitions
 from marble.errors import UnavailableError, UsageError
 from marble.model.changes import NOT_KEPT, ChangesRequest
 from marble.runtime.deadlines import left_s
-from marble.runtime.uninterrupted import acquired
 
 FOLLOWERS = 8
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from calm_cluster import cluster
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm.payload import encode_command
 from marble.node.node import GROUP
 from marble.raft.follower import BACKLOG_MIN

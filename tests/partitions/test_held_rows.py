@@ -14,7 +14,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.client import call_streams, leader_client, small_reads
 from marble.database import joint_changes
 from marble.errors import UnavailableError

@@ -19,9 +19,8 @@ from server.cluster import Cluster, eventually
 from server.ranged import PARTITIONS, SCHEMA, WAIT_S, ranges, some_rows
 
 import marble
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec
 from marble.commands.backup import backup, restore
 from marble.database.partitions import Partitions
 from marble.errors import CorruptionError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
@@ -103,7 +102,7 @@ class Group:
         self.leading = True
 
     def apply(self, machine: TableMachine, kind: EntryKind, table: int, body: pa.Buffer) -> None:
-        [result] = machine.apply(entry_batch.build(0, machine.applied_index + 1, 1, [Proposal(kind, table, body)], 1))
+        [result] = machine.apply(build_entries(0, machine.applied_index + 1, 1, [Proposal(kind, table, body)], 1))
         assert result.error_code is None, result
 
     def leads(self, group: int) -> bool:

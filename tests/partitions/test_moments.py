@@ -14,8 +14,7 @@ import pytest
 from server.cluster import PATIENT, Cluster, refused
 
 import marble
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, concat_entries
 from marble.client.client import RemoteBackend
 from marble.database.partitions import CALLS_MAX, MOMENT_AHEAD_US
 from marble.errors import NotLeaderError, UnavailableError, UsageError
@@ -40,9 +39,9 @@ def some_rows(ids: list[int], n: int) -> pa.RecordBatch:
 
 def entries(first: int, times: list[int]) -> pa.RecordBatch:
     """Writes of these times, each of its own time to one key."""
-    return entry_batch.concat(
+    return concat_entries(
         [
-            entry_batch.build(
+            build_entries(
                 0, first + at, 1, [Proposal(EntryKind.WRITE, 1, payload.encode_rows(some_rows([0], time)))], time
             )
             for at, time in enumerate(times)
@@ -53,7 +52,7 @@ def entries(first: int, times: list[int]) -> pa.RecordBatch:
 def test_a_moment_has_all_entries_up_to_it_and_none_behind() -> None:
     machine = TableMachine()
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", SCHEMA, ["id"]))
-    machine.apply(entry_batch.build(0, 1, 1, [create], 10))
+    machine.apply(build_entries(0, 1, 1, [create], 10))
     moments = {time: machine.moments.wait_for(time) for time in (11, 14, 20, 21, 99)}
     with pytest.raises(UsageError, match="that moment is over"):
         machine.moments.wait_for(10)
@@ -74,7 +73,7 @@ def test_a_moment_has_all_entries_up_to_it_and_none_behind() -> None:
 def test_an_announced_moment_is_kept_for_one_scan_and_not_for_ever() -> None:
     machine = TableMachine()
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", SCHEMA, ["id"]))
-    machine.apply(entry_batch.build(0, 1, 1, [create], 10))
+    machine.apply(build_entries(0, 1, 1, [create], 10))
     for time in (13, 14):
         machine.moments.announce(time)
     machine.apply(entries(2, [12, 15]))

@@ -12,8 +12,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, refused,
 
 import marble
 import marble.aio
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -25,7 +24,7 @@ PARTITIONS = 6
 
 
 def apply(machine: TableMachine, *proposals: Proposal) -> list[Result]:
-    return machine.apply(entry_batch.build(0, machine.applied_index + 1, 1, list(proposals), 1))
+    return machine.apply(build_entries(0, machine.applied_index + 1, 1, list(proposals), 1))
 
 
 def create(name: str, partitions: int = 4) -> Proposal:

@@ -13,7 +13,7 @@ import pytest
 from reference.key_filters import KEY, VALUES, A, B, C, all_keys, any_filter
 
 import marble
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.database.pruning import pruned_by_range
 from marble.model.key_ranges import Part
 from marble.model.schema import TableInfo

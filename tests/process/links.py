@@ -11,7 +11,7 @@ from marble.commands.ways import CARRIERS
 class Link:
     """One of these ways.
 
-    - ``carrier``: its name (`marble.transport.dialer._client.way_to`).
+    - ``carrier``: its name (`marble._core.net.way_to`).
     - ``settings``: what ``[cluster.transport]`` says for it.
     - ``ucx``: what UCX takes (``UCX_TLS``), in nodes and clients; empty: there is none.
     - ``together``: whether all run on one machine, and not each on its own.

@@ -75,8 +75,8 @@ print("whole")
 OWN_WRITES = """
 import sys
 import pyarrow as pa
-from marble._core.plain_table import PlainTable
-from marble.fast_path._replicator import Replicator, write_own
+from marble._core.rows import PlainTable
+from marble._core.net import Replicator, write_own
 from marble.logstore.log import Log
 from marble.runtime.env import SystemFiles
 

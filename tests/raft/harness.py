@@ -51,7 +51,7 @@ from pathlib import Path
 
 from raft.wording import read_change, read_members, read_option, show, show_members, show_span
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import MarbleError
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.messages import Message, MessageKind, Ready, Span

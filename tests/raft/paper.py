@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.membership import members_of
 from marble.raft.messages import Message, MessageKind

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from raft.random_node import Node, Row, Violation, Write
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import UnavailableError, UsageError
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.membership import Membership, members_of

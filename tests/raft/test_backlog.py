@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.raft.core import Raft
 from marble.raft.follower import BACKLOG_MIN
 from marble.raft.lending import Done

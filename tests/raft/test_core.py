@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import marble.raft
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.log import RaftLog
@@ -429,4 +429,4 @@ def test_the_core_is_pure() -> None:
             elif isinstance(node, ast.ImportFrom):
                 names = [node.module or ""]
             for name in names:
-                assert name == "marble._core.term_index" or name.startswith(allowed), f"{path.name} imports {name}"
+                assert name == "marble._core.raft" or name.startswith(allowed), f"{path.name} imports {name}"

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.messages import PRIORITY_MAX, MembershipProposed, Message, MessageKind, ReadState, Span

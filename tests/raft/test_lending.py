@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.errors import InvariantError
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.lending import Done

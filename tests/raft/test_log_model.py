@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from reference.raft_log import Entry
 from reference.raft_log import RaftLog as Twin
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.errors import InvariantError
 from marble.raft.log import RaftLog
 from marble.types import Members, SnapshotMeta

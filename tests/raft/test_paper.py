@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import pytest
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.errors import NotLeaderError
 from marble.raft.core import Raft
 from marble.raft.messages import MessageKind, ReadState, Ready

@@ -1,6 +1,6 @@
-"""The slow, obvious twin of `marble._core.entry_batch`: entries as Python tuples, one at a time.
+"""The slow, obvious twin of `marble._core.raft`: entries as Python tuples, one at a time.
 
-XXH3 itself is not rewritten here: it comes from `marble._core.checksum`, whose own tests hold it against known values.
+XXH3 itself is not rewritten here: it comes from `marble._core.rows`, whose own tests hold it against known values.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import struct
 
 import pyarrow as pa
 
-from marble._core.checksum import xxh3_64
+from marble._core.rows import xxh3_64
 from marble.model.schema import ENTRY_SCHEMA
 
 Row = tuple[int, int, int, int, bytes]

@@ -1,4 +1,4 @@
-"""The slow, obvious twin of ``marble._core.frame``: a frame from its documented bytes, without Arrow's help."""
+"""The slow, obvious twin of ``marble._core.raft``: a frame from its documented bytes, without Arrow's help."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import struct
 from collections.abc import Sequence
 from typing import Any
 
-from marble._core.checksum import xxh3_64
+from marble._core.rows import xxh3_64
 
 COLUMNS = ("group", "index", "term", "kind", "session", "sequence", "time_us", "table", "checksum")
 FORMATS = ("I", "Q", "Q", "B", "Q", "Q", "Q", "I", "Q")

@@ -1,4 +1,4 @@
-"""The slow, obvious twin of marble._core.key_codec: one value at a time, by the layout written in key_codec.hpp."""
+"""The slow, obvious twin of marble._core.rows: one value at a time, by the layout written in key_codec.hpp."""
 
 from __future__ import annotations
 

@@ -10,9 +10,7 @@ import pyarrow as pa
 from reference import key_codec
 from reference.memtable import Memtable as Rows
 
-from marble._core.lsm import Reader
-from marble._core.memtable import Memtable, Snapshot
-from marble._core.sstable import BlockCache, SSTable, SSTableWriter
+from marble._core.lsm import BlockCache, Memtable, Reader, Snapshot, SSTable, SSTableWriter
 
 Row = dict[str, object]
 

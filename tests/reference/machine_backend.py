@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import Proposal, build_entries
 from marble.errors import ConditionError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -35,7 +35,7 @@ class MachineBackend:
         if data is not None:
             payload.check_entry_size(data, self.entry_bytes_max, "the batch")
         index = self.machine.applied_index + 1
-        entries = entry_batch.build(1, index, 1, [entry_batch.Proposal(kind, table, data)])
+        entries = build_entries(1, index, 1, [Proposal(kind, table, data)])
         self.entries.append(entries)
         (result,) = self.machine.apply(entries)
         return index, result.raise_for_error()

@@ -1,4 +1,4 @@
-"""The slow, obvious twin of marble._core.memtable: a dict from encoded key to row; and small tables to test with."""
+"""The slow, obvious twin of marble._core.lsm: a dict from encoded key to row; and small tables to test with."""
 
 from __future__ import annotations
 

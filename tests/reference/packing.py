@@ -1,4 +1,4 @@
-"""`marble._core.packing`, slow and obvious."""
+"""`marble._core.net`, slow and obvious."""
 
 from __future__ import annotations
 

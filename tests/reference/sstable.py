@@ -1,4 +1,4 @@
-"""The slow, obvious twin of marble._core.sstable: a file's bytes taken apart by docs/reference/file-formats.md; and small files."""
+"""The slow, obvious twin of marble._core.lsm: a file's bytes taken apart by docs/reference/file-formats.md; and small files."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 
 import pyarrow as pa
 
-from marble._core.checksum import xxh3_64
-from marble._core.sstable import BlockCache, SSTable, SSTableInfo, SSTableWriter
+from marble._core.lsm import BlockCache, SSTable, SSTableInfo, SSTableWriter
+from marble._core.rows import xxh3_64
 
 MAGIC = b"marble-sstable:"
 SEAL = (

@@ -1,4 +1,4 @@
-"""The slow and obvious twin of `marble._core.term_index`: plain lists, one step at a time."""
+"""The slow and obvious twin of `marble._core.raft`: plain lists, one step at a time."""
 
 from __future__ import annotations
 

@@ -11,8 +11,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.commands.backup import backup, restore, verify_directory
 from marble.commands.cli import main
 from marble.config.members import encode_members
@@ -275,7 +274,7 @@ def test_no_entry_of_the_old_cluster_changes_the_members_of_the_new_one(tmp_path
         Proposal(EntryKind.NOOP, 0, None),
         Proposal(EntryKind.MEMBERSHIP, 0, payload),
     ]
-    log.append(0, HardState(3, 1, 2), entry_batch.build(0, 1, 3, proposals, 77))
+    log.append(0, HardState(3, 1, 2), build_entries(0, 1, 3, proposals, 77))
     log.close()
     restore(tmp_path / "old", tmp_path / "new", "new", {4: "d:1"})
     log = Log.open(SystemFiles(tmp_path / "new"), writable=False)

@@ -21,7 +21,7 @@ from replica.refounded import Rows, check_refounded
 from replica.test_backup_crashes import NEW, Faulty, is_there
 from replica.test_rebuilding import eager
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.errors import CorruptionError, InvariantError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.partitioning import Partitioning, group_of

@@ -7,8 +7,7 @@ from random import Random
 
 import pytest
 
-from marble._core.entry_batch import Proposal, build
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, Proposal, TermIndex, build_entries
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm import payload
@@ -98,7 +97,7 @@ def test_of_several_messages_in_one_turn_only_what_the_core_kept_reaches_the_log
     bench = Bench()
 
     def entries(term: int, first: int, log_term: int, *texts: bytes) -> None:
-        batch = build(0, first, term, [command(text) for text in texts])
+        batch = build_entries(0, first, term, [command(text) for text in texts])
         span = EntrySpan.of(first, [term] * len(texts), [64] * len(texts))
         message = Message(MessageKind.APPEND_ENTRIES, 2, 1, term, log_index=first - 1, log_term=log_term, entries=span)
         bench.driver.receive(Envelope(0, message, batch))

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble._core.entry_batch import Proposal, build
+from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.features import FIRST_TABLE_LEVEL, FeatureLevel
@@ -31,15 +31,15 @@ def creation(name: str, level: int = FeatureLevel.FIRST) -> Proposal:
 def test_replay_refuses_the_table_that_was_refused_when_the_log_was_written() -> None:
     machine = TableMachine()
     log = [*map(creation, "abcd"), creation("e", FeatureLevel.MANY_TABLES), creation("f")]
-    machine.apply(build(0, 1, 1, log))
+    machine.apply(build_entries(0, 1, 1, log))
     assert [table.name for table in machine.tables()] == [*"abcef"]
 
 
 def test_a_snapshot_keeps_the_level() -> None:
     machine, restored = TableMachine(), TableMachine()
-    machine.apply(build(0, 1, 1, [creation("a", FeatureLevel.MANY_TABLES)]))
+    machine.apply(build_entries(0, 1, 1, [creation("a", FeatureLevel.MANY_TABLES)]))
     restored.restore(1, machine.capture().batches())
-    restored.apply(build(0, 2, 1, [*map(creation, "bcd")]))
+    restored.apply(build_entries(0, 2, 1, [*map(creation, "bcd")]))
     assert [table.name for table in restored.tables()] == [*"abcd"]
 
 

@@ -6,9 +6,8 @@ import pyarrow as pa
 import pytest
 from node.ring import SCHEMA, Ring, expected, write
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.key_codec import KeyCodec
+from marble._core.raft import Proposal, build_entries
+from marble._core.rows import KeyCodec
 from marble.errors import CorruptionError, InvariantError
 from marble.lsm import payload
 from marble.lsm.files import TableFiles
@@ -163,7 +162,7 @@ def test_fewer_entries_than_were_half_applied_are_refused() -> None:
     damage_all(ring, 2)
     machine, index = ring[2].machines[0], ring[2].driver.raft.applied_index
     keys = payload.encode_rows(pa.record_batch({"k": [3]}, pa.schema([SCHEMA.field("k")])))
-    batch = entry_batch.build(0, index + 1, 9, [write(50), write(51), Proposal(EntryKind.DELETE, 1, keys)])
+    batch = build_entries(0, index + 1, 9, [write(50), write(51), Proposal(EntryKind.DELETE, 1, keys)])
     with pytest.raises(CorruptionError):
         machine.apply(batch)
     with pytest.raises(InvariantError, match="more were done than come again"):

@@ -10,8 +10,7 @@ import ctypes
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal, encode_payload
+from marble._core.raft import Proposal, build_entries, encode_payload, entry_span, verify_entries
 from marble.errors import CorruptionError, ProtocolError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -52,9 +51,9 @@ def test_between_the_proposer_s_encoder_and_the_log(at: int) -> None:
     proposal = write()
     assert proposal.payload is not None
     flip(proposal.payload, at % proposal.payload.size)
-    batch = entry_batch.build(1, 1, 1, [CREATE, proposal])
+    batch = build_entries(1, 1, 1, [CREATE, proposal])
     with pytest.raises(CorruptionError, match="entry 2 of"):
-        entry_batch.verify(batch)
+        verify_entries(batch)
     machine = TableMachine()
     with pytest.raises(CorruptionError, match="entry 2 of"):
         machine.apply(batch)
@@ -63,7 +62,7 @@ def test_between_the_proposer_s_encoder_and_the_log(at: int) -> None:
 
 @pytest.mark.parametrize("name", ["kind", "session", "sequence", "table", "checksum", "payload"])
 def test_in_memory_before_it_is_applied(name: str) -> None:
-    batch = entry_batch.build(1, 1, 1, [CREATE, write()])
+    batch = build_entries(1, 1, 1, [CREATE, write()])
     flip(column(batch, name), first_byte(batch, name))
     machine = TableMachine()
     with pytest.raises(CorruptionError, match="entry 2 of"):
@@ -75,7 +74,7 @@ def test_in_memory_before_it_is_applied(name: str) -> None:
     "name", ["kind", "session", "sequence", "table", "checksum", "payload", "index", "term", "time_us"]
 )
 def test_on_the_wire(name: str) -> None:
-    batch = entry_batch.build(1, 1, 1, [CREATE, write()])
+    batch = build_entries(1, 1, 1, [CREATE, write()])
     message = Message(
         MessageKind.APPEND_ENTRIES,
         1,
@@ -84,7 +83,7 @@ def test_on_the_wire(name: str) -> None:
         log_index=0,
         log_term=0,
         commit=0,
-        entries=entry_batch.span(batch),
+        entries=entry_span(batch),
         changes=(),
     )
     (packet,) = Codec("c", 1, 1 << 20).encode(2, [Envelope(1, message, batch)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any, cast
 
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan
 from marble.raft.core import MemoryStorage, Raft, RaftConfig
 from marble.raft.messages import Message, MessageKind
 from marble.replica.lending import Lending

@@ -7,8 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries
 from marble.logstore.log import Log
 from marble.lsm.catalog import Catalog
 from marble.model.partitioning import Partitioning, group_of
@@ -28,7 +27,7 @@ def files(tmp_path: Path) -> SystemFiles:
     noop = Proposal(EntryKind.NOOP, 0, None)
     for group, begins in ((0, 1), (7, 5)):
         for index, time_us in enumerate(range(begins, 10), 1):
-            log.append(group, HardState(1, 0, 0), entry_batch.build(group, index, 1, [noop], 100 * time_us))
+            log.append(group, HardState(1, 0, 0), build_entries(group, index, 1, [noop], 100 * time_us))
     log.close()
     return files
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
+from marble._core.raft import build_entries
 from marble.errors import ProtocolError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
@@ -130,7 +130,7 @@ def test_a_lost_partition_begins_anew_with_all_tables_that_lie_there(dropped: st
     machine = TableMachine()
     proposals = begun[first.group(1)]
     while proposals:
-        results = machine.apply(entry_batch.build(first.group(1), machine.applied_index + 1, 1, proposals))
+        results = machine.apply(build_entries(first.group(1), machine.applied_index + 1, 1, proposals))
         assert [result.error_code for result in results] == [None]
         step = next_step(catalog.tables(), catalog.next_id, machine.catalog)
         proposals = [] if step is None else [step]

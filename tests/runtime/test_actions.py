@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from marble.runtime.actions import Actions, Reminder
+from marble._core.threads import Actions, Reminder
 
 WAIT_S = 60.0
 

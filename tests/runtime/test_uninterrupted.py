@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 import pytest
 from interrupting import Interrupted, Interruptions
 
+from marble._core.threads import BriefLock, Condition, Semaphore, acquired, undisturbed
 from marble.runtime import deadlines
 from marble.runtime.threads import Event, Outcome, Thread
-from marble.runtime.uninterrupted import BriefLock, Condition, Semaphore, acquired, undisturbed
 
 DEADLINE_S = 60.0
 

@@ -5,7 +5,7 @@
 
 #include <iostream>
 
-#include "../../marble/runtime/callers.hpp"
+#include "threads/callers.hpp"
 
 int main() {
   using marble::Caller;

@@ -23,18 +23,18 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, refused, rows
 
 import marble
+from marble._core.client import CallTable
+from marble._core.net import REFUSED
 from marble.client.call_streams import CallStreams
 from marble.client.client import RemoteBackend
 from marble.client.small_reads import _Place
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
-from marble.fast_path._client_streams import REFUSED
 from marble.lsm import payload
 from marble.model.partitioning import LOCAL_GROUP
 from marble.model.requests import TableChange
 from marble.node.node import Node
 from marble.runtime.deadlines import within
-from marble.transport.stream._calls import CallTable
 from marble.transport.wire.calls import GROUP_HEADER
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind

@@ -22,11 +22,11 @@ from server.test_security import follower_of
 from transport import pki
 
 import marble
-from marble._core.key_codec import KeyCodec
+from marble._core.net import REFUSED
+from marble._core.rows import KeyCodec
 from marble.client.leader_client import act, open_session
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.errors import ForbiddenError
-from marble.fast_path._client_streams import REFUSED
 from marble.lsm import payload
 from marble.model.requests import ScanRequest
 from marble.transport.security.files import Credentials

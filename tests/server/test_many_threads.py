@@ -18,7 +18,7 @@ from server.test_calls import connect
 from server.test_small_reads import by_call
 
 from marble import Database, Table
-from marble.client._shortcuts import forget_choices
+from marble._core.client import forget_choices
 from marble.client.small_reads import ELSEWHERE_MAX
 
 THREADS = 200
@@ -112,7 +112,8 @@ def test_a_crowd_is_not_woken_all_at_once(tmp_path: Path) -> None:
     if (compiler := shutil.which("g++")) is None:
         machine_lacks("there is no g++")
     source, program = Path(__file__).with_name("crowd.cc"), tmp_path / "crowd"
-    subprocess.run([compiler, "-std=c++20", "-fno-access-control", source, "-o", program], check=True)
+    core = source.parents[2] / "marble" / "_core"
+    subprocess.run([compiler, "-std=c++20", "-fno-access-control", f"-I{core}", source, "-o", program], check=True)
     assert subprocess.check_output([program], text=True).split() == ["3", "128", "0", "1000"]
 
 

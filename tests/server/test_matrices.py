@@ -13,7 +13,7 @@ import pytest
 from nested_columns import some_column, some_field, values_of
 
 import marble
-from marble._core.validity import mended
+from marble._core.rows import mended
 from marble.database import filter_batches
 from marble.model.batches import Batches
 from marble.model.selection import filter_rows, take_rows

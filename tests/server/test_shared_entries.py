@@ -16,7 +16,7 @@ from server.cluster import WAIT_S, Cluster
 
 import marble
 import marble.aio
-from marble._core.plain_table import PlainTable
+from marble._core.rows import PlainTable
 from marble.database.window import WriteWindow, at_batch, nothing_done
 from marble.errors import ConditionError, NotLeaderError
 

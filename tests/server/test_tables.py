@@ -13,7 +13,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
 import marble
-from marble._core.key_codec import KeyCodec
+from marble._core.rows import KeyCodec
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.small_reads import SmallReads
 from marble.database import Database

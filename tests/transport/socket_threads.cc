@@ -7,9 +7,9 @@
 #include <cstdlib>
 #include <thread>
 
-#include "../ucx/link.hpp"
-#include "socket_call.hpp"
-#include "tickets.hpp"
+#include "net/ucx/link.hpp"
+#include "net/sockets/socket_call.hpp"
+#include "net/sockets/tickets.hpp"
 
 using namespace marble;
 

@@ -12,8 +12,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import ENTRY_SCHEMA, Proposal
+from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries
 from marble.errors import ProtocolError
 from marble.raft.messages import Message, MessageKind
 from marble.transport.inprocess import BUFFER_BYTES, InProcessNetwork, InProcessTransport
@@ -66,7 +65,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
 
 
 def rows(bytes_: int) -> pa.RecordBatch:
-    return entry_batch.build(0, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(bytes_)), 0, 0)])
+    return build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(bytes_)), 0, 0)])
 
 
 def write_many(stream: Stream) -> None:

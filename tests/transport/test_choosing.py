@@ -9,8 +9,7 @@ import pyarrow as pa
 import pytest
 from hand_clock import HandClock
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
@@ -128,8 +127,8 @@ def scene() -> Scene:
 
 
 def append(group: int = 0) -> Envelope:
-    batch = entry_batch.build(group, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(64)), 0, 0)])
-    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=0, entries=entry_batch.span(batch))
+    batch = build_entries(group, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(64)), 0, 0)])
+    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=0, entries=entry_span(batch))
     return Envelope(group, message, batch)
 
 

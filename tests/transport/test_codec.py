@@ -9,10 +9,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import Proposal
-from marble._core.term_index import EntrySpan
+from marble._core.raft import (
+    EntrySpan,
+    Proposal,
+    build_entries,
+    concat_entries,
+    encode_payload,
+    entry_checksum,
+    entry_span,
+    membership_changes,
+    payload_at,
+    places_checksum,
+)
+from marble._core.rows import xxh3_64
 from marble.config.members import encode_members
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.lsm import payload
@@ -26,14 +35,14 @@ ONE = Codec("cluster", 1, 1 << 20)
 TWO = Codec("cluster", 2, 1 << 20)
 META = SnapshotMeta(9, 3, Members((1, 2), (2, 3), (4,), (3,), True))
 ENDPOINTS = {1: "a:7001", 4: "d:7004"}
-PAYLOAD = entry_batch.encode_payload(pa.record_batch({"a": [1, 2, 3]}))
+PAYLOAD = encode_payload(pa.record_batch({"a": [1, 2, 3]}))
 NUMBER = st.integers(0, INDEX_MAX)
 
 
 def append(group: int = 7, first: int = 5, rows: int = 2, term: int = 3) -> Envelope:
     kinds = [EntryKind.MEMBERSHIP if at % 2 else EntryKind.WRITE for at in range(rows)]
     proposals = [Proposal(kind, 1, PAYLOAD, 0, at) for at, kind in enumerate(kinds)]
-    batch = entry_batch.build(group, first, term, proposals, 77)
+    batch = build_entries(group, first, term, proposals, 77)
     message = Message(
         MessageKind.APPEND_ENTRIES,
         1,
@@ -42,8 +51,8 @@ def append(group: int = 7, first: int = 5, rows: int = 2, term: int = 3) -> Enve
         log_index=first - 1,
         log_term=2,
         commit=3,
-        entries=entry_batch.span(batch),
-        changes=entry_batch.changes(batch),
+        entries=entry_span(batch),
+        changes=membership_changes(batch),
     )
     return Envelope(group, message, batch)
 
@@ -75,7 +84,7 @@ def forged(envelope: Envelope) -> Packet:
     flags = (1 if message.reject else 0) | (0 if batch is None else 2)
     numbers = (message.term, message.log_index, message.log_term, message.commit, message.reject_hint, message.context)
     body = struct.pack("<IBBH6Q", envelope.group, message.kind, flags, message.priority, *numbers)
-    rows, seed = (0, 0) if batch is None else (batch.num_rows, entry_batch.places_checksum(batch))
+    rows, seed = (0, 0) if batch is None else (batch.num_rows, places_checksum(batch))
     rest = struct.pack("<QIIII", xxh3_64(b"cluster"), 1, 2, 1, rows) + body
     return Packet(struct.pack("<4sHHQ", b"MBLP", 1, 0, xxh3_64(rest, seed)) + rest, batch)
 
@@ -115,7 +124,7 @@ def messages(draw: st.DrawFn) -> Envelope:
 
 def proposal(group: int, body: bytes) -> Envelope:
     entry = Proposal(EntryKind.COMMAND, 0, payload.encode_command(body))
-    return Envelope(group, Message(MessageKind.PROPOSAL, 1, 2, 4), entry_batch.build(group, 1, 1, [entry]))
+    return Envelope(group, Message(MessageKind.PROPOSAL, 1, 2, 4), build_entries(group, 1, 1, [entry]))
 
 
 GROUP = st.integers(0, 3)
@@ -152,9 +161,9 @@ def test_rows_arrive_aligned_and_unshared() -> None:
     packet = ONE.encode(2, [append()])[0]
     envelope = decode(packet)[0]
     assert envelope.batch is not None
-    address = entry_batch.payload(envelope.batch, 1).address
+    address = payload_at(envelope.batch, 1).address
     assert address % 64 == 0
-    assert address != entry_batch.payload(packet.batch, 1).address
+    assert address != payload_at(packet.batch, 1).address
 
 
 def test_any_changed_byte_of_the_metadata_is_refused() -> None:
@@ -259,7 +268,7 @@ def test_a_packet_without_its_entries_is_our_fault() -> None:
         offer()._replace(batch=None),
         piece()._replace(batch=None),
         piece()._replace(message=refused_piece()),
-        append()._replace(batch=entry_batch.concat([piece().batch, piece().batch, piece().batch])),
+        append()._replace(batch=concat_entries([piece().batch, piece().batch, piece().batch])),
     ):
         with pytest.raises(InvariantError):
             ONE.encode(2, [envelope])
@@ -334,7 +343,7 @@ def test_each_packet_brings_one_snapshot_row() -> None:
 
 def row_like(kind: int = 11, session: int = 10, sequence: int = 10, payload: bytes = bytes(64)) -> pa.RecordBatch:
     """A row at index 9, term 3 of group 7, with the checksum of its content."""
-    checksum = entry_batch.entry_checksum(kind, session, sequence, 0, pa.py_buffer(payload))
+    checksum = entry_checksum(kind, session, sequence, 0, pa.py_buffer(payload))
     values = (7, 9, 3, kind, session, sequence, 0, 0, checksum, payload)
     return pa.record_batch(
         [pa.array([value], field.type) for value, field in zip(values, ENTRY_SCHEMA, strict=True)], schema=ENTRY_SCHEMA
@@ -408,7 +417,7 @@ def test_rows_that_several_messages_claim_are_refused() -> None:
         packets = [forged(first), forged(second)]
         rest = packets[0].metadata[16:32] + struct.pack("<II", 2, first.batch.num_rows)
         rest += b"".join(packet.metadata[40:] for packet in packets)
-        digest = xxh3_64(rest, entry_batch.places_checksum(first.batch))
+        digest = xxh3_64(rest, places_checksum(first.batch))
         with pytest.raises(ProtocolError, match="2 messages of a packet bring"):
             TWO.decode(1, packets[0].metadata[:8] + struct.pack("<Q", digest) + rest, first.batch)
 
@@ -436,7 +445,7 @@ def test_no_written_over_packet_gets_by(envelope: Envelope, data: st.DataObject)
     metadata = bytearray(packet.metadata)
     for _ in range(data.draw(st.integers(1, 4))):
         metadata[data.draw(st.integers(16, len(metadata) - 1))] = data.draw(st.integers(0, 255))
-    metadata[8:16] = struct.pack("<Q", xxh3_64(bytes(metadata[16:]), entry_batch.places_checksum(packet.batch)))
+    metadata[8:16] = struct.pack("<Q", xxh3_64(bytes(metadata[16:]), places_checksum(packet.batch)))
     try:
         (found,) = TWO.decode(1, bytes(metadata), packet.batch)
     except ProtocolError:

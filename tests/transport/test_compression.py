@@ -13,8 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.errors import ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.metrics import Metrics
@@ -141,8 +140,8 @@ def test_nothing_is_unpacked_to_more_than_it_says_and_may(codec: Compression) ->
 
 
 def append(payload: bytes) -> Envelope:
-    batch = entry_batch.build(0, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(payload))])
-    return Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, entries=entry_batch.span(batch)), batch)
+    batch = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(payload))])
+    return Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, entries=entry_span(batch)), batch)
 
 
 def wrapped(mode: str = "lz4") -> tuple[Envelope, Packet]:

@@ -15,8 +15,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import ENTRY_SCHEMA, Proposal
+from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload, entry_span
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.transport.link.carrier import RAFT_COMMAND
@@ -119,9 +118,9 @@ def heartbeat(commit: int = 0) -> Envelope:
 
 
 def append() -> Envelope:
-    payload = entry_batch.encode_payload(pa.record_batch({"a": [1]}))
-    batch = entry_batch.build(0, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)] * 2)
-    message = Message(MessageKind.APPEND_ENTRIES, 2, 1, 1, entries=entry_batch.span(batch))
+    payload = encode_payload(pa.record_batch({"a": [1]}))
+    batch = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)] * 2)
+    message = Message(MessageKind.APPEND_ENTRIES, 2, 1, 1, entries=entry_span(batch))
     return Envelope(0, message, batch)
 
 

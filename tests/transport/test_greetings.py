@@ -20,10 +20,10 @@ import pyarrow.flight as fl
 import pytest
 from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
+from marble._core.net import own_way
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
-from marble.transport.dialer._client import own_way
 from marble.transport.link.detours import slowest_way
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterator
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.errors import InvariantError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.runtime import threads
@@ -39,8 +38,8 @@ def heartbeat(number: int, sender: int = 1, to: int = 2) -> Envelope:
 
 def append(first: int, rows: int = 1, bytes_: int = 64) -> Envelope:
     payload = pa.py_buffer(bytes(bytes_))
-    batch = entry_batch.build(0, first, 1, [Proposal(EntryKind.WRITE, 1, payload, 0, at) for at in range(rows)])
-    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=first - 1, entries=entry_batch.span(batch))
+    batch = build_entries(0, first, 1, [Proposal(EntryKind.WRITE, 1, payload, 0, at) for at in range(rows)])
+    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=first - 1, entries=entry_span(batch))
     return Envelope(0, message, batch)
 
 

@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan, Proposal, build_entries, concat_entries, entry_span
 from marble.config.members import encode_members
 from marble.raft.messages import Message, MessageKind
 from marble.transport.link.merging import MERGED_BYTES_MAX, merge_appends
@@ -28,8 +26,8 @@ def append(
         )
         return Envelope(group, message)
     proposals = [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(size)), 0, at) for at in range(rows)]
-    batch = entry_batch.build(group, before + 1, term, proposals)
-    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, before, log_term, commit, entry_batch.span(batch))
+    batch = build_entries(group, before + 1, term, proposals)
+    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, before, log_term, commit, entry_span(batch))
     return Envelope(group, message, batch)
 
 
@@ -41,8 +39,8 @@ def test_appends_that_follow_on_one_another_become_one() -> None:
     sent = [append(4, 2, commit=1), append(6, 1, commit=3), append(7, 0, commit=5), append(7, 3, commit=5)]
     (got,) = merge_appends(sent)
     assert got.batch is not None
-    assert got.batch.equals(entry_batch.concat([each.batch for each in sent if each.batch is not None]))
-    assert got.message.entries == entry_batch.span(got.batch)
+    assert got.batch.equals(concat_entries([each.batch for each in sent if each.batch is not None]))
+    assert got.message.entries == entry_span(got.batch)
     assert (got.message.log_index, got.message.log_term, got.message.commit) == (4, 1, 5)
     # It is a message like any other.
     (packet,) = ONE.encode(2, [got])
@@ -81,8 +79,8 @@ def test_groups_and_other_messages_do_not_come_between() -> None:
 
 def test_changes_of_the_membership_are_still_named() -> None:
     members = encode_members(Members((1, 2)), {1: "h:1", 2: "h:2"})
-    batch = entry_batch.build(0, 2, 1, [Proposal(EntryKind.MEMBERSHIP, 0, members)])
-    span = entry_batch.span(batch)
+    batch = build_entries(0, 2, 1, [Proposal(EntryKind.MEMBERSHIP, 0, members)])
+    span = entry_span(batch)
     change = Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, 1, 1, 0, span, changes=(2,)), batch)
     (got,) = merge_appends([append(0, 1, log_term=0), change, append(2, 1)])
     assert got.message.changes == (2,)

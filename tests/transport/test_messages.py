@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core.packing import MESSAGE_SCHEMA, ReceivedMessage
+from marble._core.net import MESSAGE_SCHEMA, ReceivedMessage
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import ProtocolError, UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind

@@ -7,9 +7,8 @@ import struct
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
+from marble._core.rows import xxh3_64
 from marble.errors import ProtocolError
 from marble.raft.messages import Message, MessageKind
 from marble.transport.link.message_codec import MessageCodec
@@ -124,10 +123,8 @@ def test_unknown_kinds_are_refused(kind: int) -> None:
 
 
 def entries() -> Packet:
-    batch = entry_batch.build(
-        7, 5, 3, [Proposal(EntryKind.WRITE, 1, WHOLE, 0, 0), Proposal(EntryKind.NOOP, 0, None, 0, 0)]
-    )
-    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 4, log_index=4, log_term=2, entries=entry_batch.span(batch))
+    batch = build_entries(7, 5, 3, [Proposal(EntryKind.WRITE, 1, WHOLE, 0, 0), Proposal(EntryKind.NOOP, 0, None, 0, 0)])
+    message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 4, log_index=4, log_term=2, entries=entry_span(batch))
     (made,) = RAFT[1].encode(2, [Envelope(7, message, batch)])
     return made
 

@@ -13,8 +13,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.config import ADDRESSES_MAX, addresses_of, canonical_endpoint
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
@@ -36,8 +35,8 @@ def beat(number: int) -> Envelope:
 
 
 def append(group: int, index: int) -> Envelope:
-    batch = entry_batch.build(group, index, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(64)), 0, 0)])
-    span = entry_batch.span(batch)
+    batch = build_entries(group, index, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(64)), 0, 0)])
+    span = entry_span(batch)
     return Envelope(group, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=index - 1, entries=span), batch)
 
 

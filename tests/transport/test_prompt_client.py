@@ -14,7 +14,7 @@ import pyarrow.flight as fl
 import pytest
 from machine import need_ucx
 
-from marble.transport.dialer._client import SCHEME, way_to
+from marble._core.net import SCHEME, way_to
 from marble.transport.link.options import SOCKETS
 from marble.transport.port.limits import ServerLimits
 from marble.transport.wire.errors import STREAM_ERRORS

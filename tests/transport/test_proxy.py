@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pyarrow.flight as fl
 import pytest
 
-from marble._core.entry_batch import ENTRY_SCHEMA
+from marble._core.raft import ENTRY_SCHEMA
 from marble.commands import doctor
 from marble.transport.link.carrier import FlightCarrier
 from marble.transport.wire.calls import connect

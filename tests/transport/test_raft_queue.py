@@ -6,9 +6,7 @@ import pyarrow as pa
 import pytest
 from hand_clock import HandClock
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
-from marble._core.term_index import EntrySpan
+from marble._core.raft import EntrySpan, Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.metrics import Metrics
 from marble.transport.link.options import TransportOptions
@@ -24,8 +22,8 @@ def append(first: int, count: int = 1, *, group: int = 0, term: int = 1, nbytes:
     span, batch = EntrySpan.of(first, []), None
     if count:
         payload = pa.py_buffer(bytes(nbytes))
-        batch = entry_batch.build(group, first, term, [Proposal(EntryKind.WRITE, 1, payload)] * count)
-        span = entry_batch.span(batch)
+        batch = build_entries(group, first, term, [Proposal(EntryKind.WRITE, 1, payload)] * count)
+        span = entry_span(batch)
     message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, first - 1, min(first - 1, 1), entries=span)
     return Envelope(group, message, batch)
 

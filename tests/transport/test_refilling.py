@@ -13,7 +13,7 @@ from collections.abc import Iterable
 import pytest
 from hand_clock import HandClock
 
-from marble._core.term_index import EntrySpan, TermIndex
+from marble._core.raft import EntrySpan, TermIndex
 from marble.config import RaftClusterConfig
 from marble.node.options import options_of
 from marble.raft.config import MemoryStorage, RaftConfig

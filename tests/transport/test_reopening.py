@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from transport.test_link import DEADLINE_S, append, heartbeat, wait_until
 
-from marble._core.entry_batch import ENTRY_SCHEMA
+from marble._core.raft import ENTRY_SCHEMA
 from marble.runtime.env import SystemClock
 from marble.runtime.metrics import Metrics
 from marble.testing.relay import Line, Relay

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 import pytest
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.testing.relay import Line, Relay
 from marble.transport.link.options import TransportOptions
@@ -48,8 +47,8 @@ def stack() -> Iterator[contextlib.ExitStack]:
 
 
 def append(before: int, payload: bytes) -> Envelope:
-    batch = entry_batch.build(0, before + 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(payload))])
-    span = entry_batch.span(batch)
+    batch = build_entries(0, before + 1, 1, [Proposal(EntryKind.WRITE, 1, pa.py_buffer(payload))])
+    span = entry_span(batch)
     return Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, before, min(before, 1), entries=span), batch)
 
 

@@ -18,10 +18,10 @@ import pyarrow.flight as fl
 import pytest
 from machine import machine_lacks, need_ucx
 
+from marble._core.net import way_to
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
 from marble.testing.relay import RelayProcess
-from marble.transport.dialer._client import way_to
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN
@@ -202,7 +202,7 @@ WITHOUT_DESCRIPTORS = """
 import contextlib, os, resource, sys
 import pyarrow as pa
 import pyarrow.flight as fl
-from marble.transport.dialer._client import own_way
+from marble._core.net import own_way
 from marble.transport.security.files import PLAIN
 
 with PLAIN.client(sys.argv[1]) as client:

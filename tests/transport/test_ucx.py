@@ -173,7 +173,7 @@ def test_its_words_are_those_of_the_library(tmp_path: Path) -> None:
     found = find_spec("libucx")
     if compiler is None or found is None or found.origin is None:
         machine_lacks("there is no g++, or no libucx")
-    includes = [Path(found.origin).parent / "include", ROOT / "marble" / "transport" / "ucx", Path(pa.get_include())]
+    includes = [Path(found.origin).parent / "include", ROOT / "marble" / "_core", Path(pa.get_include())]
     command = [compiler, "-std=c++20", "-w", "-fsyntax-only", *(f"-I{place}" for place in includes)]
     subprocess.run([*command, str(ROOT / "tests" / "transport" / "ucx_layout.cc")], check=True)
 

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pytest
 from transport.wan_support import FarCluster, wait_until
 
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.testing.relay import Line, Relay
 from marble.transport.link.options import TransportOptions

@@ -13,8 +13,7 @@ import pyarrow as pa
 import pytest
 from transport.test_paths import DEADLINE_S, SILENT, Pair, wait_until
 
-from marble._core import entry_batch
-from marble._core.entry_batch import Proposal
+from marble._core.raft import Proposal, build_entries, entry_span, payload_at
 from marble.errors import UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.testing.relay import Line
@@ -131,15 +130,15 @@ def test_entries_of_one_group_go_over_both_ways_in_order(pair: Pair) -> None:
         while sent_index - came < 12:
             sent_index += 1
             proposal = Proposal(EntryKind.WRITE, 1, pa.py_buffer(numbered(sent_index)[: MIB - 64]), 0, 0)
-            batch = entry_batch.build(0, sent_index, 1, [proposal])
-            entries = entry_batch.span(batch)
+            batch = build_entries(0, sent_index, 1, [proposal])
+            entries = entry_span(batch)
             message = Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, log_index=sent_index - 1, entries=entries)
             assert pair.one.send(2, [Envelope(0, message, batch)])
         envelope = pair.inbox.get(timeout=DEADLINE_S)
         came += 1
         assert envelope.message.log_index == came - 1
         assert envelope.batch is not None
-        assert entry_batch.payload(envelope.batch, 0).to_pybytes() == numbered(came)[: MIB - 64]
+        assert payload_at(envelope.batch, 0).to_pybytes() == numbered(came)[: MIB - 64]
         assert time.monotonic() < deadline, "bulk over both ways did not come about"
 
 

@@ -2,7 +2,7 @@
 
 #include <ucp/api/ucp.h>
 
-#include "library.hpp"
+#include "net/ucx/library.hpp"
 
 using marble::Ucx;
 

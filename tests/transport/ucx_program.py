@@ -12,10 +12,10 @@ import pyarrow as pa
 import pyarrow.flight as fl
 from server.cluster import WAIT_S, Cluster, eventually
 
+from marble._core.net import own_way, way_to
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.config import TransportConfig
 from marble.database import Database
-from marble.transport.dialer._client import own_way, way_to
 from marble.transport.port.connections import sockets
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.errors import STREAM_ERRORS

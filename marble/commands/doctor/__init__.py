@@ -14,6 +14,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
+from marble._core.net import SCHEME, way_to
 from marble.client.leader_client import as_object
 from marble.commands.doctor.cluster import Probe, check_cluster, check_identity, check_node
 from marble.commands.doctor.findings import Finding, FindingCollector, Level, Report
@@ -22,7 +23,6 @@ from marble.commands.doctor.tls import ClientCredentials, check_tls, speaks_tls
 from marble.config import addresses_of, canonical_endpoint, format_endpoint, parse_endpoint
 from marble.errors import MarbleError, ProtocolError, UsageError
 from marble.runtime import forks
-from marble.transport.dialer._client import SCHEME, way_to
 from marble.transport.security.files import DIRECT
 from marble.transport.wire.errors import cause_of, from_flight_error, is_of_proxy, is_refusal
 

@@ -9,10 +9,10 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from marble._core.net import open_ways, own_way
 from marble.config.endpoints import parse_endpoint
 from marble.errors import MarbleError
 from marble.runtime.threads import Event, Thread
-from marble.transport.dialer._client import open_ways, own_way
 from marble.transport.wire.errors import STREAM_ERRORS
 
 TRY_MIN_S: Final = 60.0

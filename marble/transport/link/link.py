@@ -28,8 +28,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.entry_batch import ENTRY_SCHEMA
-from marble._core.packing import MESSAGE_SCHEMA
+from marble._core.net import MESSAGE_SCHEMA
+from marble._core.raft import ENTRY_SCHEMA
 from marble.raft.messages import MessageKind
 from marble.runtime.logs import fields
 from marble.runtime.threads import alarm

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from marble._core.packing import ReceivedMessage
+from marble._core.net import ReceivedMessage
 
 
 class Mailbox:

@@ -19,7 +19,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import concat_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.codec import Envelope
 
@@ -57,11 +57,11 @@ class _Run:
             return self.parts[0]
         first = self.parts[0].message
         batches = [part.batch for part in self.parts if part.batch is not None]
-        batch: pa.RecordBatch | None = entry_batch.concat(batches) if batches else None
+        batch: pa.RecordBatch | None = concat_entries(batches) if batches else None
         message: Message = replace(
             first,
             commit=max(part.message.commit for part in self.parts),
-            entries=first.entries if batch is None else entry_batch.span(batch),
+            entries=first.entries if batch is None else entry_span(batch),
             changes=tuple(index for part in self.parts for index in part.message.changes),
         )
         return Envelope(self.parts[0].group, message, batch)

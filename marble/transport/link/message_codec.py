@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.checksum import xxh3_64
-from marble._core.packing import batch_of_bytes, bytes_of_batch, pack
+from marble._core.net import batch_of_bytes, bytes_of_batch, pack_messages
+from marble._core.rows import xxh3_64
 from marble.errors import ProtocolError
 from marble.transport.wire.codec import PROTOCOL_VERSION, Codec, Packet
 from marble.transport.wire.compression import Compression, Compressor, decompress
@@ -78,7 +78,7 @@ class MessageCodec:
             return
         total = sum(map(len, messages))
         body = pa.allocate_buffer(total)
-        lengths = pack(messages, body)
+        lengths = pack_messages(messages, body)
         yield self._packet(to, Header(epoch, first, len(messages), 0, total, lengths), body, compressor)
 
     def _packet(self, to: int, header: Header, body: pa.Buffer, compressor: Compressor | None) -> Packet:

@@ -8,7 +8,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.packing import FULL, WAKE, Outbox
+from marble._core.net import FULL, WAKE, Outbox
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Metrics
 from marble.transport.link.message_codec import COUNT_MAX, MessageCodec

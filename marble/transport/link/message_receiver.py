@@ -17,7 +17,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.packing import ReceivedMessage, unpack
+from marble._core.net import ReceivedMessage, unpack_messages
 from marble.errors import ProtocolError, UnavailableError
 from marble.runtime.metrics import Counter, Metrics
 from marble.transport.link.handshake import Chunk
@@ -93,7 +93,7 @@ class MessageReceiver:
             known = sender.next if sender.epoch == header.epoch else header.first
             skip = max(0, known - header.first)
             if skip < header.messages:
-                messages = unpack(body, header.lengths, node, skip)
+                messages = unpack_messages(body, header.lengths, node, skip)
                 if not self._deliver(messages, body.size, lambda: sender.stream == stream):
                     raise UnavailableError("a newer stream has taken the place of this one, or the node stops")
                 self._missed.add(max(0, header.first - known))

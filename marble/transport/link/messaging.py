@@ -20,7 +20,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core.packing import ReceivedMessage
+from marble._core.net import ReceivedMessage
 from marble.errors import UnavailableError, UsageError
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import call_back

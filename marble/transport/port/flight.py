@@ -22,7 +22,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.entry_batch import ENTRY_SCHEMA
+from marble._core.net import immortalize
+from marble._core.raft import ENTRY_SCHEMA
 from marble.config import SecurityConfig
 from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError
 from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
@@ -39,7 +40,6 @@ from marble.transport.link.paths import Peering, make_link
 from marble.transport.link.peers import Peers, host_of
 from marble.transport.link.stream_writer import LinkContext
 from marble.transport.link.watchdog import LinkWatchdog
-from marble.transport.port import _shutdown
 from marble.transport.port.incoming_streams import FastPath, IncomingStreams, Receiver
 from marble.transport.port.listener import PortListener
 from marble.transport.port.port import FlightService
@@ -416,7 +416,7 @@ class FlightTransport(Messaging):
         self._forked = True
         atexit.unregister(self.stop)
         self._listener.abandon()
-        _shutdown.immortalize(self)
+        immortalize(self)
 
     # What follows runs on gRPC's threads.
 

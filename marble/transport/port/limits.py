@@ -1,6 +1,6 @@
 """What a stranger may send and for how long one may keep a node waiting: the limits that Arrow's server has no setting for.
 
-`marble.transport.port._gate` applies them inside the server, on the layouts of one release of Arrow; `ServerLimits` is its Python side,
+``gate.pxi`` applies them inside the server, on the layouts of one release of Arrow; `ServerLimits` is its Python side,
 and knows on which releases that was tried.
 
 Rule 1: on any other release, and wherever Arrow or gRPC are not laid out as known, the server is Arrow's own: messages of any size
@@ -15,8 +15,16 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.transport.dialer import _client
-from marble.transport.port import _gate
+from marble._core.net import (
+    add_gate,
+    ask_gate,
+    break_sockets,
+    drop_gate,
+    gate_sockets,
+    register_gates,
+    slow_peers,
+    spin_ucx,
+)
 
 TRIED: Final = ("27.0.",)
 """Releases of pyarrow on which the gate was tried."""
@@ -71,14 +79,13 @@ class ServerLimits:
         self._used = pa.__version__.startswith(TRIED)
         if self._used:
             if not _registered:
-                _gate.register()
+                register_gates()
                 _registered.append(True)
             message_bytes_max = min(MESSAGE_BYTES_MAX, unpacked_bytes_max + MESSAGE_MARGIN_BYTES)
             if ucx != "off":
-                _gate.spin_ucx(ucx_spin_us)
-                _client.spin_ucx(ucx_spin_us)
+                spin_ucx(ucx_spin_us)
             slow_ms = max(1, round(slow_reader_s * 1000))
-            _gate.add(
+            add_gate(
                 self._number,
                 message_bytes_max,
                 unpacked_bytes_max,
@@ -98,43 +105,43 @@ class ServerLimits:
     @property
     def holds(self) -> bool:
         """Whether gRPC took the limits; asked when the server is made."""
-        return self._used and _gate.ask(self._number)[1] == 1
+        return self._used and ask_gate(self._number)[1] == 1
 
     @property
     def looks_inside(self) -> bool:
         """Whether the last stream that came in is looked at before it is unpacked."""
-        return self._used and _gate.ask(self._number)[2] == 1
+        return self._used and ask_gate(self._number)[2] == 1
 
     @property
     def missed_stream(self) -> bool:
         """Whether the last stream that came in could not be looked at, because its reader has an unknown layout."""
-        return self._used and _gate.ask(self._number)[2] == -1
+        return self._used and ask_gate(self._number)[2] == -1
 
     @property
     def refused(self) -> int:
         """Messages that were refused before they were unpacked."""
-        return _gate.ask(self._number)[0] if self._used else 0
+        return ask_gate(self._number)[0] if self._used else 0
 
     @property
     def dropped(self) -> int:
         """Clients of plain sockets that were dropped because they took nothing."""
-        return _gate.ask(self._number)[3] if self._used else 0
+        return ask_gate(self._number)[3] if self._used else 0
 
     @property
     def sockets(self) -> tuple[int, bytes]:
         """Where its clients find plain sockets: a port of TCP, or 0, and the name of a Unix socket, or nothing."""
-        return _gate.sockets(self._number) if self._used else (0, b"")
+        return gate_sockets(self._number) if self._used else (0, b"")
 
     def break_sockets(self) -> None:
         """Break off the calls on plain sockets, of a server that waits for their end."""
         if self._used:
-            _gate.break_sockets(self._number)
+            break_sockets(self._number)
 
     def slow(self, seconds: float) -> list[str]:
         """Who has kept this server waiting in a write for longer than `seconds`, as gRPC names them."""
-        return _gate.slow(self._number, seconds) if self._used else []
+        return slow_peers(self._number, seconds) if self._used else []
 
     def close(self) -> None:
         """Forget the limits. Idempotent."""
         if self._used:
-            _gate.drop(self._number)
+            drop_gate(self._number)

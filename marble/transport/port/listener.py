@@ -22,6 +22,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as fl
 
+from marble._core.net import finalizer_of, immortalize, shut_down
 from marble.errors import UnavailableError, UsageError
 from marble.runtime import descriptors, threads
 from marble.runtime.env import Clock
@@ -31,7 +32,6 @@ from marble.runtime.ports import why_not_bound
 from marble.runtime.threads import check_real
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.peers import host_of
-from marble.transport.port import _shutdown
 from marble.transport.port.authentication import Authenticator, CallIdentityFactory, Greeting
 from marble.transport.port.connections import (
     Connections,
@@ -121,9 +121,9 @@ class _Server:
         """Listen no more, wait for calls, cancel them at last, and give everything back."""
         if (port := self._port) is None:
             return
-        _shutdown.shut_down(port, grace_s)
+        shut_down(port, grace_s)
         # Breaks the cycle between the Python and the C++ server.
-        _shutdown.finalizer_of(port)()
+        finalizer_of(port)()
         self.server_limits.close()
         # Another one leads through its middleware, unseen by Python, and would keep the whole node.
         self._port = None
@@ -131,8 +131,8 @@ class _Server:
     def leave(self) -> bool:
         """Never touch it again: pyarrow would wait, at exit or in its destructor, for what has not ended. False: it has."""
         if (port := self._port) is not None:
-            _shutdown.finalizer_of(port).detach()
-            _shutdown.immortalize(port)
+            finalizer_of(port).detach()
+            immortalize(port)
         return port is not None
 
 

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 import pyarrow.flight as fl
 
+from marble._core.net import SCHEME, way_to
 from marble.config import SecurityConfig, TlsConfig, parse_endpoint
 from marble.errors import UsageError
 from marble.runtime import descriptors, forks, threads
-from marble.transport.dialer._client import SCHEME, way_to
 from marble.transport.security.proof import PEER_HEADER, SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret
 from marble.transport.security.tokens import FILE_BYTES_MAX, TokenFile, check_token, parse_tokens
 
@@ -77,7 +77,7 @@ class Credentials:
         return replace(self, ca=pems[0], certificate=pems[1], key=pems[2])
 
     def way_to(self, endpoint: str) -> tuple[str, str]:
-        """What carried the last stream to `endpoint`, and why nothing quicker, as `marble.transport.dialer._client.way_to` says it."""
+        """What carried the last stream to `endpoint`, and why nothing quicker, as `marble._core.net.way_to` says it."""
         return way_to(*parse_endpoint(endpoint))
 
     def client(self, endpoint: str, generic_options: Sequence[tuple[str, int | str]] = ()) -> fl.FlightClient:

@@ -15,7 +15,7 @@ falls silent. The acknowledgements are the same.
 Plain rows go out on the stream of calls to the leader (`CallStream`). What is refused there while he leads goes out on one of their
 table's own, to which that keeps for a while.
 
-As long as the answer is "written", everything happens in `marble.transport.stream._pipeline`, without Python's lock; what is decided
+As long as the answer is "written", everything happens in `marble._core.client`, without Python's lock; what is decided
 here is what follows from any other.
 
 Threads: any thread may write. One thread of the stream's own ("marble-put-…") opens it, reads answers and mends it. While the writes go
@@ -35,7 +35,8 @@ from collections.abc import Callable
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.plain_table import PlainTable
+from marble._core.client import CallStream, Message, Pipeline
+from marble._core.rows import PlainTable
 from marble.errors import (
     ForbiddenError,
     InvariantError,
@@ -52,8 +53,6 @@ from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import settle, tells_outcomes
 from marble.runtime.threads import Thread, alarm, check_real, has_begun
 from marble.transport.stream import limits as patience
-from marble.transport.stream._calls import CallStream
-from marble.transport.stream._pipeline import Message, Pipeline
 from marble.transport.stream.openings import Openings
 from marble.transport.wire.acks import Ack, decode_acks, sequence_start
 from marble.transport.wire.calls import call_options
@@ -91,7 +90,7 @@ class WriteStream:
         How large a batch may become by gathering, in bytes of its IPC message; 0: nothing is gathered. It needs writes that
         cannot fail for what one of them has in it.
     table
-        Whose rows these are, if writes of the same key are to get entries of their own (``marble/_core/entry_keys.hpp``).
+        Whose rows these are, if writes of the same key are to get entries of their own (``marble/_core/rows/entry_keys.hpp``).
     openings
         Shared with the other streams to that group.
     """

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import pyarrow.flight as flight
 
+from marble._core.threads import assigned
 from marble.errors import UsageError
-from marble.runtime.uninterrupted import assigned
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.acks import Stamp, decode_stamp, encode_stamp
 from marble.transport.wire.channel import CHANNEL_OPTIONS

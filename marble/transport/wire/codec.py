@@ -23,9 +23,16 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.term_index import EntrySpan
+from marble._core.raft import (
+    EntrySpan,
+    admit_entries,
+    entry_span,
+    group_of_entries,
+    membership_changes,
+    payload_at,
+    places_checksum,
+)
+from marble._core.rows import xxh3_64
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.snapshot_rows import offer_of, piece_of
@@ -95,7 +102,7 @@ class Envelope(NamedTuple):
         """Bytes that count against the limits of a queue."""
         if self.message.entries is not None:
             return MESSAGE_BYTES + self.message.entries.bytes
-        return MESSAGE_BYTES + (0 if self.batch is None else entry_batch.payload(self.batch, 0).size)
+        return MESSAGE_BYTES + (0 if self.batch is None else payload_at(self.batch, 0).size)
 
 
 class Hello(NamedTuple):
@@ -234,7 +241,7 @@ class Codec:
 
     def _packet(self, to: int, structs: list[bytes], batch: pa.RecordBatch | None) -> Packet:
         rows = 0 if batch is None else batch.num_rows
-        seed = 0 if batch is None else entry_batch.places_checksum(batch)
+        seed = 0 if batch is None else places_checksum(batch)
         fields = (self.cluster_hash, self.node_id, to, len(structs), rows)
         body = b"".join(structs)
         digest = xxh3_64(_HEADER.pack(_PACKET_MAGIC, PROTOCOL_VERSION, 0, 0, *fields)[_COVERED:] + body, seed)
@@ -255,8 +262,8 @@ class Codec:
             bringing = [fields[1] for fields in _MESSAGE.iter_unpack(structs) if fields[2] & _ROWS]
             if len(bringing) != 1:
                 raise ProtocolError(f"{len(bringing)} messages of a packet bring its {batch.num_rows} rows")
-            batch = entry_batch.admit(batch, self.entry_bytes_max, snapshot=bringing[0] in _SNAPSHOTS)
-        seed = 0 if batch is None else entry_batch.places_checksum(batch)
+            batch = admit_entries(batch, self.entry_bytes_max, snapshot=bringing[0] in _SNAPSHOTS)
+        seed = 0 if batch is None else places_checksum(batch)
         if xxh3_64(memoryview(metadata)[_COVERED:], seed) != _HEADER.unpack_from(metadata)[3]:
             raise ProtocolError(f"a packet from node {sender} does not match its checksum")
         return [self._message(sender, fields, batch) for fields in _MESSAGE.iter_unpack(structs)]
@@ -287,11 +294,11 @@ class Codec:
         if flags & _ROWS:
             if batch is None or (kind not in _OF_ENTRIES and kind not in _SNAPSHOTS):
                 raise ProtocolError(f"a {kind.name} cannot bring rows")
-            if entry_batch.group_of(batch) != group:
-                raise ProtocolError(f"a message of group {group} with rows of group {entry_batch.group_of(batch)}")
+            if group_of_entries(batch) != group:
+                raise ProtocolError(f"a message of group {group} with rows of group {group_of_entries(batch)}")
             rows = batch
             if kind is MessageKind.APPEND_ENTRIES:
-                entries, changes = entry_batch.span(batch), entry_batch.changes(batch)
+                entries, changes = entry_span(batch), membership_changes(batch)
             elif kind is not MessageKind.PROPOSAL:
                 members = _check_snapshot(kind, batch, Position(log_index, log_term), term)
         elif kind is MessageKind.APPEND_ENTRIES:

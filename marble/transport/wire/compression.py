@@ -19,8 +19,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.entry_batch import ENTRY_SCHEMA
+from marble._core.raft import ENTRY_SCHEMA, decode_payload, encode_payload
 from marble.errors import ProtocolError
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Metrics
@@ -177,7 +176,7 @@ def wrap(packet: Packet, compressor: Compressor) -> Packet:
     """A packet of entries as it is to be sent: with its batch, or with that compressed behind its metadata."""
     if packet.batch is None or not compressor.wants(_BYTES_MIN) or packet.batch.nbytes < _BYTES_MIN:
         return packet
-    body = entry_batch.encode_payload(packet.batch)
+    body = encode_payload(packet.batch)
     codec, compressed = compressor.compress(body)
     if codec is Compression.NONE:
         return packet
@@ -196,4 +195,4 @@ def unwrap(metadata: bytes, batch: pa.RecordBatch | None, entry_bytes_max: int) 
     if version != PROTOCOL_VERSION or zero != 0 or end > len(metadata):
         raise ProtocolError("not a compressed packet of this protocol")
     body = decompress(codec, memoryview(metadata)[end:], size, entry_bytes_max + _FRAME_BYTES_MAX)
-    return Packet(metadata[_HEADER.size : end], entry_batch.decode_payload(body, ENTRY_SCHEMA))
+    return Packet(metadata[_HEADER.size : end], decode_payload(body, ENTRY_SCHEMA))

@@ -18,10 +18,9 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core import entry_batch
-from marble._core.checksum import xxh3_64
-from marble._core.entry_batch import ENTRY_SCHEMA
-from marble._core.packing import batch_of_bytes, bytes_of_batch
+from marble._core.net import batch_of_bytes, bytes_of_batch
+from marble._core.raft import ENTRY_SCHEMA, decode_payload, encode_payload
+from marble._core.rows import xxh3_64
 from marble.errors import ProtocolError
 from marble.transport.wire.codec import PROTOCOL_VERSION, Codec, Lane, Packet
 
@@ -163,7 +162,7 @@ def take_apart(lane: Lane, packet: Packet) -> tuple[Kind, bytes, pa.Buffer]:
         return Kind.METADATA, b"", pa.py_buffer(packet.metadata)
     if lane is Lane.MESSAGES:
         return Kind.BYTES, packet.metadata, bytes_of_batch(packet.batch)
-    return Kind.BATCH, packet.metadata, entry_batch.encode_payload(packet.batch)
+    return Kind.BATCH, packet.metadata, encode_payload(packet.batch)
 
 
 def put_together(kind: Kind, metadata: bytes, payload: pa.Buffer) -> tuple[pa.Buffer, pa.RecordBatch | None]:
@@ -172,4 +171,4 @@ def put_together(kind: Kind, metadata: bytes, payload: pa.Buffer) -> tuple[pa.Bu
         return payload, None
     if kind is Kind.BYTES:
         return pa.py_buffer(metadata), batch_of_bytes(payload)
-    return pa.py_buffer(metadata), entry_batch.decode_payload(payload, ENTRY_SCHEMA)
+    return pa.py_buffer(metadata), decode_payload(payload, ENTRY_SCHEMA)

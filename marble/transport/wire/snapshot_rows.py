@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from marble._core import entry_batch
+from marble._core.raft import payload_at, snapshot_row
 from marble.config.members import decode_members, encode_members
 from marble.errors import InvariantError, ProtocolError, check
 from marble.types import INDEX_MAX, PAYLOAD_ALIGNMENT_BYTES, EntryKind, Position, SnapshotMeta
@@ -68,18 +68,16 @@ def offer_row(
         A number is out of range, or the membership breaks a rule.
     """
     check(1 <= nbytes <= INDEX_MAX, f"a snapshot of {nbytes} bytes")
-    return entry_batch.snapshot_row(
-        group, meta.index, meta.term, nbytes, checksum, encode_members(meta.members, endpoints)
-    )
+    return snapshot_row(group, meta.index, meta.term, nbytes, checksum, encode_members(meta.members, endpoints))
 
 
 def offer_of(batch: pa.RecordBatch) -> Offer:
-    """The offer in `batch`, which `entry_batch.admit` has taken as a snapshot's row. Raises ProtocolError."""
+    """The offer in `batch`, which `admit_entries` has taken as a snapshot's row. Raises ProtocolError."""
     row = _row(batch)
     nbytes = row["session"]
     if not 1 <= nbytes <= INDEX_MAX:
         raise ProtocolError(f"the offer of a snapshot of {nbytes} bytes")
-    members, endpoints = decode_members(entry_batch.payload(batch, 0))
+    members, endpoints = decode_members(payload_at(batch, 0))
     return Offer(SnapshotMeta(row["index"], row["term"], members), endpoints, nbytes, row["sequence"])
 
 
@@ -91,17 +89,17 @@ def piece_row(group: int, position: Position, offset: int, data: bytes | memoryv
     size = len(data)
     check(size > 0 and 0 <= offset <= INDEX_MAX - size, f"a piece of {size} bytes at {offset}")
     payload = pa.py_buffer(bytes(data) + bytes(-size % PAYLOAD_ALIGNMENT_BYTES))
-    return entry_batch.snapshot_row(group, position.index, position.term, offset, size, payload)
+    return snapshot_row(group, position.index, position.term, offset, size, payload)
 
 
 def piece_of(batch: pa.RecordBatch) -> Piece:
-    """The piece in `batch`, which `entry_batch.admit` has taken as a snapshot's row; shares its memory.
+    """The piece in `batch`, which `admit_entries` has taken as a snapshot's row; shares its memory.
 
     Raises ProtocolError.
     """
     row = _row(batch)
     offset, size = row["session"], row["sequence"]
-    payload = entry_batch.payload(batch, 0)
+    payload = payload_at(batch, 0)
     if not 0 < size <= payload.size < size + PAYLOAD_ALIGNMENT_BYTES or offset > INDEX_MAX - size:
         raise ProtocolError(f"a piece of {size} bytes at {offset} in a payload of {payload.size}")
     if any(payload.slice(size).to_pybytes()):

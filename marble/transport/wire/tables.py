@@ -52,9 +52,9 @@ _OPTIONS: Final = {"compression": str, "ttl_column": str, "ttl_us": int, "ttl_st
 UPSERT: Final = "upsert"
 DELETE: Final = "delete"
 UPSERT_PARTS: Final = "upsert_parts"
-"""As `UPSERT`, by DoExchange into many partitions of a table in one stream; see ``marble/fast_path/partition_writes.hpp``."""
+"""As `UPSERT`, by DoExchange into many partitions of a table in one stream; see ``marble/_core/net/replication/partition_writes.hpp``."""
 CALLS: Final = (b"", b"calls")
-"""The whole path of a stream of calls about any tables; see ``marble/_core/calls.hpp``."""
+"""The whole path of a stream of calls about any tables; see ``marble/_core/net/calls.hpp``."""
 CALLS_SCHEMA: Final = pa.schema([pa.field("bytes", pa.uint8(), nullable=False)])
 """Of that stream: large payloads are in such a column."""
 GET: Final = "get"

@@ -6,7 +6,7 @@ A ticket is the bare name of a table, for all of it, or JSON with these keys, of
      "lower": base64, "upper": base64, "reverse": true or false, "limit": n, "at_index": i, "moment": t,
      "ranges": [[base64, base64 or null], ...], "entries": {"index": id, "ranges": the same}}
 
-``lower`` and ``upper`` bound the keys, ``lower <= key < upper``, as `marble._core.key_codec.KeyCodec` encodes them; null, like
+``lower`` and ``upper`` bound the keys, ``lower <= key < upper``, as `marble._core.rows.KeyCodec` encodes them; null, like
 no key at all, is no bound, no limit, the present state. ``ranges`` are more such pairs, in one of which a key must lie.
 ``moment`` is a time of the log that is still to come. With ``entries`` rows may be left out that have no entry there in an index
 (`marble.lsm.indexes`).

@@ -1,0 +1,83 @@
+// The payloads of steps of transactions over several groups (marble/model/joint_changes.py), which every replica reads at each step.
+//
+// Ownership: what is returned owns its memory. Thread safety: pure.
+// Invariant: what is read here, marble/lsm/payload.py reads alike. Of anything else that has the last word.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "apply/change_parts.hpp"
+
+namespace marble {
+
+// A row of STEP_SCHEMA.
+struct JointStep {
+  uint8_t kind = 0;
+  uint64_t transaction = 0;
+  uint32_t group = 0;
+  std::vector<uint64_t> times, numbers;
+  uint32_t sender = 0;
+};
+
+inline Result<std::shared_ptr<Buffer>> EncodeStepRow(const JointStep& step) {
+  const uint32_t time_ends[] = {0, static_cast<uint32_t>(step.times.size())}, number_ends[] = {0, static_cast<uint32_t>(step.numbers.size())};
+  DirectWriter writer(8);
+  writer.AddColumn(1, std::span(&step.kind, 1));
+  writer.AddColumn(1, std::span(&step.transaction, 1));
+  writer.AddColumn(1, std::span(&step.group, 1));
+  writer.AddColumn(1, time_ends);
+  writer.AddColumn(step.times.size(), step.times);
+  writer.AddColumn(1, number_ends);
+  writer.AddColumn(step.numbers.size(), step.numbers);
+  writer.AddColumn(1, std::span(&step.sender, 1));
+  return writer.Finish();
+}
+
+// Of the payload of a JOINT.
+inline bool ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) {
+  PartColumns all;
+  if (!all.Read(payload, /*conditional=*/true) || all.kinds.size() > kPartsMax || all.kinds[0] != kStep) return false;
+  const std::string_view bytes = all.payloads[0];
+  const auto row = arrow::SliceBuffer(payload, bytes.data() - payload->data_as<char>(), std::ssize(bytes));
+  DirectReader reader(row);
+  const auto take = [&reader]<typename T>(T* value) {
+    std::span<const T> values;
+    if (!reader.TakeValues(1, &values)) return false;
+    *value = values[0];
+    return true;
+  };
+  const auto take_list = [&reader](std::vector<uint64_t>* list) {
+    std::span<const int32_t> ends;
+    std::span<const uint64_t> items;
+    if (!reader.TakeEnds(1, &ends) || !reader.TakeValues(static_cast<size_t>(ends.back()), &items)) return false;
+    list->assign(items.begin(), items.end());
+    return true;
+  };
+  return reader.Open() && reader.rows() == 1 && take(&step->kind) && take(&step->transaction) && take(&step->group) && take_list(&step->times) &&
+         take_list(&step->numbers) && take(&step->sender) && reader.at_end();
+}
+
+// Whether the payloads of two JOINTs are known to have the same operations.
+inline bool HaveSameOperations(const std::shared_ptr<Buffer>& one, const std::shared_ptr<Buffer>& other) {
+  auto ones = PartsOf(kJoint, 0, one, /*joins=*/false), others = PartsOf(kJoint, 0, other, /*joins=*/false);
+  if (!ones.ok() || !others.ok()) return false;
+  for (auto* parts : {&*ones, &*others}) std::erase_if(*parts, [](const ChangePart& part) { return part.is_condition(); });
+  return std::ranges::equal(*ones, *others, [](const ChangePart& a, const ChangePart& b) {
+    return a.kind == b.kind && a.table == b.table && a.columns == b.columns && a.payload->Equals(*b.payload);
+  });
+}
+
+// Whether `part` is right for `table`, and has no range. Then `keys`, unless null, gets the encoded ones that it is about.
+inline bool CheckPart(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys) {
+  const auto rows = part.table == table.id ? RowsOf(part, table) : Status::Invalid("a part in former columns");
+  if (!rows.ok() || keys == nullptr) return rows.ok();
+  const auto encoded = table.EncodeKeys(**rows, KeyPlaces(part, table));
+  for (int64_t row = 0; encoded != nullptr && row < encoded->rows; ++row) keys->push_back(KeyAt(*encoded, row));
+  return encoded != nullptr;
+}
+
+}  // namespace marble

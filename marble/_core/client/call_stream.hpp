@@ -1,0 +1,579 @@
+// Small calls of many threads to one node, on one stream. The other end of it is marble/_core/net/replication/client_calls.hpp.
+//
+// Who follows tables has a call that waits at the node for as long as he likes, and counts as nothing under way (followed_changes.hpp).
+//
+// Look-ups of one table that come while others of its group are under way go out together, and share an answer. What changes something goes out
+// together, too, but is answered by itself. Plain writes come from pipelines, which know how much may be under way.
+//
+// Ownership: whoever waits for an answer keeps it. Thread safety: all of it; `Read` belongs to one thread.
+// Invariants:
+//  1. Of each group one message is under way at a time: so a group that does not answer holds up no other. Steps of transactions over several groups wait
+//     for no answer: those that are owed may wait for them.
+//  2. Whoever finds nobody sending sends all that may go, but see `Hurry`. Nobody holds the mutex over the network.
+#pragma once
+
+#include <Python.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <chrono>
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <memory>
+#include <memory_resource>
+#include <mutex>
+#include <numeric>
+#include <string>
+#include <unordered_map>
+#include <utility>
+#include <vector>
+
+#include "arrow/api.h"
+#include "arrow/flight/client.h"
+#include "threads/callers.hpp"
+#include "net/calls.hpp"
+#include "raft/entry_batch.hpp"
+#include "net/flight_objects.hpp"
+#include "client/followed_changes.hpp"
+#include "lsm/gather.hpp"
+#include "rows/key_codec.hpp"
+#include "client/pipeline.hpp"
+#include "rows/plain_table.hpp"
+
+namespace marble {
+
+// A table as its look-ups know it.
+struct CallTable {
+  uint32_t group = 0, id = 0;
+  bool local = false;  // See `Call::local`.
+  std::shared_ptr<const KeyCodec> codec;
+  std::shared_ptr<arrow::Schema> rows;  // of answers
+};
+
+// One call under way: keys that are looked up together, another read, or a change.
+struct Asked {
+  // kNotHere: nothing was done, nor will be; kLost: nobody knows what came of it.
+  enum State { kWaits = 0, kAnswered = 1, kNotHere = -1, kLost = -2 };
+
+  Call head{};
+  std::string payload;                     // of look-ups the keys alone
+  std::shared_ptr<const CallTable> table;  // of look-ups,
+  uint32_t keys = 0;                       // and how many keys
+  bool joins = false;                      // whether others may add theirs
+  std::vector<CallerRef> callers;          // who waits for it
+  std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not, with their first rows
+
+  std::shared_ptr<size_t> message;  // how many answers are owed to what it went out with
+
+  State state = kWaits;
+  CallAnswer answer{};
+  std::shared_ptr<arrow::Buffer> said;  // its payload, but of look-ups:
+  std::shared_ptr<arrow::RecordBatch> rows;
+  Source source;  // the same, for `PointValue`
+};
+using AskedRef = std::shared_ptr<Asked>;
+constexpr uint32_t kAllRows = UINT32_MAX;  // as the row of a ticket
+
+inline arrow::Status EncodeKeys(const KeyCodec& codec, const arrow::RecordBatch& keys, std::shared_ptr<const KeyColumn>* out) {
+  return Guarded([&] { return codec.Encode(keys, out); });
+}
+
+class CallStream final : public LineStream {
+ public:
+  CallStream(std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer, std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader)
+      : writer_(std::move(writer)), reader_(std::move(reader)) {}
+
+  CallerRef NewCaller(double patience_s) const { return std::make_shared<Caller>(waking_, patience_s); }
+  // After a caller has left: whether `Send` is to follow. Takes no lock, as `Hold`.
+  bool MaySend() const { return gathered_ > 0 && gathered_ >= *waking_; }
+  void Send() {
+    std::unique_lock lock(mutex_);
+    SendAll(&lock);
+  }
+
+  // Until `Relax`, the calling thread sends nothing that would leave more than `unread_max` bytes without an answer: it might have to wait. That holds
+  // for each message, also for what others add while it sends. 0: it may wait.
+  void Hurry(int64_t unread_max) const { haste_ = {unread_max > 0 ? this : nullptr, unread_max, false}; }
+  // Whether another thread is to `Send` what this one has left.
+  bool Relax() const { return std::exchange(haste_, {}).has_left; }
+
+  // Looks an encoded key up, whose row will be `*row` of the answer.
+  AskedRef Get(const std::shared_ptr<const CallTable>& table, const std::string& key, CallerRef caller, uint32_t* row) {
+    std::unique_lock lock(mutex_);
+    const AskedRef asked = JoinLookUp(table);
+    *row = asked->keys;
+    AddKey(key.data(), key.size(), asked.get());
+    asked->callers.push_back(std::move(caller));
+    SendAll(&lock);
+    return asked;
+  }
+  // The same of several, for somebody who has a `ticket`, and is told the row of the first. They wait for the next `Release`, if one is to come.
+  void GetEach(const std::shared_ptr<const CallTable>& table, const std::vector<std::string>& keys, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    const AskedRef asked = JoinLookUp(table);
+    asked->tickets.emplace_back(ticket, asked->keys);
+    for (const std::string& key : keys) AddKey(key.data(), key.size(), asked.get());
+    if (holders_ == 0) SendAll(&lock);
+  }
+  // As either, of many keys that share their answer with nobody.
+  AskedRef GetMany(const std::shared_ptr<const CallTable>& table, const KeyColumn& keys, CallerRef caller, uint64_t ticket) {
+    auto asked = NewLookUp(table);
+    if (caller == nullptr) {
+      asked->tickets.emplace_back(ticket, kAllRows);
+    } else {
+      asked->callers.push_back(std::move(caller));
+    }
+    for (int64_t i = 0; i < keys.rows; ++i) AddKey(reinterpret_cast<const char*>(keys.data(i)), keys.size(i), asked.get());
+    std::unique_lock lock(mutex_);
+    waiting_.push_back(asked);
+    if (asked->tickets.empty() || holders_ == 0) SendAll(&lock);
+    return asked;
+  }
+  // Any other call. Who asks for a definition shares the same question, if that has not left yet.
+  AskedRef Ask(const Call& head, std::string payload, CallerRef caller) {
+    const auto same = [&](const AskedRef& each) { return each->head.kind == kDefinition && LineOf(each->head) == LineOf(head) && each->payload == payload; };
+    std::unique_lock lock(mutex_);
+    const auto found = head.kind == kDefinition ? std::ranges::find_if(waiting_, same) : waiting_.end();
+    const AskedRef asked = found != waiting_.end() ? *found : waiting_.emplace_back(std::make_shared<Asked>(Asked{head, std::move(payload)}));
+    asked->callers.push_back(std::move(caller));
+    SendAll(&lock);
+    return asked;
+  }
+  // A change of somebody who has a `ticket`, if it can go out when an answer comes that is owed. Waits for nobody, so its caller keeps Python's lock: to
+  // give that up for each of a thousand tasks would wake who hears answers each time. False: nothing was done.
+  bool GatherChange(const Call& head, const std::string& payload, uint64_t ticket) {
+    const std::unique_lock lock(mutex_, std::try_to_lock);
+    if (!lock || ended_ || !owed_.contains(LineOf(head))) return false;
+    AddCall(head, payload, ticket);
+    return true;
+  }
+  // The same of a change or a scan, whatever is owed. It waits for the next `Release`, if one is to come.
+  void Post(const Call& head, const std::string& payload, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    AddCall(head, payload, ticket);
+    if (holders_ == 0) SendAll(&lock);
+  }
+  // A call of somebody who has a `ticket`, and whose answer is not owed: it holds up no other, and a node that keeps it is not silent.
+  void Park(Call head, const std::string& payload, uint64_t ticket) {
+    std::unique_lock lock(mutex_);
+    head.number = ++last_;
+    (parked_[last_] = std::make_shared<Asked>(Asked{head, ""}))->tickets.emplace_back(ticket, kAllRows);
+    following_.emplace_back(head, payload);
+    SendAll(&lock);
+  }
+
+  // -- who follows tables
+
+  // Waits for entries behind `since` that change one of `tables`. `wanted`: the one whose entries are to come; 0: only word of them.
+  FollowedRef Follow(uint32_t group, const std::vector<uint32_t>& tables, uint32_t wanted, uint64_t since) {
+    auto followed = std::make_shared<Followed>(since);
+    std::string payload(reinterpret_cast<const char*>(&since), sizeof(since));
+    payload.append(reinterpret_cast<const char*>(tables.data()), tables.size() * sizeof(uint32_t));
+    std::unique_lock lock(mutex_);
+    if (ended_) {
+      followed->End();
+      return followed;
+    }
+    followed->number = ++last_;
+    if (followed_.empty() && sent_.empty()) heard_ = Clock::now();
+    followed_[last_] = followed;
+    NoteOwed();
+    following_.emplace_back(Call{last_, 0, 0, group, wanted, kFollow, 0, 0, {}}, std::move(payload));
+    SendAll(&lock);
+    return followed;
+  }
+  // What comes next is taken, unless it has none for `slice_s`. The node is to hear of it now and then.
+  Followed::News Take(const FollowedRef& followed, double slice_s) {
+    auto news = followed->Take(slice_s);
+    if (const uint64_t taken = followed->OwedWord(); taken > 0) TellOf(*followed, std::string(reinterpret_cast<const char*>(&taken), sizeof(taken)));
+    return news;
+  }
+  // It waits no longer.
+  void Leave(const FollowedRef& followed) {
+    followed->End();
+    {
+      const std::lock_guard lock(mutex_);
+      if (followed_.erase(followed->number) == 0) return;
+      NoteOwed();
+    }
+    TellOf(*followed, "");
+  }
+
+  // -- plain writes
+
+  // `pipeline` hears the answers of `line` from now on; null: nobody does.
+  void SetLine(uint64_t line, std::shared_ptr<Pipeline> pipeline) {
+    const std::lock_guard lock(mutex_);
+    if (pipeline == nullptr || ended_) {
+      Forget(line);
+    } else {
+      lines_[line].pipeline = std::move(pipeline);
+    }
+  }
+  arrow::Status Write(PartWrite place, uint32_t kind, const std::shared_ptr<arrow::RecordBatch>& rows) override {
+    ARROW_ASSIGN_OR_RAISE(auto payload, EncodePayload(*rows, PoolForMessage(BytesOfBuffers(*rows))));
+    std::unique_lock lock(mutex_);
+    if (ended_) return arrow::Status::IOError("the stream has ended");
+    written_bytes_ += payload->size();
+    if (const auto line = lines_.find(place.line); line != lines_.end()) unanswered_bytes_ += line->second.unanswered.emplace_back(payload->size());
+    written_.emplace_back(Call{place.line, place.session, place.sequence, place.group, place.table, kind, 0, place.begins, {}}, std::move(payload));
+    SendAll(&lock);
+    return arrow::Status::OK();
+  }
+  // Until `Release`, what is written goes nowhere unless it is much. Takes no lock: who calls has Python's, for which others wait.
+  void Hold() { ++holders_; }
+  void Release() {
+    std::unique_lock lock(mutex_);
+    --holders_;
+    SendAll(&lock);
+  }
+  void Flush() override {
+    std::unique_lock lock(mutex_);
+    written_bytes_ = kHeldMax;
+    SendAll(&lock);
+  }
+
+  // -- answers
+
+  // What Python is needed for. Nothing: the stream has ended.
+  struct News {
+    std::vector<AskedRef> asked;    // calls of those who do not wait
+    std::vector<uint64_t> written;  // lines with answers for such
+    std::vector<PartAnswer> ended;  // lines, and how they have
+    std::vector<uint64_t> followed;  // calls of those who rest, and have something to take
+
+    bool empty() const { return asked.empty() && written.empty() && ended.empty() && followed.empty(); }
+  };
+  News Read() {
+    News news;
+    while (news.empty()) {
+      auto chunk = reader_->Next();
+      std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> answers;
+      const bool sound = chunk.ok() && ReadCalls(chunk->app_metadata, chunk->data, &answers).ok();
+      if (!sound || (answers.size() == 1 && answers.front().first.number == kHello)) {
+        End();
+        break;
+      }
+      std::map<uint64_t, std::vector<uint64_t>> written;
+      for (auto& [answer, payload] : answers) {
+        if (answer.outcome != kWritten) {
+          if (!TakeFollowed(answer, payload, &news)) TakeAnswer(answer, std::move(payload));
+        } else if (answer.index == kRefused || answer.index == kUnknown) {
+          news.ended.push_back({answer.number, answer.index});
+        } else {
+          written[answer.number].push_back(answer.index);
+        }
+      }
+      Hold();
+      for (const auto& [line, indexes] : written) TakeWritten(line, indexes, &news);
+      std::unique_lock lock(mutex_);
+      --holders_;
+      for (const PartAnswer& end : news.ended) Forget(end.line);
+      heard_ = Clock::now();
+      Tell(&lock);
+      SendAll(&lock);
+      news.asked = std::exchange(told_, {});
+    }
+    return news;
+  }
+  // Nothing is asked here any more: what has no answer is to be asked elsewhere. Those who do not wait are told no more by `Read`.
+  void End() {
+    std::unique_lock lock(mutex_);
+    ended_ = true;
+    for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
+    for (const auto& [number, asked] : sent_) Finish(asked, Asked::kLost);
+    for (const auto& [number, followed] : followed_) followed->End();
+    waiting_.clear();
+    sent_.clear();
+    parked_.clear();
+    followed_.clear();
+    lines_.clear();
+    NoteOwed();
+    Tell(&lock);
+  }
+  void Cancel() override {
+    if (const auto reader = Share(reader_)) static_cast<arrow::flight::FlightStreamReader*>(reader.get())->Cancel();
+  }
+  // For who has called `Read`, after `End`. The connection goes now: any traceback may keep this object.
+  void LetGo() {
+    const auto last = std::pair(Share(writer_), Share(reader_));
+    const std::lock_guard lock(ends_mutex_);
+    writer_.reset();
+    reader_.reset();
+  }
+
+  // For how many seconds answers have been owed without any that came. Takes no lock, as `Hold`.
+  double silent_s() const {
+    const Owed owed = owed_now_;
+    if (owed == Owed::kNothing) return 0;
+    const double silent_s = std::chrono::duration<double>(Clock::now() - heard_.load()).count();
+    return owed == Owed::kAnswers ? silent_s : std::max(0.0, silent_s - kBeatsLateS);
+  }
+
+ private:
+  using Clock = std::chrono::steady_clock;
+  // What the node owes: answers to calls; news to who follows tables, or a sign of life; or nothing.
+  enum class Owed { kNothing, kNews, kAnswers };
+  struct UnderWay {
+    size_t messages = 0, calls = 0;
+  };
+  struct Haste {
+    const CallStream* stream;
+    int64_t unread_max;
+    bool has_left;
+  };
+  struct WriteLine {
+    std::shared_ptr<Pipeline> pipeline;
+    std::vector<int64_t> unanswered;  // the bytes of each message
+  };
+  static constexpr int64_t kHeldMax = 4 << 20;
+  static constexpr uint32_t kTogetherMax = 4096;  // keys
+  static constexpr size_t kBytesMax = 256 << 10;  // of these
+  static constexpr double kBeatsLateS = 2;        // a node says something each second to who follows tables
+  static constexpr size_t kChangesMax = 2;        // messages with changes under way
+
+  static Call HeadOfLookUp(const CallTable& table) { return {0, 0, 0, table.group, table.id, kGet, 0, 0, table.local, 0}; }
+  static AskedRef NewLookUp(const std::shared_ptr<const CallTable>& table) {
+    auto asked = std::make_shared<Asked>();
+    asked->head = HeadOfLookUp(*table);
+    asked->table = table;
+    return asked;
+  }
+  // A look-up that has not left yet, and takes more keys.
+  AskedRef JoinLookUp(const std::shared_ptr<const CallTable>& table) {
+    AskedRef asked;
+    for (const AskedRef& each : waiting_) {
+      const bool same = each->table != nullptr && each->table->id == table->id && each->table->group == table->group && each->table->local == table->local;
+      if (same && each->joins && each->keys < kTogetherMax && each->payload.size() < kBytesMax) asked = each;
+    }
+    if (asked == nullptr) {
+      asked = waiting_.emplace_back(NewLookUp(table));
+      asked->joins = true;
+    }
+    return asked;
+  }
+  void AddCall(const Call& head, const std::string& payload, uint64_t ticket) {
+    waiting_.emplace_back(std::make_shared<Asked>(Asked{head, payload}))->tickets.emplace_back(ticket, kAllRows);
+  }
+  static void AddKey(const char* key, size_t size, Asked* asked) {
+    AppendNumber(static_cast<uint32_t>(size), &asked->payload);
+    asked->payload.append(key, size);
+    ++asked->keys;
+  }
+
+  // After each change of what is owed, with the lock.
+  void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : followed_.empty() ? Owed::kNothing : Owed::kNews; }
+
+  // What a group is asked in each of these goes out together.
+  enum Line : uint64_t { kReads, kLocalReads, kChanges, kSteps, kLines };
+  static uint64_t LineOf(const Call& head) {
+    return uint64_t{head.group} * kLines + (head.local ? kLocalReads : IsRead(head) ? kReads : head.kind == kJoint ? kSteps : kChanges);
+  }
+  static size_t CallsOf(const Asked& asked) { return asked.callers.size() + asked.tickets.size(); }
+
+  // Takes what may go now out of `waiting_`.
+  std::vector<AskedRef> TakeReady() {
+    // Each caller comes here, and most of them leave with nothing.
+    std::array<std::byte, 1024> room;
+    std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
+    std::pmr::unordered_map<uint64_t, size_t> calls(&memory);
+    for (const AskedRef& asked : waiting_) calls[LineOf(asked->head)] += CallsOf(*asked);
+    std::erase_if(calls, [this](const auto& each) {
+      const auto owed = owed_.find(each.first);
+      if (owed == owed_.end() || each.first % kLines == kSteps) return false;
+      // While one message with changes waits for the disk, another one is on its way, if that has as many.
+      return each.first % kLines != kChanges || owed->second.messages >= kChangesMax || each.second < owed->second.calls;
+    });
+    int64_t ready = 0;
+    for (const auto& [line, count] : calls) ready += static_cast<int64_t>(count);
+    gathered_ = ready;  // First: who leaves meanwhile looks at it.
+    if (ready == 0 || ready < *waking_) return {};
+    gathered_ = 0;
+    std::vector<AskedRef> together;
+    std::unordered_map<uint64_t, std::shared_ptr<size_t>> messages;
+    std::erase_if(waiting_, [&](const AskedRef& asked) {
+      const uint64_t line = LineOf(asked->head);
+      if (!calls.contains(line)) return false;
+      auto& message = messages[line];
+      if (message == nullptr) {
+        message = std::make_shared<size_t>(0);
+        ++owed_[line].messages;
+      }
+      ++owed_[line].calls;
+      ++*(asked->message = message);
+      together.push_back(asked);
+      return true;
+    });
+    return together;
+  }
+
+  bool MightWait() const {
+    if (haste_.stream != this || (waiting_.empty() && written_.empty() && following_.empty())) return false;
+    int64_t bytes = unanswered_bytes_;
+    for (const AskedRef& asked : waiting_) bytes += std::ssize(asked->payload);
+    return haste_.has_left |= bytes > haste_.unread_max;
+  }
+  void SendAll(std::unique_lock<std::mutex>* lock) {
+    if (ended_) {
+      for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
+      waiting_.clear();
+      Tell(lock);
+    }
+    if (sending_) return;
+    sending_ = true;
+    while (!ended_ && !MightWait()) {
+      CallMessage message;
+      const auto together = TakeReady();
+      std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
+      if (holders_ == 0 || written_bytes_ >= kHeldMax) {
+        written.swap(written_);
+        written_bytes_ = 0;
+      }
+      const auto following = std::exchange(following_, {});
+      if (together.empty() && written.empty() && following.empty()) break;
+      if (sent_.empty()) heard_ = Clock::now();
+      for (const AskedRef& asked : together) {
+        asked->head.number = ++last_;
+        sent_[last_] = asked;
+        unanswered_bytes_ += std::ssize(asked->payload);
+      }
+      NoteOwed();
+      auto writer = writer_;  // It is there until `End`.
+      lock->unlock();
+      for (const AskedRef& asked : together) {
+        std::string keys;
+        if (asked->keys > 0) {
+          AppendNumber(asked->keys, &keys);
+          keys.append(asked->payload);
+        }
+        AppendCall(asked->head, asked->keys > 0 ? keys : asked->payload, &message.heads);
+      }
+      for (const auto& [head, payload] : following) AppendCall(head, payload, &message.heads);
+      bool sent = true;
+      for (auto& [head, payload] : written) {
+        if (message.full()) sent = sent && message.Write(writer.get()).ok();
+        AppendCall(head, std::move(payload), &message);
+      }
+      sent = sent && message.Write(writer.get()).ok();
+      writer.reset();
+      if (!sent) Cancel();
+      lock->lock();
+      if (!sent) break;
+    }
+    sending_ = false;
+  }
+
+  void TellOf(const Followed& followed, std::string payload) {
+    std::unique_lock lock(mutex_);
+    following_.emplace_back(Call{0, 0, followed.number, 0, 0, kFollow, 0, 0, {}}, std::move(payload));
+    SendAll(&lock);
+  }
+  // False: it is not for who follows tables.
+  bool TakeFollowed(const CallAnswer& answer, const std::shared_ptr<arrow::Buffer>& payload, News* news) {
+    const std::lock_guard lock(mutex_);
+    const auto found = followed_.find(answer.number);
+    if (found == followed_.end()) return answer.outcome == kQuiet;
+    const FollowedRef followed = found->second;
+    if (answer.outcome != kQuiet && answer.outcome != kDone) followed_.erase(found);
+    NoteOwed();
+    if (followed->Add(answer, payload)) news->followed.push_back(answer.number);
+    return true;
+  }
+
+  void CountOff(WriteLine* line, size_t messages) {
+    const auto first = line->unanswered.begin(), end = first + static_cast<int64_t>(std::min(messages, line->unanswered.size()));
+    unanswered_bytes_ -= std::accumulate(first, end, int64_t{0});
+    line->unanswered.erase(first, end);
+  }
+  void Forget(uint64_t line) {
+    if (auto found = lines_.extract(line)) CountOff(&found.mapped(), SIZE_MAX);
+  }
+  void TakeWritten(uint64_t line, const std::vector<uint64_t>& indexes, News* news) {
+    std::unique_lock lock(mutex_);
+    const auto found = lines_.find(line);
+    if (found == lines_.end()) return;
+    const auto pipeline = found->second.pipeline;
+    CountOff(&found->second, indexes.size());
+    lock.unlock();
+    if (pipeline->Hear(indexes)) {
+      pipeline->Send();
+    } else {
+      news->written.push_back(line);
+    }
+  }
+
+  void TakeAnswer(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> payload) {
+    AskedRef asked;
+    if (const std::lock_guard lock(mutex_); auto parked = parked_.extract(answer.number)) {
+      asked = std::move(parked.mapped());
+    } else {
+      const auto found = sent_.find(answer.number);
+      if (found == sent_.end()) return;
+      asked = std::move(found->second);
+      sent_.erase(found);
+      unanswered_bytes_ -= std::ssize(asked->payload);
+      NoteOwed();
+      const auto owed = owed_.find(LineOf(asked->head));
+      --owed->second.calls;
+      if (--*asked->message == 0 && --owed->second.messages == 0) owed_.erase(owed);
+    }
+    bool good = answer.outcome != kElsewhere;
+    if (good && asked->table != nullptr) {
+      auto rows = answer.outcome == kDone ? DecodePayload(std::move(payload), asked->table->rows) : arrow::Status::Invalid("no rows");
+      good = rows.ok() && (*rows)->num_rows() == asked->keys;
+      if (good) {
+        for (const auto& column : (*rows)->column_data()) AddColumn(&asked->source, column);
+        asked->rows = std::move(*rows);
+      }
+    }
+    asked->answer = answer;
+    asked->said = std::move(payload);
+    const std::lock_guard lock(mutex_);
+    Finish(asked, good ? Asked::kAnswered : Asked::kNotHere);
+  }
+  void Finish(const AskedRef& asked, Asked::State state) {
+    if (!asked->tickets.empty() && !ended_) told_.push_back(asked);
+    asked->state = state;
+    answered_.insert(answered_.end(), asked->callers.begin(), asked->callers.end());
+  }
+  void Tell(std::unique_lock<std::mutex>* lock) { Caller::Tell(&answered_, lock); }
+  template <typename T>
+  std::shared_ptr<T> Share(const std::shared_ptr<T>& end) {
+    const std::lock_guard lock(ends_mutex_);
+    return end;
+  }
+
+  std::mutex ends_mutex_;  // for who takes these two at any time; nothing waits under it
+  std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer_;
+  std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader_;
+  static inline thread_local Haste haste_{};
+  std::mutex mutex_;
+  std::deque<AskedRef> waiting_;
+  std::unordered_map<uint64_t, AskedRef> sent_, parked_;  // by their numbers
+  std::unordered_map<uint64_t, FollowedRef> followed_;      // by their numbers
+  std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these, and of those that are parked
+  const Waking waking_ = std::make_shared<Waking::element_type>(0);
+  std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
+  std::unordered_map<uint64_t, UnderWay> owed_;  // by line
+  std::unordered_map<uint64_t, WriteLine> lines_;
+  std::vector<CallerRef> answered_;              // They do not know it yet.
+  std::vector<AskedRef> told_;                   // answered to somebody who does not wait
+  std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
+  int64_t written_bytes_ = 0;                                             // of these
+  std::atomic<int> holders_ = 0;
+  int64_t unanswered_bytes_ = 0;                  // of writes, and of calls that were sent: the node may not have read them
+  std::atomic<Clock::time_point> heard_{};        // when an answer came last, or the first that is owed was asked for
+  std::atomic<Owed> owed_now_ = Owed::kNothing;
+  uint64_t last_ = 0;
+  bool sending_ = false, ended_ = false;
+};
+
+inline std::shared_ptr<LineStream> LinesOf(const std::shared_ptr<CallStream>& calls) { return calls; }
+inline std::shared_ptr<CallStream> MakeCalls(const std::shared_ptr<arrow::ipc::RecordBatchWriter>& writer,
+                                             std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader) {
+  return std::make_shared<CallStream>(std::static_pointer_cast<arrow::flight::MetadataRecordBatchWriter>(writer), std::move(reader));
+}
+
+}  // namespace marble

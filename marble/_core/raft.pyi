@@ -1,0 +1,729 @@
+"""Log entries, log frames, and the steady-state replication rules."""
+
+from collections.abc import Buffer, Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Final, Self, final
+
+import pyarrow as pa
+
+from marble._core.rows import PlainTable
+from marble.model.schema import TableInfo
+from marble.types import EntryKind, HardState
+
+# raft/term_index.pxi
+
+@final
+class EntrySpan:
+    """A run of log entries ``[first, end)`` without payloads: terms and sizes in bytes. Immutable; may be empty."""
+
+    @staticmethod
+    def of(first: int, terms: Sequence[int], sizes: Sequence[int] | None = None) -> EntrySpan:
+        """Make a span from Python integers.
+
+        Parameters
+        ----------
+        first
+            Index of the first entry, at least 1.
+        terms
+            One term per entry, each at least 1, never falling.
+        sizes
+            One size in bytes per entry; all 0 if None.
+
+        Raises
+        ------
+        ProtocolError
+            An index, term or size is out of range, terms fall, or the lengths differ.
+        """
+
+    @staticmethod
+    def from_buffers(first: int, terms: Buffer, sizes: Buffer) -> EntrySpan:
+        """Make a span from contiguous buffers of native uint64, which are copied. Raises ProtocolError as `of` does."""
+
+    @property
+    def first(self) -> int: ...
+    @property
+    def end(self) -> int: ...
+    @property
+    def first_term(self) -> int:
+        """Raises IndexError if empty."""
+
+    @property
+    def last_term(self) -> int:
+        """Raises IndexError if empty."""
+
+    @property
+    def bytes(self) -> int:
+        """Sum of all sizes."""
+
+    def term_at(self, index: int) -> int:
+        """Term of entry `index`. Raises IndexError outside ``[first, end)``."""
+
+    def size_at(self, index: int) -> int:
+        """Size of entry `index` in bytes. Raises IndexError outside ``[first, end)``."""
+
+    def slice(self, first: int, end: int) -> EntrySpan:
+        """Entries ``[first, end)``. Raises IndexError unless ``self.first <= first <= end <= self.end``."""
+
+    def terms(self) -> list[int]: ...
+    def sizes(self) -> list[int]: ...
+    def __len__(self) -> int: ...
+    def __eq__(self, value: object, /) -> bool: ...
+    def __hash__(self) -> int: ...
+
+@final
+class TermIndex:
+    """Terms and sizes of the log ``[first_index, last_index]``, and the term of the entry before it. For one thread.
+
+    Parameters
+    ----------
+    first_index
+        Index that the first entry to be appended will have, at least 1.
+    previous_term
+        Term of entry ``first_index - 1``; 0 if there is none.
+    """
+
+    def __init__(self, first_index: int = 1, previous_term: int = 0) -> None: ...
+    @property
+    def first_index(self) -> int: ...
+    @property
+    def last_index(self) -> int:
+        """``first_index - 1`` when the log is empty."""
+
+    @property
+    def last_term(self) -> int: ...
+    def __len__(self) -> int: ...
+    def term_at(self, index: int) -> int:
+        """Term of entry `index`. Raises IndexError outside ``[first_index - 1, last_index]``."""
+
+    def append(self, span: EntrySpan) -> None:
+        """Add `span` at the end.
+
+        Raises IndexError unless it starts at ``last_index + 1``, ProtocolError if terms would fall.
+        """
+
+    def first_conflict(self, span: EntrySpan) -> int:
+        """The first index of `span` whose entry this log lacks or has with another term; ``span.end`` if there is none.
+
+        Entries below ``first_index`` count as equal. Raises IndexError if `span` starts beyond ``last_index + 1``.
+        """
+
+    def truncate(self, first: int) -> None:
+        """Drop entries from `first` on. Raises IndexError outside ``[first_index, last_index + 1]``."""
+
+    def purge(self, end: int) -> None:
+        """Drop entries before `end`, but keep the term of ``end - 1``.
+
+        Raises IndexError outside ``[first_index, last_index + 1]``.
+        """
+
+    def clip(self, first: int, end: int, bytes_max: int) -> int:
+        """The largest ``e <= end`` such that ``[first, e)`` has at most `bytes_max` bytes, or else exactly one entry.
+
+        An empty range stays empty.
+        """
+
+    def bytes(self, first: int, end: int) -> int:
+        """Total size of entries ``[first, end)``."""
+
+    def last_index_at_most_term(self, index: int, term: int) -> int:
+        """The largest ``i <= index`` whose term is at most `term` (etcd's ``findConflictByTerm``).
+
+        An `index` beyond the log counts as ``last_index``. When even entry ``first_index - 1`` has a greater term, the
+        answer is ``max(first_index - 2, 0)``, of which this index knows no term. Raises IndexError if `index` is below
+        ``first_index - 1``.
+        """
+
+    def span(self, first: int, end: int) -> EntrySpan:
+        """Entries ``[first, end)`` as a span. Raises IndexError outside the log."""
+
+# raft/entry_batch.pxi
+
+ENTRY_SCHEMA: pa.Schema
+
+@final
+class Proposal:
+    """An entry as its proposer makes it: all but its place in the log. Immutable.
+
+    Parameters
+    ----------
+    kind
+        Any kind of entry: not HARD_STATE, not SNAPSHOT.
+    table
+        Id of the table, 0 where there is none.
+    payload
+        What `encode_payload` returned; kept, not copied. None exactly for NOOP, OPEN_SESSION and CLOSE_SESSION.
+    session, sequence
+        Who proposes and its how-manieth proposal this is; 0 for no session. A CLOSE_SESSION names its session.
+
+    Raises
+    ------
+    UsageError
+        The kind cannot be proposed, or the payload does not fit it.
+    """
+
+    def __new__(
+        cls,
+        kind: EntryKind | int,
+        table: int = 0,
+        payload: pa.Buffer | None = None,
+        session: int = 0,
+        sequence: int = 0,
+    ) -> Self: ...
+    @property
+    def kind(self) -> EntryKind: ...
+    @property
+    def table(self) -> int: ...
+    @property
+    def payload(self) -> pa.Buffer | None: ...
+    @property
+    def session(self) -> int: ...
+    @property
+    def sequence(self) -> int: ...
+    @property
+    def checksum(self) -> int: ...
+    @property
+    def nbytes(self) -> int:
+        """Bytes of the payload: what every limit on the bytes of entries counts."""
+
+def entry_checksum(
+    kind: EntryKind | int, session: int, sequence: int, table: int, payload: pa.Buffer | None = None
+) -> int:
+    """XXH3-64 over little-endian ``struct "<BxxxIQQ"`` of (kind, table, session, sequence), then the payload."""
+
+def encode_payload(batch: pa.RecordBatch) -> pa.Buffer:
+    """One uncompressed IPC record-batch message with the rows of `batch`, zero-filled to a whole number of 64 bytes.
+
+    Raises UsageError if Arrow cannot write the batch.
+    """
+
+def decode_payload(buffer: pa.Buffer, schema: pa.Schema) -> pa.RecordBatch:
+    """The rows of a payload that `encode_payload` made of a batch of `schema`.
+
+    Shares the memory of `buffer` if that starts 8-byte aligned, else of one copy of it. The message and the lengths of
+    all buffers are checked; offsets and values are not: call ``validate(full=True)`` before you trust them.
+
+    Raises
+    ------
+    ProtocolError
+        Not a whole, uncompressed record-batch message of IPC V5 with the columns of `schema`.
+    """
+
+def build_entries(
+    group: int, first_index: int, term: int, proposals: Iterable[Proposal], time_us: int = 0
+) -> pa.RecordBatch:
+    """The `proposals` as entries ``first_index, first_index + 1, ...`` of `term` (schema `ENTRY_SCHEMA`).
+
+    All of them were taken in at `time_us`, microseconds since 1970 UTC on the leader's clock. A single proposal's
+    payload is not copied. Raises UsageError if the payloads together exceed 2 GiB.
+    """
+
+def snapshot_row(
+    group: int, index: int, term: int, session: int, sequence: int, payload: pa.Buffer | None = None
+) -> pa.RecordBatch:
+    """One row of kind SNAPSHOT, with its checksum. What its numbers mean is said where such rows are used.
+
+    `payload_at` is None or a whole number of 64 bytes, and is not copied. Raises InvariantError if a number is out of
+    range.
+    """
+
+def verify_entries(batch: pa.RecordBatch) -> None:
+    """Recompute the checksum of every entry. Raises CorruptionError that names the first entry that is damaged."""
+
+def check_contiguous(batch: pa.RecordBatch) -> None:
+    """Check that the rows are a run of one group's log, fit to come from a peer; an empty batch is.
+
+    Raises
+    ------
+    ProtocolError
+        Wrong schema, a null, indexes not consecutive or out of range, several groups, a kind that no entry has (unknown,
+        HARD_STATE, SNAPSHOT), falling or zero terms, a time out of range, a CLOSE_SESSION without session, or a payload
+        that is no whole number of 64 bytes or that the kind may not have.
+    """
+
+def membership_changes(batch: pa.RecordBatch) -> tuple[int, ...]:
+    """Indexes, ascending, of the entries of `batch` that change the membership (kind MEMBERSHIP)."""
+
+def entry_heads(batch: pa.RecordBatch) -> list[tuple[int, int, int, int, int, int]]:
+    """``(index, kind, session, sequence, time_us, table)`` of each entry of `batch`."""
+
+def admit_entries(batch: pa.RecordBatch, bytes_max: int, snapshot: bool = False) -> pa.RecordBatch:
+    """Check everything about a batch that a peer has sent; return a copy of it in one 64-byte aligned allocation.
+
+    Checked: schema, at least one row, at most `bytes_max` bytes in all buffers, ``validate(full=True)``,
+    `check_contiguous` and `verify_entries`. Because the copy is aligned, its payloads decode without another one.
+
+    With `snapshot`, what stands in the place of `check_contiguous` is that there is exactly one row, of kind SNAPSHOT:
+    index and term in range, neither time nor table, a payload of whole 64 bytes or none.
+
+    Raises
+    ------
+    ProtocolError
+        Something is wrong with the batch.
+    """
+
+def pack_entries(batch: pa.RecordBatch, front: bytes) -> pa.Buffer:
+    """The bytes `front` and, behind them, the entries of `batch`, as a peer sends a few small ones."""
+
+def unpack_entries(packed: bytes | pa.Buffer, rows: int, bytes_max: int) -> pa.RecordBatch:
+    """So many entries, which a peer has packed. Raises as `admit_entries`."""
+
+def group_of_entries(batch: pa.RecordBatch) -> int:
+    """The group of the first entry. Raises UsageError if there is none."""
+
+def payload_at(batch: pa.RecordBatch, row: int) -> pa.Buffer:
+    """The payload of row `row`, sharing the batch's memory. Raises IndexError."""
+
+def write_run(
+    batch: pa.RecordBatch, row: int, table: PlainTable
+) -> tuple[list[int], pa.RecordBatch | None, pa.Buffer | None]:
+    """The small writes into `table` that `batch` has from row `row` on, put together.
+
+    Returns
+    -------
+    list of int, pyarrow.RecordBatch, pyarrow.Buffer
+        How many rows each of the writes has; all of them; and for each row the index of its entry, as uint64. It ends before the
+        first entry that is another one, large, or wrong.
+    """
+
+def followed_runs(
+    batch: pa.RecordBatch, tables: dict[int, PlainTable | None], refused: Iterable[int]
+) -> list[int | tuple[int, int, pa.RecordBatch, bytes]]:
+    """What the entries whose indexes are not `refused` did to `tables`, by their ids, in the order of each table.
+
+    Small writes, or deletes, are put together: kind, table, rows or keys, and for each the index of its entry, as uint64. Any other entry
+    that may concern them is given by its row, as are those of a table for which there is None.
+    """
+
+def entry_span(batch: pa.RecordBatch) -> EntrySpan:
+    """Indexes, terms and payload bytes of rows that `check_contiguous` accepts. Raises UsageError if there are none."""
+
+def places_checksum(batch: pa.RecordBatch, seed: int = 0) -> int:
+    """XXH3-64 with `seed` over the values of the columns index, term, time_us and checksum, one column after the other."""
+
+def concat_entries(batches: Iterable[pa.RecordBatch]) -> pa.RecordBatch:
+    """The rows of all `batches` in one batch with contiguous buffers; a single batch is returned as it is.
+
+    Raises UsageError if there is none, if one is not of `ENTRY_SCHEMA`, or if payloads together exceed 2 GiB.
+    """
+
+# raft/frame.pxi
+
+FRAME_ALIGNMENT: Final[int]
+"""Frames are multiples of this many bytes."""
+
+FRAME_METADATA_BYTES_MAX: Final[int]
+"""No frame's metadata, in which the seal stands, is longer."""
+
+SEAL_MAGIC: Final[bytes]
+"""What every seal's text begins with."""
+
+SEAL_BYTES: Final[int]
+"""Length of a seal's text: the magic, then length, segment, position, synced, chain and checksum of 16 hex digits
+each."""
+
+FRAME_OVERHEAD_BYTES_MAX: Final[int]
+"""Bytes of a frame besides its rows, at most."""
+
+FRAME_ROW_BYTES_MAX: Final[int]
+"""Bytes of a row besides its payload, at most."""
+
+@final
+class Seal:
+    """What a sound frame says of itself. Made by `check_frame` only."""
+
+    @property
+    def length(self) -> int:
+        """Bytes of the frame; the next one starts behind them."""
+
+    @property
+    def segment(self) -> int:
+        """Number of the segment that it was written to."""
+
+    @property
+    def position(self) -> int:
+        """Where in that segment it starts."""
+
+    @property
+    def synced(self) -> int:
+        """All bytes of the segment below this offset were durable before the frame was written; ``<= position``."""
+
+    @property
+    def chain(self) -> int:
+        """Checksum of the frame before it; 0 in the header of the first segment."""
+
+    @property
+    def checksum(self) -> int:
+        """Its own checksum: the chain of the frame behind it."""
+
+    @property
+    def metadata_bytes(self) -> int:
+        """Bytes of the frame in front of its body."""
+
+def encode_header(version: str, segment: int, chain: int) -> tuple[pa.Buffer, int]:
+    """The first frame of a segment, which holds the schema, and its checksum."""
+
+def encode_frame(
+    hard_states: list[tuple[int, int, int, int]],
+    ranges: list[tuple[pa.RecordBatch, int, int]],
+    segment: int,
+    position: int,
+    synced: int,
+    chain: int,
+    snapshots: Sequence[tuple[int, int, int, int]] = ...,
+) -> tuple[pa.Buffer, pa.RecordBatch, int]:
+    """One frame of all the rows: first the hard states, then the snapshots' positions, then the ranges.
+
+    Parameters
+    ----------
+    hard_states
+        ``(group, term, vote, commit)``.
+    ranges
+        ``(batch, row, end)``: rows ``[row, end)`` of a batch that `check_entries` accepted.
+    segment, position, synced, chain
+        As in `Seal`.
+    snapshots
+        ``(group, index, term, last)``: everything up to ``index`` is in a snapshot, and of the entries before this frame
+        those up to ``last`` stay.
+
+    Returns
+    -------
+        The frame; the same rows as a batch that shares the frame's memory; the frame's checksum.
+
+    Raises
+    ------
+    InvariantError
+        There are no rows, or the payloads exceed 2 GiB.
+    """
+
+def check_frame(data: Buffer, offset: int, segment: int, position: int, bytes_max: int) -> Seal | int:
+    """Look for a frame at `offset` of `data` that claims to stand at `position` of `segment`.
+
+    Returns its seal if it is sound; 0 if there is no such frame; otherwise the number of bytes from `offset` on, more
+    than there are, that it takes to tell. `bytes_max` bounds that number and the length of a frame.
+    """
+
+def copy_frame(data: Buffer, offset: int, seal: Seal) -> pa.Buffer:
+    """The frame that `check_frame` found at `offset`, in memory of its own, aligned to 64 bytes."""
+
+def decode_frame(data: Buffer, offset: int, seal: Seal) -> pa.RecordBatch:
+    """The rows of the record batch frame that `check_frame` found at `offset`, in memory of their own, aligned to 64 bytes.
+
+    Raises CorruptionError if the sound frame does not hold a batch of `marble.model.schema.ENTRY_SCHEMA`.
+    """
+
+def check_entries(batch: pa.RecordBatch, group: int) -> tuple[int, int, int, int, int]:
+    """Check that `batch` is a run of entries of `group` that may be encoded.
+
+    Returns ``(first index, first term, last term, payload bytes, bytes of the largest payload)``. Raises
+    InvariantError if it has another schema, nulls, no rows, rows of another group or rows that are no entries, or
+    if indexes have gaps or terms fall.
+    """
+
+def frame_runs(batch: pa.RecordBatch) -> list[tuple[int, int, int, int, int]]:
+    """Split a decoded batch into ``(group, state, row, end, index of row)``.
+
+    A row that is no entry is a run of its own, and ``state`` is its kind, HARD_STATE or SNAPSHOT; entries have state 0 and
+    are together as long as the group is the same and indexes follow each other.
+    Raises CorruptionError if indexes or terms are out of range or terms fall within a run.
+    """
+
+def terms_and_sizes(batch: pa.RecordBatch, row: int, end: int) -> tuple[bytes, bytes]:
+    """Terms and payload sizes of rows ``[row, end)`` as native uint64."""
+
+def clip_entries(batch: pa.RecordBatch, row: int, end: int, bytes_max: int) -> tuple[int, int]:
+    """The largest ``e <= end`` such that the payloads of ``[row, e)`` have at most `bytes_max` bytes, but at least
+    ``row + 1``.
+
+    Returns ``(e, payload bytes of [row, e))``.
+    """
+
+@final
+class EntryGatherer:
+    """Makes one batch of the entries of `group` from `first` on, out of many frames: at least one, else `bytes_max` of payloads at most."""
+
+    def __init__(self, group: int, first: int, bytes_max: int) -> None: ...
+    @property
+    def end(self) -> int:
+        """The index of the entry that is to come next."""
+
+    @property
+    def full(self) -> bool:
+        """Whether no more is to be added."""
+
+    def add(self, source: pa.RecordBatch | pa.Buffer, row: int, count: int) -> None:
+        """Take what fits of `count` rows from `row` on, of a batch or of a sound frame in aligned memory.
+
+        Raises InvariantError if they are not the next entries, and as `decode_frame`. Nothing is taken then.
+        """
+
+    def batch(self) -> pa.RecordBatch:
+        """All that were taken. Those of a single source are not copied."""
+
+# raft/frame_appender.pxi
+
+def zeros_behind(end: int, room: int, nbytes: int, segment_bytes_max: int) -> int:
+    """How many zeros are to be written behind a frame of `nbytes` at `end` of a segment that has `room`."""
+
+def rows_of_frame(frame: pa.Buffer) -> pa.RecordBatch:
+    """The entries in the bytes of a frame that `FrameAppender.take_written` gave."""
+
+@final
+class FrameAppender:
+    """Appends frames of entries to the last segment of a log, for `marble.fast_path`; entered by whoever else writes there.
+
+    Segments are to have at most `segment_bytes_max` bytes.
+    """
+
+    def __new__(cls, segment_bytes_max: int) -> Self: ...
+    def __enter__(self) -> FrameAppender:
+        """Keep everybody else from writing."""
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+    def end(self) -> tuple[int, int, int]:
+        """Where the segment ends, its chain, and where its file does; while it is entered."""
+
+    def set_end(self, descriptor: int, segment: int, end: int, chain: int, file_end: int, first_frame: int) -> None:
+        """Go on there, in the file `descriptor`; -1: there is none. While it is entered."""
+
+    def take_written(self) -> list[tuple[int, int, int, int, int, int, pa.Buffer]]:
+        """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
+
+    def look(self) -> tuple[list[tuple[int, int, int, int, int, int, pa.Buffer]], tuple[int, int, int]]:
+        """What `take_written` and `end` give between two writes, for who has not entered it."""
+
+    def write_states(self, states: Mapping[int, HardState]) -> bool:
+        """Make those of these groups durable, together with entries that wait. False: the segment is full, or there is a `failure`."""
+
+    def wait_for_written(self, seconds: float) -> None:
+        """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""
+
+    def fail(self, why: str) -> None:
+        """Let nothing be written from now on. The first reason stays."""
+
+    @property
+    def failure(self) -> str:
+        """Why nothing can be written any more; empty if that is not so."""
+
+    def wait_for_space(self, wait: bool) -> None:
+        """Whether a write waits from now on while the disk is full, instead of failing."""
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether a write waits for that."""
+
+    def take_syncs(self) -> tuple[int, float]:
+        """How many syncs there were since the last call, and how long they took in all, in seconds."""
+
+# raft/fast_path.pxi
+
+def slots_of_change(table: PlainTable, rows: pa.RecordBatch | None = None) -> list[int]:
+    """What a write of `rows`, which are right for `table`, shares with the reads that depend on it. None: any rows may change."""
+
+def slots_of_read(table: int, keys: Sequence[bytes] | None = None) -> list[int]:
+    """The same of a look-up of encoded `keys`. None: of a scan."""
+
+def followed_ids(table: TableInfo) -> list[int]:
+    """What entries may call `table`: who follows it hears of those."""
+
+@final
+class FastPathLeader:
+    """The log of a leader while nothing changes: it ends at `last` when that begins, and is committed up to `commit`.
+
+    `last_question`: that of whoever asked on the same streams before, for reads.
+    """
+
+    def __new__(
+        cls, group: int, term: int, last: int, commit: int, voters: int, message_bytes_max: int, last_question: int = 0
+    ) -> Self: ...
+    def add_peer(self, node: int, votes: bool, match: int) -> None:
+        """`node` is to get what comes from now on; all before has been sent to it. `votes`: it counts for the majority."""
+
+    def drop_peer(self, node: int) -> None:
+        """`node` gets nothing from here any more: the core looks after it."""
+
+    def append(self, proposal: Proposal, time_us: int, certain: bool = False, slots: Sequence[int] = ()) -> int:
+        """Take an entry in; its index. `certain`: nothing can keep it from taking effect, once it is committed.
+
+        `slots`: all that it changes; none: that is not known.
+        """
+
+    def is_next(self, session: int, sequence: int, applied: int) -> bool:
+        """Whether a write with this stamp would be no repeat, of a session whose writes come in order; see ``stamps.hpp``."""
+
+    def is_first(self, session: int, sequence: int, applied: int) -> bool:
+        """The same of a first attempt, in a session whose changes overtake each other."""
+
+    def lasts(self, used_us: int, now_us: int) -> bool:
+        """Whether a session that was used at `used_us` is there for an entry of `now_us`."""
+
+    def last_write(self, index: int, slots: Sequence[int]) -> int:
+        """The entry that must be applied for a read with these slots to find all up to entry `index`."""
+
+    def keep_recent(self) -> None:
+        """Keep what is committed from now on, as far as it is not much, for `recent`."""
+
+    def recent(self, since: int, tables: Sequence[int]) -> tuple[int, pa.RecordBatch | None] | None:
+        """The entries behind `since` that change one of `tables`, if there are any, and the index up to which that is all.
+
+        None: that is not known here.
+        """
+
+    def next_append(self, node: int) -> pa.RecordBatch | None:
+        """What `node` is to be sent next, if it is in step and has answered enough."""
+
+    def matched(self, node: int, votes: bool, index: int) -> None:
+        """`node` has everything up to `index` on its disk."""
+
+    def owes(self, node: int) -> bool:
+        """Whether `node` waits to be told of more that is committed, and no entries will tell it."""
+
+    def told(self, node: int) -> None:
+        """`node` is told so now."""
+
+    def answered(self, node: int, index: int, waits: bool = False) -> bool:
+        """The same as the answer of `node`, which may wait for word of what is committed.
+
+        False: it is not in step, or cannot know of so much, and the core is to hear of it.
+        """
+
+    def take_slow(self) -> list[int]:
+        """Peers that were left to the core since the last call, as too much was kept for them."""
+
+    def advance(self) -> bool:
+        """Commit what a majority has. Returns whether that is news."""
+
+    def add_read(self) -> int:
+        """A read has come: the number of the question that confirms it."""
+
+    def next_question(self, node: int) -> int:
+        """What `node` is to be asked now; 0: nothing."""
+
+    def take_word(self, node: int, question: int, follows: bool) -> bool:
+        """The answer of `node`: it `follows` this leader still, or not. Returns whether this decides about reads."""
+
+    def lose_word(self, node: int) -> bool:
+        """The way on which `node` was asked has ended: it may be asked again. Returns whether this decides about reads."""
+
+    def add_asker(self, node: int, question: int) -> bool:
+        """`node` follows this leader, and asks for its own reads. Returns whether this decides about others."""
+
+    def give_up(self) -> None:
+        """Nobody is to confirm the reads that wait."""
+
+    def take_replies(self) -> list[tuple[int, int, int]]:
+        """Of those who are to be told now: node, question, and the entry that its reads must see applied; 0: others are to confirm them."""
+
+    def confirms(self, question: int) -> bool:
+        """Whether the reads of `question` are confirmed."""
+
+    def gave_up(self, question: int) -> bool:
+        """Whether they never will be."""
+
+    def next_write(self) -> list[tuple[int, pa.RecordBatch]]:
+        """Bytes and entries of what the disk is to have next, in order; nothing while it has not reported the last."""
+
+    def take_back(self) -> None:
+        """What the disk was given last could not be written: it is to be given again."""
+
+    def persisted(self, index: int) -> None:
+        """The disk here has everything up to `index`."""
+
+    def take_new(self) -> list[pa.RecordBatch]:
+        """What the core has not heard of."""
+
+    @property
+    def matches(self) -> dict[int, int]: ...
+    @property
+    def last_question(self) -> int: ...
+    @property
+    def term(self) -> int: ...
+    @property
+    def last_index(self) -> int: ...
+    @property
+    def given_index(self) -> int: ...
+    @property
+    def persisted_index(self) -> int: ...
+    @property
+    def commit_index(self) -> int: ...
+
+@final
+class FastPathFollower:
+    """The log of a follower while nothing changes: it ends at `last`, an entry of `last_term`, when that begins."""
+
+    def __new__(
+        cls, group: int, leader: int, term: int, last: int, last_term: int, commit: int, last_question: int = 0
+    ) -> Self: ...
+    def follows(self, leader: int, term: int, previous: int, previous_term: int) -> bool:
+        """Whether entries that `leader` sends in `term`, behind entry `previous`, follow directly on what is here."""
+
+    def append(self, first: int, batch: pa.RecordBatch, nbytes: int) -> None:
+        """Take in such entries, from index `first` on."""
+
+    def commit(self, index: int) -> bool:
+        """The leader has committed up to `index`, which may lie beyond what is here. Returns whether that is news."""
+
+    def add_read(self) -> int:
+        """See `FastPathLeader.add_read`."""
+
+    def next_question(self) -> int:
+        """What the leader is to be asked now; 0: nothing."""
+
+    def take_word(self, node: int, question: int, read_index: int) -> bool:
+        """The answer of `node`: see `FastPathLeader.take_replies`. Returns whether this decides about reads."""
+
+    def give_up(self) -> None:
+        """Nobody is to confirm the reads that wait."""
+
+    def confirms(self, question: int) -> bool:
+        """See `FastPathLeader.confirms`."""
+
+    def gave_up(self, question: int) -> bool:
+        """See `FastPathLeader.gave_up`."""
+
+    @property
+    def read_index(self) -> int:
+        """What the reads that are confirmed must see applied."""
+
+    @property
+    def leader(self) -> int: ...
+    @property
+    def last_question(self) -> int: ...
+    def next_write(self) -> list[tuple[int, pa.RecordBatch]]:
+        """See `FastPathLeader.next_write`."""
+
+    def take_back(self) -> None:
+        """What the disk was given last could not be written: it is to be given again."""
+
+    def persisted(self, index: int) -> None:
+        """The disk here has everything up to `index`."""
+
+    def take_new(self) -> list[pa.RecordBatch]:
+        """See `FastPathLeader.take_new`."""
+
+    @property
+    def term(self) -> int: ...
+    @property
+    def last_index(self) -> int: ...
+    @property
+    def given_index(self) -> int: ...
+    @property
+    def persisted_index(self) -> int: ...
+    @property
+    def commit_index(self) -> int: ...
+
+@final
+class LineOrder:
+    """What a node decides about a line of writes; see ``line_order.hpp``."""
+
+    @property
+    def takes(self) -> bool: ...
+    @property
+    def may_go_quickly(self) -> bool: ...
+    def refuse(self) -> None: ...
+    def went_quickly(self) -> None: ...
+    def goes_slowly(self) -> None: ...
+    def written(self, index: int) -> None: ...
+    def tell(self, quick: Sequence[int]) -> list[int]: ...
+    def end(self, owes_quick: bool, lost: bool) -> int | None: ...
