@@ -9,6 +9,11 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+lazy from rich.console import Console
+lazy from rich.rule import Rule
+lazy from rich.table import Table
+lazy from rich.text import Text
+
 CELL_WIDTH_MAX: Final = 60
 """Terminal cells of a stored value that are shown."""
 
@@ -34,11 +39,6 @@ def _rendered(
     cell_width: int | None = None,
     line_width: int = _UNLIMITED,
 ) -> Iterator[str]:
-    from rich.console import Console
-    from rich.rule import Rule
-    from rich.table import Table
-    from rich.text import Text
-
     table = Table.grid(padding=(0, 2))
     for column in range(len(rows[0])):
         table.add_column(justify="right" if numbers and numbers[column] else "left", no_wrap=True, max_width=cell_width)

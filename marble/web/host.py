@@ -8,6 +8,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+lazy import psutil
+
 from marble.runtime import descriptors
 from marble.web.health import Disk
 
@@ -24,8 +26,6 @@ class Process:
 
 def look_at_process() -> Process:
     """This process as it is now."""
-    import psutil
-
     try:
         process = psutil.Process()
         threads, resident_bytes = process.num_threads(), process.memory_info().rss

@@ -11,6 +11,9 @@ import platform
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+lazy from prometheus_client import CollectorRegistry, generate_latest
+lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+
 from marble.runtime.metrics import EDGES, Counter, Distribution, Gauge, Histogram, Instrument, Labels
 from marble.types import Role
 from marble.web.health import examine, is_ready
@@ -19,8 +22,6 @@ from marble.web.metric_definitions import METRIC_DEFINITIONS, PREFIX, Kind, Metr
 from marble.web.sampling import peers
 
 if TYPE_CHECKING:
-    from prometheus_client.core import Metric
-
     from marble.web.observer import Observer
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -54,8 +55,6 @@ Sample = tuple[tuple[str, ...], float]
 
 def text(observer: Observer) -> str:
     """All metrics of the node that `observer` watches, in Prometheus' text format."""
-    from prometheus_client import CollectorRegistry, generate_latest
-
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(observer))
     return generate_latest(registry).decode()
@@ -85,8 +84,6 @@ class _Collector:
 
 
 def _family(described: MetricDefinition, instruments: list[tuple[Labels, Instrument]], gauges: list[Sample]) -> Metric:
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-
     name, labels = PREFIX + described.name, described.labels
     if instruments:
         labels = tuple(label for label, _ in instruments[0][0])

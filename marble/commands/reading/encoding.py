@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import IO, Final
 
 import pyarrow as pa
+lazy from webencodings import Encoding, iter_decode
 
 from marble.errors import UsageError
 
@@ -69,8 +70,6 @@ def utf8(file: io.BufferedReader, name: str, encoding: str | None) -> io.Buffere
 
 
 def _decoded(file: io.BufferedReader, name: str, encoding: str) -> Iterator[bytes]:
-    from webencodings import Encoding, iter_decode
-
     line = 1
     try:
         texts, _ = iter_decode(_blocks(file), Encoding(encoding, codecs.lookup(encoding)), errors="strict")

@@ -10,12 +10,12 @@ import datetime
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from cryptography import utils, x509
+lazy from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from marble.transport.security.files import Tls
-
-if TYPE_CHECKING:
-    from cryptography import x509
 
 SOON_S: Final = 14 * 86400.0
 """Before its end a certificate is worth a warning for so long ..."""
@@ -90,8 +90,6 @@ def _end(validity: Validity) -> float:
 
 
 def _certificates(pem: bytes) -> Iterator[x509.Certificate]:
-    from cryptography import utils, x509
-
     for block in _PEM.findall(pem):
         try:
             yield x509.load_pem_x509_certificate(block)
@@ -104,8 +102,6 @@ def _validity(certificate: x509.Certificate) -> Validity:
 
 
 def _has_signed(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
-    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-
     try:
         certificate.verify_directly_issued_by(authority)
     except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
