@@ -71,7 +71,7 @@ foreach(source ${modules})
   add_custom_command(
     OUTPUT "${generated}"
     COMMAND "${Python_EXECUTABLE}" -m cython --cplus -3 -Wextra ${MARBLE_WERROR} --depfile
-      -X binding=False,auto_pickle=False,autotestdict=False,freethreading_compatible=False
+      -X auto_pickle=False,autotestdict=False,freethreading_compatible=False
       --module-name "marble._core.${name}" "${source}" -o "${generated}"
     WORKING_DIRECTORY "${CMAKE_CURRENT_SOURCE_DIR}"
     DEPENDS "${source}"
