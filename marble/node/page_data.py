@@ -1,4 +1,4 @@
-"""Tables and queries for the node's page: what `marble.web.http` asks for, and nothing is changed.
+"""Tables and queries for the node's page: what `marble.web.application` asks for, and nothing is changed.
 
 Rule 1: whoever asks sees the tables that their token may read. Everything becomes text, of bounded length, in bounded number.
 """

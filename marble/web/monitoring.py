@@ -15,8 +15,9 @@ from marble.transport.security.exposure import Exposure
 from marble.transport.security.files import Security
 from marble.transport.security.validity import Validity
 from marble.web import prometheus
+from marble.web.application import Data, picture
 from marble.web.health import Check
-from marble.web.http import Data, HttpServer, picture
+from marble.web.http import HttpServer
 from marble.web.observer import ObservedNode, ObservedTransport, Observer
 
 

@@ -396,7 +396,16 @@ def test_no_command_imports_pandas() -> None:
 def test_libraries_of_single_features_are_imported_on_first_use() -> None:
     script = "import sys, marble, marble.server, marble.client, marble.commands.cli; print(*sys.modules)"
     ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=60, check=True)
-    later = {"cryptography", "duckdb", "google.protobuf", "prometheus_client", "psutil", "rich", "webencodings"}
+    later = {
+        "cheroot",
+        "cryptography",
+        "duckdb",
+        "google.protobuf",
+        "prometheus_client",
+        "psutil",
+        "rich",
+        "webencodings",
+    }
     assert later & set(ended.stdout.split()) == set()
 
 

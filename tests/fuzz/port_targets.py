@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 import pyarrow as pa
+from cheroot.server import HTTPConnection
 from fuzz.target import Finding, Target, batch_of, join, split, stream_of
 from fuzz.wire_targets import ONE, TWO, _messages
 
@@ -25,7 +26,7 @@ from marble.transport.security.proof import CalleeProof, CallerProof, Secret
 from marble.transport.security.tokens import TokenFile, parse_tokens
 from marble.transport.wire.compression import unwrap
 from marble.transport.wire.parts import PART_BYTES, Kind, Notice, PartsCodec
-from marble.web.http import HttpServer, _Handler
+from marble.web.http import HttpServer
 
 # -- tokens --------------------------------------------------------------------------------------------------------------
 
@@ -189,23 +190,6 @@ def _parse_compressed(data: bytes) -> None:
 # -- HTTP ----------------------------------------------------------------------------------------------------------------
 
 
-class _Connection:
-    """A socket of which everything has arrived, and that keeps what is answered."""
-
-    def __init__(self, data: bytes) -> None:
-        self.answer = b""
-        self._data = data
-
-    def makefile(self, *_: object, **__: object) -> io.BytesIO:
-        return io.BytesIO(self._data)
-
-    def sendall(self, data: bytes) -> None:
-        self.answer += bytes(data)
-
-    def settimeout(self, _: object) -> None:
-        """It never waits."""
-
-
 class _Nobody:
     """An observer of no node, whose health is nothing and whose metrics nobody may read."""
 
@@ -222,12 +206,13 @@ def _http() -> Any:
 
 
 def _parse_request(data: bytes) -> None:
-    connection = _Connection(data)
-    _Handler(connection, ("127.0.0.1", 1), _http())
-    status = connection.answer.partition(b" ")[2][:3]
+    files = {"rb": io.BytesIO(data), "wb": io.BytesIO()}
+    HTTPConnection(_http(), None, lambda _socket, mode, _size: files[mode]).communicate()
+    answer = files["wb"].getvalue()
+    status = answer.partition(b" ")[2][:3]
     # To an empty line there is nothing to say.
     if data.partition(b"\n")[0].decode("latin-1").split() and not status.isdigit():
-        raise Finding(f"a request has no answer: {connection.answer[:80]!a}")
+        raise Finding(f"a request has no answer: {answer[:80]!a}")
     if int(status or 500) >= 400 and int(status or 500) not in (401, 404, 503):
         raise UsageError("refused")
 

@@ -78,3 +78,19 @@ def test_a_node_is_told_how_it_can_run(endpoint: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("patch", [ALL, ADVISED])
 def test_a_database_without_a_port_works_either_way(patch: str, tmp_path: Path) -> None:
     assert run(patch, "marble.open(directory)", "", tmp_path) == ["None 0", "{'id': 2}"]
+
+
+@pytest.mark.parametrize("patch", [ALL, ADVISED])
+def test_the_http_port_answers(patch: str) -> None:
+    program = f"""
+import gevent.monkey
+{patch}
+import http.client, marble
+
+with marble.open(":memory:", http="127.0.0.1:0") as db:
+    connection = http.client.HTTPConnection(db.status()["page"].split("/")[2])
+    connection.request("GET", "/healthz")
+    print(connection.getresponse().status)
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "200\n", "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import select
 import socket
 import ssl
 import subprocess
@@ -24,7 +25,7 @@ from transport.pki import Files, authority
 import marble
 import marble.aio
 from marble.commands.certs import issue
-from marble.config import RaftClusterConfig, SecurityConfig
+from marble.config import RaftClusterConfig, SecurityConfig, parse_endpoint
 from marble.errors import UsageError
 from marble.transport.security import exposure
 from marble.transport.security.exposure import CLIENT_AUTHENTICATION, PEER_AUTHENTICATION, TLS, Callers
@@ -214,6 +215,14 @@ def test_without_a_certificate_the_http_port_tells_only_health(certified: tuple[
     foreign = Files(tmp_path).pair("foreign", issue(authority("other"), ["board"], serves=False))
     with pytest.raises(OSError):  # noqa: PT011  (the handshake fails, in one of several ways)
         get(f"{url}api/rows?table=t", foreign)
+
+
+def test_an_unfinished_handshake_does_not_block_health(certified: tuple[str, bool]) -> None:
+    url, _ = certified
+    with socket.create_connection(parse_endpoint(url.removeprefix("https://").rstrip("/")), WAIT_S) as stalled:
+        stalled.sendall(b"\x16")
+        assert get(f"{url}healthz")[0] == 200
+        assert select.select([stalled], [], [], 0)[0] == [], "health was answered while this one is still open"
 
 
 def test_a_certificate_has_the_same_rights_over_https(certified: tuple[str, bool], tmp_path: Path) -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import gc
 import http.client
 import importlib.metadata
 import json
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
@@ -32,7 +34,8 @@ from marble.server.server import create_raft_server
 from marble.transport.security.files import Security
 from marble.transport.security.tokens import parse_tokens
 from marble.web import prometheus
-from marble.web.http import HttpLimits, HttpServer
+from marble.web.application import HttpLimits
+from marble.web.http import HttpServer
 from marble.web.observer import Observer
 
 QUICK = HttpLimits(connections_max=3, request_bytes_max=1024, request_s_max=0.4)
@@ -223,8 +226,8 @@ def test_the_tokens_are_those_of_the_flight_port(tmp_path: Path) -> None:
 
 
 def test_who_sends_too_much_or_nonsense_is_refused(quick: Port) -> None:
-    assert b" 431 " in quick.raw(b"GET /" + b"x" * 1019)
-    assert b" 431 " in quick.raw(b"GET / HTTP/1.1\r\nA: " + b"x" * 1005)
+    assert b" 414 " in quick.raw(b"GET /" + b"x" * 1020 + b"\r\n")
+    assert b" 413 " in quick.raw(b"GET / HTTP/1.1\r\nA: " + b"x" * 1005 + b"\r\n")
     assert b" 400 " in quick.raw(b"nonsense\r\n\r\n")
     assert b" 400 " in quick.raw(b"GET /\r\n\r\n")
     assert quick.ask("/healthz")[0] == 200
@@ -247,6 +250,7 @@ def test_a_machine_without_threads_costs_the_port_no_connection(quick: Port, mon
 
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refuse)
+        patched.setattr("marble.runtime.threads.WAIT_S", 0.0)
         for _ in range(QUICK.connections_max):
             assert quick.raw(b"") == b""
     assert quick.ask("/healthz")[0] == 200
@@ -285,6 +289,40 @@ def test_one_connection_too_many_is_told_so(tmp_path: Path) -> None:
         refused = port.node.metrics.counter("http_refused")
         eventually(lambda: port.raw(b"").startswith(b"HTTP/1.1 503") or None, "a refusal")
         assert refused.value >= 1
+
+
+def test_a_connection_carries_one_request(port: Port) -> None:
+    assert port.raw(2 * b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").count(b"HTTP/1.1 200") == 1
+
+
+def test_the_body_of_an_unauthenticated_post_is_not_awaited(tmp_path: Path) -> None:
+    port = Port(tmp_path, security=lambda: GUARDED)
+    port.server.show(NoTables())
+    try:
+        answer = port.raw(b"POST /api/query HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n")
+    finally:
+        port.server.stop()
+    assert answer.startswith(b"HTTP/1.1 401")
+
+
+@pytest.mark.parametrize(
+    "headers", [b"Content-Length: 1048577", b"Content-Length: -1", b"Content-Length: 1\r\nTransfer-Encoding: chunked"]
+)
+def test_a_query_needs_a_length_within_the_limit(port: Port, headers: bytes) -> None:
+    port.server.show(NoTables())
+    answer = port.raw(b"POST /api/query HTTP/1.1\r\nHost: localhost\r\n%b\r\n\r\n" % headers)
+    assert answer.startswith(b"HTTP/1.1 400")
+    assert b"at most 1,048,576 bytes" in answer
+
+
+def test_a_stopped_port_does_not_keep_its_node_in_memory(tmp_path: Path) -> None:
+    port = Port(tmp_path)
+    assert port.ask("/healthz")[0] == 200
+    port.server.stop()
+    node = weakref.ref(port.node)
+    del port
+    gc.collect()
+    assert node() is None
 
 
 def test_a_stop_waits_for_nobody(tmp_path: Path) -> None:
@@ -454,6 +492,6 @@ def test_a_caller_for_whom_there_is_no_descriptor_is_not_tried_without_a_pause(
         return accept(listener)
 
     monkeypatch.setattr(socket.socket, "accept", refuse)
-    monkeypatch.setattr("marble.web.http.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    monkeypatch.setattr("marble.web.listener.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
     assert port.ask("/metrics")[0] == 200
     assert pauses == [descriptors.LOOK_AGAIN_S]
