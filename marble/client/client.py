@@ -117,10 +117,8 @@ from marble.transport.wire.tables import (
     decode_index,
     decode_table_info,
     decode_tables,
-    division_to_json,
     encode_alteration,
-    encode_schema,
-    options_to_json,
+    encode_creation,
 )
 from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
 from marble.types import EntryKind
@@ -464,15 +462,15 @@ class RemoteBackend:
         schema: pa.Schema,
         key: Sequence[str],
         options: TableOptions,
-        **more: object,
+        division: Division | None = None,
     ) -> TableInfo:
-        body = {"name": name, "key": list(key), "schema": encode_schema(schema), "options": options_to_json(options)}
-        return decode_table_info(self._leader_client.change("create_table", encode_json(body | more)))
+        body = encode_creation(name, schema, key, options, division)
+        return decode_table_info(self._leader_client.change("create_table", body))
 
     def create_partitioned(
         self, name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, division: Division
     ) -> TableInfo:
-        return self._create(name, schema, key, options, partitions=division_to_json(division))
+        return self._create(name, schema, key, options, division)
 
     @in_time
     def partition(self, table: TableInfo, number: int) -> RemotePartition:

@@ -28,7 +28,6 @@ from marble.errors import (
     SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
-    UsageError,
 )
 from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
@@ -43,7 +42,7 @@ from marble.transport.wire.errors import (
     from_flight_error,
     is_of_proxy,
 )
-from marble.transport.wire.json_values import check_number, decode_json
+from marble.transport.wire.json_values import Message, Positive, decode_json
 
 _log = logging.getLogger("marble.client")
 
@@ -269,14 +268,15 @@ class LeaderClient:
             session.sequence_max = 0
 
 
+class _Opened(Message):
+    session: Positive
+
+
 def open_session(client: fl.FlightClient, deadline: float) -> int:
     """Open a session at the leader `client`; its number. Raises what the leader answers, or UnavailableError."""
     # Opening another one in place of one whose number was lost is harmless.
     answer = act(client, "open_session", b"", min(_left(deadline), ATTEMPT_TIMEOUT_S))
-    try:
-        return check_number(as_object(answer).get("session"), "session")
-    except UsageError as error:
-        raise ProtocolError(str(error)) from None
+    return decode_json(answer, _Opened, "the answer to open_session", STATUS_BYTES_MAX, ProtocolError).session
 
 
 def unanswered(name: str, last: MarbleError) -> OutcomeUnknownError:
@@ -330,10 +330,7 @@ def _passes(client: fl.FlightClient) -> bool:
 
 def as_object(answer: bytes) -> dict[str, Any]:
     """The JSON object that an action answered. Raises ProtocolError for anything else."""
-    value = decode_json(answer, "an answer", STATUS_BYTES_MAX)
-    if not isinstance(value, dict):
-        raise ProtocolError("an answer is not a JSON object")
-    return value
+    return decode_json(answer, dict[str, Any], "an answer", STATUS_BYTES_MAX, ProtocolError)
 
 
 def no_leader(nodes: Sequence[str], silent: Sequence[str], unreached: str | None = None) -> str:

@@ -9,7 +9,6 @@ Rule 2: what changes the replicated state is done by the leader. Another node re
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -22,26 +21,25 @@ import pyarrow.flight as flight
 from marble.client.client import ACTIONS_OF
 from marble.errors import ForbiddenError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
-from marble.lsm.catalog import GIVEN_ID_MAX
-from marble.model.partitioning import PARTITIONS_MAX
 from marble.model.refusals import CANNOT_LEAD, table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
-from marble.server import session_ids
+from marble.server import action_bodies, session_ids
 from marble.server.admission import check_change, why_silent
 from marble.server.backup_actions import BackupActions, Waiter
 from marble.server.bodies import stamp_of
 from marble.server.call_changes import check_size, checked_lease, checked_transaction, checked_wait
-from marble.server.membership import check_node, decode_changes, members_to_json
+from marble.server.membership import decode_changes, members_to_json
 from marble.transport.port.authentication import authority, demand, identity_of, may
 from marble.transport.port.relay import Authority, Relays
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire import acks, calls, json_values
 from marble.transport.wire import tables as wire
 from marble.transport.wire.errors import Unsupported
+from marble.transport.wire.json_values import decode_json
 from marble.types import Change, EntryKind, Role
 from marble.web.health import as_json
 from marble.web.monitoring import Monitoring
@@ -243,11 +241,11 @@ class Actions:
         return self._at_leader(context, "create_table", body, create, repeatable=stamp is None)
 
     def _alter_table(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "alter_table", wire.TABLE_BYTES_MAX, ("name", "id", "change"))
-        name, id_ = check_table_name(asked["name"]), json_values.check_number(asked["id"], "id")
+        asked = decode_json(body, action_bodies.AlterTable, "alter_table", wire.TABLE_BYTES_MAX)
+        name, id_ = check_table_name(asked.name), asked.id
         demand(context, Access.ADMIN, name)
         self._check_gives_ids("alter_table")
-        change = wire.decode_alteration(asked["change"])
+        change = payload.decode_alter_table(pa.py_buffer(asked.change))
         stamp = stamp_of(context)
 
         def alter() -> bytes:
@@ -262,17 +260,12 @@ class Actions:
         return self._at_leader(context, "alter_table", body, alter, repeatable=False)
 
     def _alter_jointly(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(
-            body, "alter_jointly", wire.TABLE_BYTES_MAX, ("name", "id", "number", "change")
-        )
-        name, id_ = check_table_name(asked["name"]), json_values.check_whole(asked["id"], "id")
+        asked = decode_json(body, action_bodies.AlterJointly, "alter_jointly", wire.TABLE_BYTES_MAX)
+        name, id_ = check_table_name(asked.name), asked.id
         demand(context, Access.ADMIN, name)
         if not id_:
             self._check_gives_ids("alter_jointly without a table")
-        number = json_values.check_whole(asked["number"], "number")
-        if number > GIVEN_ID_MAX:
-            raise UsageError(f"number must be at most {GIVEN_ID_MAX}, the highest id that a table gets")
-        encoded = payload.encode_alter_partitioned(wire.decode_alteration(asked["change"]), number)
+        encoded = payload.encode_alter_partitioned(payload.decode_alter_table(pa.py_buffer(asked.change)), asked.number)
         stamp = stamp_of(context)
 
         def alter() -> bytes:
@@ -293,33 +286,25 @@ class Actions:
             raise UsageError(f"{action} is not for one partition: send it without the header {calls.GROUP_HEADER}")
 
     def _index_table(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(
-            body, "index_table", wire.TICKET_BYTES_MAX, ("name", "id", "columns", "dropped")
-        )
-        name, id_ = check_table_name(asked["name"]), json_values.check_number(asked["id"], "id")
+        asked = decode_json(body, action_bodies.IndexTable, "index_table", wire.TICKET_BYTES_MAX)
+        name, id_ = check_table_name(asked.name), asked.id
         demand(context, Access.ADMIN, name)
-        columns, dropped = asked["columns"], asked["dropped"]
-        if (
-            not isinstance(columns, list)
-            or not all(isinstance(each, str) for each in columns)
-            or type(dropped) is not bool
-        ):
-            raise UsageError("index_table needs a list of columns, and whether the index is dropped")
         stamp = stamp_of(context)
 
         def index() -> bytes:
             self._backend.await_definition(id_)
             if self._machine.catalog.get(id_).name != name:
                 raise table_dropped(name)
-            committed = self._commit(EntryKind.INDEX_TABLE, payload.encode_index(columns, dropped=dropped), stamp, id_)
+            encoded = payload.encode_index(asked.columns, dropped=asked.dropped)
+            committed = self._commit(EntryKind.INDEX_TABLE, encoded, stamp, id_)
             return json_values.encode_json({"changed": committed.value > 0})
 
         return self._at_leader(context, "index_table", body, index, repeatable=stamp is None)
 
     def _drop_table(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "drop_table", wire.TICKET_BYTES_MAX, ("name",))
-        encoded = payload.encode_drop_table(asked["name"])
-        demand(context, Access.ADMIN, asked["name"])
+        name = decode_json(body, action_bodies.DropTable, "drop_table", wire.TICKET_BYTES_MAX).name
+        encoded = payload.encode_drop_table(name)
+        demand(context, Access.ADMIN, name)
 
         stamp = stamp_of(context)
 
@@ -329,17 +314,14 @@ class Actions:
         return self._at_leader(context, "drop_table", body, drop, repeatable=False)
 
     def _announce_moment(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "announce_moment", wire.TICKET_BYTES_MAX, ("name", "moment"))
-        name = check_table_name(asked["name"])
+        asked = decode_json(body, action_bodies.AnnounceMoment, "announce_moment", wire.TICKET_BYTES_MAX)
+        name = check_table_name(asked.name)
         demand(context, Access.READ, name)
-        self._backend.announce_moment(name, json_values.check_whole(asked["moment"], "moment"))
+        self._backend.announce_moment(name, asked.moment)
         return b"{}"
 
     def _hold_tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "hold_tables", wire.TICKET_BYTES_MAX, ("ids",))["ids"]
-        if not isinstance(asked, list):
-            raise UsageError("ids is a list of the ids of tables")
-        ids = {json_values.check_whole(each, "the id of a table") for each in asked}
+        ids = decode_json(body, action_bodies.HoldTables, "hold_tables", wire.TICKET_BYTES_MAX).ids
         self._confirm()
         catalog = self._machine.catalog
         # What is gone or forbidden is told by a read of it, which a query may never come to.
@@ -352,26 +334,18 @@ class Actions:
         return json_values.encode_json({"index": index, "token": token})
 
     def _release_tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        token = json_values.decode_object(body, "release_tables", wire.TICKET_BYTES_MAX, ("token",))["token"]
-        if not isinstance(token, str):
-            raise UsageError("token is the text that hold_tables has answered")
+        token = decode_json(body, action_bodies.Token, "release_tables", wire.TICKET_BYTES_MAX).token
         self._node.held_views.release(self._group, token)
         return b"{}"
 
     def _prefer_partitions(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(
-            body, "prefer_partitions", wire.TICKET_BYTES_MAX, ("name", "node", "partitions")
-        )
-        name, node, numbers = check_table_name(asked["name"]), check_node(asked["node"], "node"), asked["partitions"]
-        if not isinstance(numbers, list) or not all(
-            type(each) is int and 0 <= each < PARTITIONS_MAX for each in numbers
-        ):
-            raise UsageError(f"partitions is a list of numbers from 0 to {PARTITIONS_MAX - 1}")
+        asked = decode_json(body, action_bodies.PreferPartitions, "prefer_partitions", wire.TICKET_BYTES_MAX)
+        name = check_table_name(asked.name)
         demand(context, Access.WRITE, name)
 
         def prefer() -> bytes:
             self._confirm()
-            encoded = payload.encode_preference(self._machine.table(name).home, node, numbers)
+            encoded = payload.encode_preference(self._machine.table(name).home, asked.node, asked.partitions)
             return json_values.encode_json({"index": self._commit(EntryKind.PREFER_PARTITIONS, encoded).index})
 
         return self._at_leader(context, "prefer_partitions", body, prefer, repeatable=True)
@@ -428,10 +402,8 @@ class Actions:
 
     def _open_session(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         # A follower names the owner, since the leader would see the follower's certificate in place of the client's.
-        owner = session_ids.owner_of(identity_of(context))
-        if len(body):
-            asked = json_values.decode_object(body, "open_session", acks.STAMP_BYTES_MAX, (), ("owner",))
-            owner = str(asked.get("owner", owner))
+        asked = decode_json(body or b"{}", action_bodies.OpenSession, "open_session", acks.STAMP_BYTES_MAX)
+        owner = session_ids.owner_of(identity_of(context)) if asked.owner is None else asked.owner
 
         def open_session() -> bytes:
             opened = self._commit(EntryKind.OPEN_SESSION, None, acks.Stamp(session_ids.new_id(owner), 0))
@@ -442,8 +414,7 @@ class Actions:
         return self._at_leader(context, "open_session", forwarded, open_session, repeatable=True)
 
     def _close_session(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "close_session", acks.STAMP_BYTES_MAX, ("session",))
-        session = json_values.check_number(asked["session"], "session")
+        session = decode_json(body, action_bodies.CloseSession, "close_session", acks.STAMP_BYTES_MAX).session
         is_own = session_ids.belongs_to(session, session_ids.owner_of(identity_of(context)))
         if not is_own and not may(context, Access.ADMIN, None):
             raise ForbiddenError(
@@ -457,28 +428,26 @@ class Actions:
         return self._at_leader(context, "close_session", body, close_session, repeatable=True)
 
     def _tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = {}
-        if len(body):
-            optional = "consistency", "name", "history"
-            asked = json_values.decode_object(body, "tables", wire.TICKET_BYTES_MAX, (), optional)
-        if json_values.check_consistency(asked.get("consistency", "linearizable")) == "linearizable":
+        asked = decode_json(body or b"{}", action_bodies.Tables, "tables", wire.TICKET_BYTES_MAX)
+        if json_values.check_consistency(asked.consistency) == "linearizable":
             self._confirm()
-        tables = [info for info in self._named(asked.get("name")) if may(context, Access.READ, info.name)]
-        if "name" in asked and asked.get("history") is True:
-            return json.dumps([wire.table_to_json(info, None) for info in tables]).encode()
-        return wire.encode_tables(tables) if "name" in asked else self._catalog_encoder.encode(tables)
+        tables = [info for info in self._named(asked.name) if may(context, Access.READ, info.name)]
+        if asked.name is None:
+            return self._catalog_encoder.encode(tables)
+        return wire.encode_tables(tables, None if asked.history else wire.FORMER_MAX)
 
-    def _named(self, name: object) -> list[TableInfo]:
+    def _named(self, name: str | None) -> list[TableInfo]:
         """The table with that name, if there is one; None: all."""
         if name is None:
             return self._machine.tables()
-        found = self._machine.catalog.by_name.get(str(name))
+        found = self._machine.catalog.by_name.get(name)
         return [] if found is None else [found]
 
     # -- members and leadership --------------------------------------------------------------------------------------------
 
     def _members(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        if _consistency(body, "members") == "linearizable":
+        asked = decode_json(body or b"{}", action_bodies.Members, "members", wire.TICKET_BYTES_MAX)
+        if json_values.check_consistency(asked.consistency) == "linearizable":
             if not self._replica.members.all:  # Else new workers would wait for each other's leaders.
                 raise UnavailableError(f"node {self._node.options.node_id} waits to be added to a cluster")
             self._confirm()
@@ -504,15 +473,13 @@ class Actions:
         """See `marble.server.admission.check_change`; other nodes are asked with the rights of `authority`."""
 
         def ask(endpoint: str) -> dict[str, Any]:
-            return json_values.decode_object(
-                self._relays.ask(endpoint, "groups", authority), "groups", wire.TABLES_BYTES_MAX, ("groups",)
-            )
+            answer = self._relays.ask(endpoint, "groups", authority)
+            return decode_json(answer, dict[str, Any], "the answer to groups", wire.TABLES_BYTES_MAX)
 
         return check_change(self._node, changes, endpoints, ask, force=force)
 
     def _transfer_leadership(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "transfer_leadership", acks.STAMP_BYTES_MAX, ("to",))
-        to = check_node(asked["to"], "to")
+        to = decode_json(body, action_bodies.TransferLeadership, "transfer_leadership", acks.STAMP_BYTES_MAX).to
 
         def transfer() -> bytes:
             try:
@@ -545,14 +512,11 @@ class Actions:
     def _status(self, context: Any, body: bytes | pa.Buffer) -> bytes:
         brief = False
         with contextlib.suppress(UsageError):  # Any body will do for the whole of it.
-            brief = json_values.decode_object(body, "status", wire.TICKET_BYTES_MAX, ("brief",))["brief"] is True
+            brief = decode_json(body, action_bodies.Status, "status", wire.TICKET_BYTES_MAX).brief
         return json_values.encode_json(self._node.status(self._group, may(context, Access.READ, None), brief=brief))
 
     def _picture(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "picture", wire.TICKET_BYTES_MAX, (), ("after",)) if len(body) else {}
-        after = asked.get("after", -1.0)
-        if isinstance(after, bool) or not isinstance(after, int | float):
-            raise UsageError("picture takes after, a number of seconds")
+        after = decode_json(body or b"{}", action_bodies.Picture, "picture", wire.TICKET_BYTES_MAX).after
         return json_values.encode_json(self._watch.picture(after, may(context, Access.READ, None)))
 
     # -- where and how -----------------------------------------------------------------------------------------------------
@@ -589,10 +553,3 @@ def may_forward(context: Any) -> bool:
     """Whether a call may be relayed to the leader."""
     headers = context.get_middleware(calls.CallHeaders.KEY)
     return headers is None or bool(headers.forward)
-
-
-def _consistency(body: bytes | pa.Buffer, name: str) -> str:
-    if not len(body):
-        return "linearizable"
-    asked = json_values.decode_object(body, name, wire.TICKET_BYTES_MAX, (), ("consistency",))
-    return json_values.check_consistency(asked.get("consistency", "linearizable"))

@@ -11,11 +11,13 @@ import pyarrow as pa
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.node import restoring
 from marble.node.local import LocalBackend, check_backup
+from marble.server import action_bodies
 from marble.server.bodies import aligned, stamp_of
 from marble.transport.port.authentication import demand
 from marble.transport.security.tokens import Access
 from marble.transport.wire import acks, json_values
 from marble.transport.wire import tables as wire
+from marble.transport.wire.json_values import decode_json
 
 BACKUP_PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 """What one answer carries of a backup."""
@@ -75,20 +77,17 @@ class BackupActions:
 
     def _begin_share(self, body: bytes | pa.Buffer) -> bytes:
         """A copy for who knows that other nodes have the rest, see `marble.replica.cluster_backup`."""
-        asked = json_values.decode_object(body, "begin_backup", wire.TABLE_BYTES_MAX, ("groups",), ("confirmed",))
-        groups, confirmed = asked["groups"], asked.get("confirmed", True)
-        if not isinstance(groups, list) or not groups or type(confirmed) is not bool:
-            raise UsageError("begin_backup takes groups, a list of their numbers, and whether they are to be confirmed")
+        asked = decode_json(body, action_bodies.BeginBackup, "begin_backup", wire.TABLE_BYTES_MAX)
         reads: dict[int, Future[int]] = {}
         applied: dict[int, int] = {}
         lacking: dict[int, str] = {}
-        for group in [json_values.check_whole(each, "a group") for each in groups]:
+        for group in asked.groups:
             kept = self._node.dropped_index(group)
             if kept is not None:
                 applied[group] = kept
                 continue
             try:
-                if confirmed:
+                if asked.confirmed:
                     reads[group] = self._node.read_index(group)
                 else:
                     self._node.requests(group)
@@ -113,22 +112,17 @@ class BackupActions:
         )
 
     def _read_backup(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        names = ("token", "path", "offset", "bytes")
-        asked = json_values.decode_object(body, "read_backup", wire.TICKET_BYTES_MAX, names)
-        token, path, offset, wanted = (asked[name] for name in names)
-        if not isinstance(token, str) or not isinstance(path, str) or type(offset) is not int:
-            raise UsageError("read_backup takes a token, a path, an offset and a number of bytes")
-        nbytes = min(json_values.check_number(wanted, "bytes"), BACKUP_PIECE_BYTES_MAX)
-        return self._node.checkpoints.read(token, path, offset, nbytes)
+        asked = decode_json(body, action_bodies.ReadBackup, "read_backup", wire.TICKET_BYTES_MAX)
+        nbytes = min(asked.bytes, BACKUP_PIECE_BYTES_MAX)
+        return self._node.checkpoints.read(asked.token, asked.path, asked.offset, nbytes)
 
     def _end_backup(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        token = json_values.decode_object(body, "end_backup", acks.STAMP_BYTES_MAX, ("token",))["token"]
-        self._node.checkpoints.drop(str(token))
+        self._node.checkpoints.drop(decode_json(body, action_bodies.Token, "end_backup", acks.STAMP_BYTES_MAX).token)
         return b"{}"
 
     def _note_backup(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        asked = json_values.decode_object(body, "note_backup", acks.STAMP_BYTES_MAX, ("made_us",))
-        self._node.checkpoints.note_backup(json_values.check_number(asked["made_us"], "made_us"))
+        asked = decode_json(body, action_bodies.NoteBackup, "note_backup", acks.STAMP_BYTES_MAX)
+        self._node.checkpoints.note_backup(asked.made_us)
         return b"{}"
 
     def _timeline(self, context: Any, body: bytes | pa.Buffer) -> bytes:
@@ -143,8 +137,7 @@ class BackupActions:
         name: str,
         step: Callable[[LocalBackend, int, acks.Stamp | None], Future[Any]],
     ) -> bytes:
-        asked = json_values.decode_object(body, name, acks.STAMP_BYTES_MAX, ("id",))
-        table = json_values.check_number(asked["id"], "id")
+        table = decode_json(body, action_bodies.Restore, name, acks.STAMP_BYTES_MAX).id
         return self._done(context, name, body, table, lambda stamp: step(self._backend, table, stamp))
 
     def _restore_rows(self, context: Any, body: bytes | pa.Buffer) -> bytes:

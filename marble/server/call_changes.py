@@ -24,11 +24,12 @@ from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
 from marble.runtime.deadlines import TIMEOUT_MAX_S
+from marble.server.action_bodies import AwaitLease
 from marble.server.bodies import aligned
 from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Ack, Stamp, encode_ack
-from marble.transport.wire.json_values import decode_object
+from marble.transport.wire.json_values import decode_json
 from marble.types import EntryKind
 
 LEASE_BYTES_MAX: Final = 64 * 1024
@@ -112,12 +113,9 @@ def checked_lease(context: Any, backend: LocalBackend, body: bytes | pa.Buffer) 
 
 def checked_wait(body: bytes | pa.Buffer) -> tuple[str, float, float, float | None]:
     """`body` as what `marble.lsm.lease_lines.LeaseLines.join` begins with."""
-    asked = decode_object(body, "await_lease", LEASE_BYTES_MAX, ("name", "free_s", "wait_s"), ("waited_s",))
-    name = asked.pop("name")
-    if not isinstance(name, str) or not all(type(each) in (int, float) and each >= 0 for each in asked.values()):
-        raise UsageError("await_lease needs the name of a lease, and numbers of seconds")
-    seconds = {key: min(each, TIMEOUT_MAX_S) for key, each in asked.items()}
-    return name, seconds["free_s"], min(seconds["wait_s"], LEASE_WAIT_MAX_S), seconds.get("waited_s")
+    asked = decode_json(body, AwaitLease, "await_lease", LEASE_BYTES_MAX)
+    waited_s = None if asked.waited_s is None else min(asked.waited_s, TIMEOUT_MAX_S)
+    return asked.name, min(asked.free_s, TIMEOUT_MAX_S), min(asked.wait_s, LEASE_WAIT_MAX_S), waited_s
 
 
 def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:

@@ -445,6 +445,11 @@ def _like(asked: Any, field: str) -> Callable[[str], bool]:
 # -- statements in handles ---------------------------------------------------------------------------------------------
 
 
+class _Handle(json_values.Message):
+    query: str
+    parameters: str
+
+
 def _handle(text: str, rows: pa.Table | None) -> bytes:
     values = ""
     if rows is not None:
@@ -462,17 +467,14 @@ def _handle(text: str, rows: pa.Table | None) -> bytes:
 
 def _unpacked(handle: bytes) -> tuple[str, pa.Table | None]:
     """Text and parameters, of which each row is one execution."""
-    asked = json_values.decode_object(handle, "statement", STATEMENT_BYTES_MAX, ("query", "parameters"))
-    text, values = asked["query"], asked["parameters"]
-    if not isinstance(text, str) or not isinstance(values, str):
-        raise ProtocolError("this is no handle of a statement")
-    if not values:
-        return text, None
+    asked = json_values.decode_json(handle, _Handle, "the handle of a statement", STATEMENT_BYTES_MAX)
+    if not asked.parameters:
+        return asked.query, None
     try:
-        with pa.ipc.open_stream(base64.b64decode(values)) as reader:
+        with pa.ipc.open_stream(base64.b64decode(asked.parameters)) as reader:
             found = reader.read_all()
             found.validate(full=True)
-            return text, found
+            return asked.query, found
     except ValueError, pa.ArrowException:
         raise ProtocolError("the parameters in the handle of a statement are damaged") from None
 

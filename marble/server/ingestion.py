@@ -22,7 +22,6 @@ from marble.model.partitioning import Division
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo, nearest
 from marble.model.table_options import DEFAULT_OPTIONS
-from marble.transport.wire import json_values
 from marble.transport.wire import tables as wire
 from marble.types import EntryKind
 
@@ -91,20 +90,14 @@ def _creation(
             what = "time to live" if column == options.ttl_column else "merge operator"
             raise UsageError(f"table {name!r} has a {what} for column {column!r}, which the new rows do not have")
     schema = pa.schema([_as_stored(field) for field in schema], schema.metadata)
-    body = {
-        "name": name,
-        "key": list(key),
-        "schema": wire.encode_schema(schema),
-        "options": wire.options_to_json(options),
-    }
+    division = None
     if former is not None and (parts := former.partitioning) is not None:
         ranged = parts.ranges is not None
         if beside is None:
             division = Division(parts.count, tuple(key) if ranged else parts.by, parts.replicas, ranged)
         else:
             division = division_beside(name, schema, key, parts.by, beside)
-        body["partitions"] = wire.division_to_json(division)
-    return json_values.encode_json(body)
+    return wire.encode_creation(name, schema, key, options, division)
 
 
 def _as_stored(field: pa.Field) -> pa.Field:

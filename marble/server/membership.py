@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import pyarrow as pa
+from msgspec import Meta
 
 from marble.config import addresses_of, canonical_endpoint
 from marble.errors import UsageError
-from marble.transport.wire import json_values
-from marble.types import NODE_ID_MAX, Change, ChangeKind, Members, Transition
+from marble.transport.wire.json_values import Message, NodeId, decode_json
+from marble.types import Change, ChangeKind, Members, Transition
 
 MEMBERS_BYTES_MAX: Final = 64 * 1024
 """The body of a change of the members."""
@@ -19,6 +20,18 @@ MEMBERS_BYTES_MAX: Final = 64 * 1024
 
 CHANGES_MAX: Final = 64
 """Changes in one step."""
+
+
+class _Change(Message):
+    kind: str
+    node: NodeId
+    endpoint: str | None = None
+
+
+class _ChangeMembership(Message):
+    changes: Annotated[list[_Change], Meta(max_length=CHANGES_MAX)]
+    transition: str = Transition.AUTO.value
+    force: bool = False
 
 
 def members_to_json(members: Members, endpoints: Mapping[int, str]) -> dict[str, Any]:
@@ -41,23 +54,14 @@ def decode_changes(body: bytes | pa.Buffer) -> tuple[list[Change], dict[int, str
     UsageError
         If it is not that. Whether the changes make sense is for the leader to see.
     """
-    what = "change_membership"
-    asked = json_values.decode_object(body, what, MEMBERS_BYTES_MAX, ("changes",), ("transition", "force"))
-    transition = _one_of(Transition, asked.get("transition", Transition.AUTO.value), "transition")
-    given, force = asked["changes"], asked.get("force", False)
-    if type(force) is not bool:
-        raise UsageError("force must be true or false")
-    if not isinstance(given, list) or len(given) > CHANGES_MAX:
-        raise UsageError(f"changes must be a list of at most {CHANGES_MAX}")
-    changes: list[Change] = []
-    endpoints: dict[int, str] = {}
-    for each in given:
-        change = json_values.check_object(each, "a change", ("kind", "node"), ("endpoint",))
-        node = check_node(change["node"], "node of a change")
-        changes.append(Change(_one_of(ChangeKind, change["kind"], "kind of a change"), node))
-        if change.get("endpoint") is not None:
-            endpoints[node] = canonical_endpoint(change["endpoint"], what=f"endpoint of node {node}")
-    return changes, endpoints, transition, force
+    asked = decode_json(body, _ChangeMembership, "change_membership", MEMBERS_BYTES_MAX)
+    changes = [Change(_one_of(ChangeKind, each.kind, "kind of a change"), each.node) for each in asked.changes]
+    endpoints = {
+        each.node: canonical_endpoint(each.endpoint, what=f"endpoint of node {each.node}")
+        for each in asked.changes
+        if each.endpoint is not None
+    }
+    return changes, endpoints, _one_of(Transition, asked.transition, "transition"), asked.force
 
 
 def check_endpoints(changes: Sequence[Change], endpoints: Mapping[int, str], known: Mapping[int, str]) -> None:
@@ -77,17 +81,9 @@ def check_endpoints(changes: Sequence[Change], endpoints: Mapping[int, str], kno
                 raise UsageError(f"node {node} cannot be at {min(shared)}: node {other} is there{advice}")
 
 
-def check_node(value: object, what: str) -> int:
-    """Return `value` if it can be the id of a node, else raise UsageError."""
-    node = json_values.check_number(value, what)
-    if node > NODE_ID_MAX:
-        raise UsageError(f"{what} is {node}: a node's id is at most {NODE_ID_MAX}")
-    return node
-
-
-def _one_of[E: enum.Enum](kind: type[E], value: object, what: str) -> E:
+def _one_of[E: enum.Enum](kind: type[E], value: str, what: str) -> E:
     for each in kind:
         if each.value == value:
             return each
     known = ", ".join(repr(each.value) for each in kind)
-    raise UsageError(f"{what} must be one of {known}, not {str(value)[:80]!r}")
+    raise UsageError(f"{what} must be one of {known}, not {value[:80]!r}")

@@ -76,7 +76,7 @@ from marble.transport.wire.changes import decode_changes_ticket
 from marble.transport.wire.errors import NoRoomError, Unsupported, to_flight_error
 from marble.transport.wire.flight_sql import is_sql
 from marble.transport.wire.tickets import decode_ticket, encode_ticket
-from marble.types import Change
+from marble.types import INDEX_MAX, Change
 from marble.web.monitoring import Monitoring
 
 logger = logging.getLogger("marble.server")
@@ -529,6 +529,6 @@ def _moment(rest: Sequence[str]) -> tuple[str, int | None]:
     consistency = json_values.check_consistency(rest[0]) if rest else "linearizable"
     if len(rest) < 2:
         return consistency, None
-    if len(rest[1]) > 20 or not (rest[1].isascii() and rest[1].isdigit()):
-        raise UsageError(f"the index of a read must be a whole number, not {rest[1][:80]!r}")
-    return consistency, json_values.check_whole(int(rest[1]), "the index of a read")
+    if len(rest[1]) > 20 or not (rest[1].isascii() and rest[1].isdigit()) or int(rest[1]) > INDEX_MAX:
+        raise UsageError(f"the index of a read must be a whole number below 2**63, not {rest[1][:80]!r}")
+    return consistency, int(rest[1])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import struct
 from collections.abc import Sequence
@@ -29,6 +28,7 @@ from marble.config import parse_endpoint, parse_url
 from marble.config.members import encode_members
 from marble.errors import MarbleError, ProtocolError, UsageError
 from marble.model.changes import ChangesRequest
+from marble.model.partitioning import Division
 from marble.model.requests import EntryRanges, ScanRequest
 from marble.model.schema import ENTRY_SCHEMA, TableInfo
 from marble.model.table_options import TableOptions
@@ -204,19 +204,11 @@ def _parse_changes(data: bytes) -> None:
 
 
 def _definitions() -> list[bytes]:
-    plain = {"name": "t", "key": ["id"], "schema": wire.encode_schema(SCHEMA)}
+    divided = Division(4, ("id",), 3)
     return [
-        json_values.encode_json(plain),
-        json_values.encode_json({**plain, "options": wire.options_to_json(TABLE.options)}),
+        wire.encode_creation("t", SCHEMA, ["id"], TableOptions()),
+        wire.encode_creation("t", SCHEMA, ["id"], TABLE.options, divided),
     ]
-
-
-def _parse_definition(data: bytes) -> None:
-    asked = json_values.decode_object(
-        data, "create_table", wire.TABLE_BYTES_MAX, ("name", "key", "schema"), ("options",)
-    )
-    schema = wire.decode_schema(asked["schema"])
-    wire.options_from_json(asked.get("options", {}), schema)
 
 
 def _schemas() -> list[bytes]:
@@ -275,8 +267,8 @@ WIRE_TARGETS: Sequence[Target] = (
     Target("descriptor", _descriptors, _parse_descriptor, (UsageError,)),
     Target("stamp", lambda: [acks.encode_stamp(acks.Stamp(3, 4))], acks.decode_stamp, (UsageError,)),
     Target("changes", _changes, _parse_changes, (UsageError,)),
-    Target("definition", _definitions, _parse_definition, (UsageError,)),
-    Target("schema", _schemas, lambda data: wire.decode_schema(base64.b64encode(data).decode()), (UsageError,)),
+    Target("definition", _definitions, wire.decode_creation, (UsageError,)),
+    Target("schema", _schemas, wire.decode_schema, (UsageError,)),
     Target("acks", _acks, _parse_acks, (ProtocolError,)),
     Target("table", lambda: [wire.encode_table_info(TABLE)], wire.decode_table_info, (ProtocolError,)),
     Target("tables", lambda: [wire.encode_tables([TABLE, TABLE])], wire.decode_tables, (ProtocolError,)),

@@ -192,8 +192,8 @@ def test_on_a_loop(tmp_path: Any) -> None:
 def test_what_clients_send_is_looked_at(cluster: Cluster) -> None:
     for body, told in (
         ({"name": "orders", "node": 1, "partitions": [PARTITIONS]}, "has no partition 6"),
-        ({"name": "orders", "node": 0, "partitions": [1]}, "node must be 1 or more"),
-        ({"name": "orders", "node": 1, "partitions": ["1"]}, "a list of numbers"),
+        ({"name": "orders", "node": 0, "partitions": [1]}, ">= 1 at `$.node`"),
+        ({"name": "orders", "node": 1, "partitions": ["1"]}, "Expected `int`, got `str`"),
         ({"name": "none", "node": 1, "partitions": [1]}, "there is no table 'none'"),
     ):
         with refused(UsageError, told):

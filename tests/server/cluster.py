@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import itertools
 import json
@@ -24,7 +25,6 @@ from marble.errors import MarbleError, UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.server.server import RaftServer, create_arrow_flight_transport, create_raft_server
 from marble.transport.wire import calls
-from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import Ack, Stamp, decode_ack, encode_stamp
 from marble.transport.wire.errors import from_flight_error
 from marble.types import Role
@@ -51,6 +51,11 @@ def eventually(condition: Callable[[], Any], what: str, timeout_s: float = WAIT_
         assert time.monotonic() < deadline, f"{what} did not come about within {timeout_s} s"
         pause.wait(0.005)
     return value
+
+
+def encode_schema(schema: pa.Schema) -> str:
+    """As a plain Flight client writes it into JSON."""
+    return base64.b64encode(schema.serialize()).decode()
 
 
 def free_endpoints(count: int) -> list[str]:
@@ -237,7 +242,7 @@ class Cluster:
         return json.loads(results[0].body.to_pybytes())
 
     def create_table(self, name: str, schema: pa.Schema = SCHEMA, key: Sequence[str] = ("id",), node: int = 1) -> Any:
-        return self.act(node, "create_table", {"name": name, "key": list(key), "schema": wire.encode_schema(schema)})
+        return self.act(node, "create_table", {"name": name, "key": list(key), "schema": encode_schema(schema)})
 
     def put(
         self,

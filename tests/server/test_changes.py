@@ -167,13 +167,13 @@ def test_any_flight_client_can_follow(shared: Cluster, db: Database, table: str)
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
-        ({"changes": []}, "list of 1 to"),
+        ({"changes": []}, "length >= 1 at `$.changes`"),
         ({"changes": ["a/b"]}, "cannot be the name"),
-        ({"changes": ["t"], "sinse": 1}, "unknown key 'sinse'"),
-        ({"changes": ["t"], "since": -1}, "since of a ticket"),
+        ({"changes": ["t"], "sinse": 1}, "unknown field `sinse`"),
+        ({"changes": ["t"], "since": -1}, ">= 0 at `$.since`"),
         ({"changes": ["t"], "ids": [1, 2]}, "one for each"),
         ({"changes": ["t", "t"]}, "twice"),
-        ({"changes": ["t"], "snapshot": 1}, "true or false"),
+        ({"changes": ["t"], "snapshot": 1}, "Expected `bool`, got `int` at `$.snapshot`"),
         ({"changes": ["nobody"]}, "no table 'nobody'"),
     ],
 )

@@ -292,7 +292,7 @@ def test_close_tells_who_still_works_under_a_lease_and_leaves_it_its_time(
 
 
 def test_waiting_for_what_nobody_has_ends_at_once_and_leaves_nothing(shared: Cluster) -> None:
-    body = b'{"name": "nobody", "free_s": 1%s, "wait_s": 1%s}' % (b"0" * 400, b"0" * 400)
+    body = b'{"name": "nobody", "free_s": 1%s, "wait_s": 1%s}' % (b"0" * 300, b"0" * 300)
     assert shared.act(shared.leader(), "await_lease", body) == {"free": True}
     machines = [server._machine for server in shared.servers.values()]
     assert not any("nobody" in machine.lease_lines._lines for machine in machines)

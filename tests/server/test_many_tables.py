@@ -90,8 +90,8 @@ def test_a_catalog_that_is_as_it_was_is_not_written_or_read_again(
     with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}") as db:
         before = db.tables()
         with monkeypatch.context() as patch:
-            patch.delattr("marble.transport.wire.tables.table_to_json")
-            patch.delattr("marble.transport.wire.tables.table_from_json")
+            patch.delattr("marble.transport.wire.tables.encode_table_info")
+            patch.delattr("marble.transport.wire.tables.decode_table_info")
             assert db.tables() == before
         db.create_index(table, ["name"])
         assert [info.indexes for info in db._backend.tables() if info.name == table] == [(("name",),)]

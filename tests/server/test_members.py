@@ -483,11 +483,11 @@ def test_calls_that_make_no_sense_are_refused_with_what_to_do(shared: Cluster, n
     before = shared.last_index()
     for body, words in [
         (b"x", "not JSON"),
-        ({"changes": 5}, "must be a list"),
-        ({"changes": [{"node": 1}]}, "no 'kind'"),
+        ({"changes": 5}, "Expected `array`, got `int` at `$.changes`"),
+        ({"changes": [{"node": 1}]}, "missing required field `kind`"),
         ({"changes": [{"kind": "promote", "node": 1}]}, "must be one of 'add-voter'"),
-        ({"changes": [{"kind": "remove", "node": 0}]}, "1 or more"),
-        ({"changes": [{"kind": "remove", "node": 2**32}]}, "at most 4294967295"),
+        ({"changes": [{"kind": "remove", "node": 0}]}, ">= 1 at `$.changes[0].node`"),
+        ({"changes": [{"kind": "remove", "node": 2**32}]}, "<= 4294967295"),
         ({"changes": [{"kind": "remove", "node": 77}]}, "77"),
         ({"changes": [{"kind": "add-voter", "node": 9}]}, "say where it is found"),
         ({"changes": [{"kind": "add-voter", "node": 9, "endpoint": "h"}]}, "no port"),
@@ -496,7 +496,7 @@ def test_calls_that_make_no_sense_are_refused_with_what_to_do(shared: Cluster, n
     ]:
         with refused(UsageError, words):
             shared.act(node, "change_membership", body)
-    with refused(UsageError, "whole number"):
+    with refused(UsageError, "Expected `int`"):
         shared.act(node, "transfer_leadership", {"to": "2"})
     with refused(UsageError):
         shared.act(node, "transfer_leadership", {"to": 77})

@@ -16,7 +16,7 @@ from unittest import mock
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, options, refused, rows
 
 import marble
 from marble.client.call_streams import CallStreams
@@ -95,15 +95,15 @@ def test_a_delete_with_more_than_the_key_changes_nothing(shared: Cluster, node: 
 
 
 def _schema(*fields: tuple[str, pa.DataType]) -> str:
-    return wire.encode_schema(pa.schema(fields))
+    return encode_schema(pa.schema(fields))
 
 
 WRONG_TABLES: dict[str, tuple[Any, str]] = {
     "name leaves the directory": ({"name": "../x", "key": ["a"], "schema": _schema(("a", pa.int64()))}, "'../x'"),
     "name with a NUL": ({"name": "a\x00b", "key": ["a"], "schema": _schema(("a", pa.int64()))}, "'a\\x00b'"),
-    "name of another type": ({"name": 7, "key": ["a"], "schema": _schema(("a", pa.int64()))}, "name of a table"),
+    "name of another type": ({"name": 7, "key": ["a"], "schema": _schema(("a", pa.int64()))}, "`int` at `$.name`"),
     "no key": ({"name": "t", "key": [], "schema": _schema(("a", pa.int64()))}, "at least one key column"),
-    "key of another type": ({"name": "t", "key": "a", "schema": _schema(("a", pa.int64()))}, "list of column names"),
+    "key of another type": ({"name": "t", "key": "a", "schema": _schema(("a", pa.int64()))}, "`str` at `$.key`"),
     "unknown key": ({"name": "t", "key": ["b"], "schema": _schema(("a", pa.int64()))}, "not in the schema"),
     "key that has no order": ({"name": "t", "key": ["a"], "schema": _schema(("a", pa.list_(pa.int8())))}, "in the key"),
     "duplicate column": (
@@ -115,16 +115,16 @@ WRONG_TABLES: dict[str, tuple[Any, str]] = {
         "cast to string",
     ),
     "schema of bytes": ({"name": "t", "key": ["a"], "schema": base64.b64encode(b"x" * 64).decode()}, "a schema must"),
-    "schema not base64": ({"name": "t", "key": ["a"], "schema": "!"}, "a schema must be base64"),
-    "a key of JSON missing": ({"name": "t", "key": ["a"]}, "no 'schema'"),
+    "schema not base64": ({"name": "t", "key": ["a"], "schema": "!"}, "base64 encoded string at `$.schema`"),
+    "a key of JSON missing": ({"name": "t", "key": ["a"]}, "missing required field `schema`"),
     "a key of JSON unknown": (
         {"name": "t", "key": ["a"], "schema": _schema(("a", pa.int64())), "if_not_exists": True},
-        "unknown key 'if_not_exists'",
+        "unknown field `if_not_exists`; its fields are name, key, schema, options, partitions",
     ),
-    "a list": ([], "JSON object"),
+    "a list": ([], "Expected `object`"),
     "no JSON": (b"name=t", "not JSON"),
     "no text": (b"\xff\xfe", "not JSON"),
-    "a deep nest": (b"[" * 100_000, "not JSON"),
+    "a deep nest": (b"[" * 100_000, "Expected `object`"),
     "too large": (b" " * (wire.TABLE_BYTES_MAX + 1), "more than"),
 }
 

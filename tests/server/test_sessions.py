@@ -95,10 +95,10 @@ def test_metadata_that_is_no_stamp_is_refused_and_the_stream_goes_on(shared: Clu
     writer.write_batch(rows(1, 2))
     writer.done_writing()
     answers = [acks.decode_ack(reader.read()) for _ in range(2)]
-    with refused(UsageError, "no 'sequence'"):
+    with refused(UsageError, "missing required field `sequence`"):
         writer.close()
     assert [ack.error_code for ack in answers] == ["usage", None]
-    assert "no 'sequence'" in answers[0].message
+    assert "missing required field `sequence`" in answers[0].message
 
 
 def test_a_client_opens_one_session_for_each_stream_and_closes_it(shared: Cluster, table: str) -> None:

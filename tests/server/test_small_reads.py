@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import json
 import random
 import struct
 import threading
@@ -299,9 +300,11 @@ def test_a_changed_catalog_costs_only_the_tables_that_have_changed(
         db.tables()
         db.create_index("gets_an_index", ["name"])
         db.drop_table("goes")
-        encoded, decoded, encode, decode = [], [], wire.table_to_json, wire.table_from_json
-        monkeypatch.setattr(wire, "table_to_json", lambda info: encoded.append(info.name) or encode(info))
-        monkeypatch.setattr(wire, "table_from_json", lambda said: decoded.append(said["name"]) or decode(said))
+        encoded, decoded, encode, decode = [], [], wire.encode_table_info, wire.decode_table_info
+        monkeypatch.setattr(wire, "encode_table_info", lambda info: encoded.append(info.name) or encode(info))
+        monkeypatch.setattr(
+            wire, "decode_table_info", lambda said: decoded.append(json.loads(said)["name"]) or decode(said)
+        )
         found = {info.name: info for info in db.tables()}
     assert found.keys() & {"stays", "goes"} == {"stays"}
     assert len(found["gets_an_index"].indexes) == 1

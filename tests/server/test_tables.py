@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, options, refused, rows
 
 import marble
 from marble._core.rows import KeyCodec
@@ -214,7 +214,7 @@ def test_what_is_no_transaction_is_refused_before_the_log(shared: Cluster, node:
 
 def test_a_transaction_takes_effect_once(shared: Cluster, node: int) -> None:
     name = f"once{node}_{shared.last_index()}"
-    body = {"name": name, "key": ["k"], "schema": wire.encode_schema(STATE), "options": {"merge": {"n": "sum"}}}
+    body = {"name": name, "key": ["k"], "schema": encode_schema(STATE), "options": {"merge": {"n": "sum"}}}
     id_ = shared.act(node, "create_table", body)["id"]
     row = pa.RecordBatch.from_pylist([{"k": "a", "n": 5}], STATE)
     data = payload.encode_transaction([Operation(EntryKind.WRITE, id_, payload.encode_rows(row))]).to_pybytes()
@@ -227,16 +227,16 @@ def test_a_transaction_takes_effect_once(shared: Cluster, node: int) -> None:
 @pytest.mark.parametrize(
     ("given", "says"),
     [
-        ({"x": 1}, "unknown key 'x'"),
-        ([], "must be a JSON object"),
+        ({"x": 1}, "unknown field `x` at `$.options`"),
+        ([], "Expected `object`, got `array` at `$.options`"),
         ({"merge": {"n": "avg"}}, "no merge operator"),
-        ({"merge": {"q": "sum"}}, "unknown key 'q'"),
-        ({"ttl_us": "1"}, "ttl_us of a table must be a int"),
+        ({"merge": {"q": "sum"}}, "no column 'q'"),
+        ({"ttl_us": "1"}, "Expected `int`, got `str` at `$.options.ttl_us`"),
         ({"ttl_us": 1}, "needs a column"),
     ],
 )
 def test_options_that_make_no_sense_are_refused(shared: Cluster, node: int, given: Any, says: str) -> None:
-    body = {"name": "never", "key": ["k"], "schema": wire.encode_schema(STATE), "options": given}
+    body = {"name": "never", "key": ["k"], "schema": encode_schema(STATE), "options": given}
     with refused(UsageError, says):
         shared.act(node, "create_table", body)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, options, refused, rows
 
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
@@ -17,7 +17,6 @@ from marble.server import service as service_module
 from marble.server.actions import ACTIONS
 from marble.transport.port.acks import Acks
 from marble.transport.port.put_receiver import UNDER_WAY_BATCHES_MAX
-from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import decode_ack
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
@@ -201,10 +200,11 @@ def test_get_takes_a_ticket_with_columns_and_consistency(shared: Cluster, node: 
         (b"\xff", "cannot be the name"),
         (b'{"table": "TABLE", "columns": ["nmae"]}', "did you mean 'name'"),
         (b'{"table": "TABLE", "columns": ["name", "name"]}', "twice"),
-        (b'{"table": "TABLE", "columns": ["\\ud800"]}', "no column"),
+        (b'{"table": "TABLE", "columns": ["\\ud800"]}', "not JSON in UTF-8"),
         (b'{"table": "TABLE", "consistency": "eventual"}', "'linearizable', 'local'"),
-        (b'{"table": "TABLE", "filter": "1 = 1"}', "unknown key 'filter'"),
+        (b'{"table": "TABLE", "filter": "1 = 1"}', "unknown field `filter`"),
         (b"{", "not JSON"),
+        pytest.param(b'{"changes":' + b"[" * 1_000_000, "not JSON", id="deeply nested"),
     ],
 )
 def test_get_refuses_a_wrong_ticket(shared: Cluster, node: int, table: str, ticket: bytes, says: str) -> None:
@@ -352,7 +352,7 @@ def test_refusal_names_the_leader(shared: Cluster, table: str) -> None:
     assert ack.error_code == "not_leader"
     assert ack.leader == shared.config.endpoints[leader]
     bodies = {
-        "create_table": {"name": "never", "key": ["id"], "schema": wire.encode_schema(SCHEMA)},
+        "create_table": {"name": "never", "key": ["id"], "schema": encode_schema(SCHEMA)},
         "drop_table": {"name": table},
         "propose": b"x",
     }

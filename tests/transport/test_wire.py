@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import dataclasses
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -64,6 +65,12 @@ def test_ack_is_bounded_whatever_the_message() -> None:
     encoded = acks.encode_ack(acks.Ack.of_error(UnavailableError("\U0001f600" * 100_000)))
     assert len(encoded) < acks.ACK_BYTES_MAX
     assert acks.decode_ack(encoded).error_code == "unavailable"
+
+
+def test_ack_with_a_lone_surrogate_in_its_message_is_still_that_error() -> None:
+    data = acks.encode_ack(acks.Ack.of_error(UsageError("no file /data/\udcff")))
+    with pytest.raises(UsageError, match="no file /data/"):
+        acks.decode_ack(data).raise_for_error()
 
 
 def test_ack_with_unknown_code_is_still_an_error() -> None:
@@ -155,36 +162,43 @@ def test_ticket_may_be_a_bare_name() -> None:
         (b"\xff\xfe", "name of a table"),
         (b"{", "not JSON"),
         (b'{"table":"../x"}', "name of a table"),
-        (b'{"table":1}', "name of a table"),
-        (b'{"tabel":"t"}', "no 'table'"),
-        (b'{"table":"t","column":["a"]}', "unknown key 'column'"),
-        (b'{"table":"t","columns":"a"}', "list of names"),
-        (b'{"table":"t","columns":[]}', "1 to 1024"),
-        (b'{"table":"t","columns":[1]}', "list of names"),
-        (b'{"table":"t","columns":["' + b"x" * 300 + b'"]}', "longer than 256"),
+        (b'{"table":1}', "`int` at `$.table`"),
+        (b'{"tabel":"t"}', "unknown field `tabel`; its fields are table, columns"),
+        (b'{"table":"t","column":["a"]}', "unknown field `column`"),
+        (b'{"table":"t","columns":"a"}', "got `str` at `$.columns`"),
+        (b'{"table":"t","columns":[]}', "length >= 1 at `$.columns`"),
+        (b'{"table":"t","columns":[1]}', "`int` at `$.columns[0]`"),
+        (b'{"table":"t","columns":["' + b"x" * 300 + b'"]}', "length <= 256 at `$.columns[0]`"),
         (b'{"table":"t","consistency":"eventual"}', "'linearizable', 'local'"),
-        (b'{"table":"t","consistency":[]}', "'linearizable', 'local'"),
-        (b'{"table":"t","lower":1}', "lower of a ticket must be base64"),
-        (b'{"table":"t","upper":"?"}', "upper of a ticket must be base64"),
-        (b'{"table":"t","upper":"' + b"AAAA" * 90_000 + b'"}', "at most 262,144 bytes"),
-        (b'{"table":"t","ranges":[],"entries":{}}', "not both"),
+        (b'{"table":"t","consistency":[]}', "`array` at `$.consistency`"),
+        (b'{"table":"t","lower":1}', "`int` at `$.lower`"),
+        (b'{"table":"t","upper":"?"}', "base64 encoded string at `$.upper`"),
+        (b'{"table":"t","upper":"' + b"AAAA" * 90_000 + b'"}', "length <= 262144 at `$.upper`"),
+        (b'{"table":"t","ranges":[],"entries":{"index":"i","ranges":[]}}', "not both"),
         (b'{"table":"t","ranges":[]}', "1 to 256 pairs of keys"),
-        (b'{"table":"t","ranges":[["AA=="]]}', "1 to 256 pairs of keys"),
-        (b'{"table":"t","ranges":[["AA==",1]]}', "a range must be base64"),
+        (b'{"table":"t","ranges":[["AA=="]]}', "length 2 at `$.ranges[0]`"),
+        (b'{"table":"t","ranges":[["AA==",1]]}', "`int` at `$.ranges[0][1]`"),
         (b'{"table":"t","ranges":[["AQ==","AA=="]]}', "ascending order"),
         (b'{"table":"t","ranges":[["AA==","Ag=="],["AQ==",null]]}', "ascending order"),
         (b'{"table":"t","ranges":[["AA==",null],["AQ==",null]]}', "ascending order"),
         (b'{"table":"t","ranges":[' + b'["",""],' * 256 + b'["",""]]}', "1 to 256 pairs of keys"),
-        (b'{"table":"t","reverse":1}', "true or false"),
-        (b'{"table":"t","limit":-1}', "whole number from 0"),
-        (b'{"table":"t","limit":true}', "whole number from 0"),
-        (b'{"table":"t","at_index":1.5}', "whole number from 0"),
+        (b'{"table":"t","reverse":1}', "`int` at `$.reverse`"),
+        (b'{"table":"t","limit":-1}', ">= 0 at `$.limit`"),
+        (b'{"table":"t","limit":true}', "`bool` at `$.limit`"),
+        (b'{"table":"t","at_index":1.5}', "`float` at `$.at_index`"),
         (b"{" + b" " * wire.TICKET_BYTES_MAX, "more than"),
     ],
 )
 def test_ticket_that_is_none_is_a_usage_error(data: bytes, says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=re.escape(says)):
         tickets.decode_ticket(data)
+
+
+def test_an_error_quotes_little_of_the_input_and_no_control_characters() -> None:
+    with pytest.raises(UsageError) as caught:
+        tickets.decode_ticket(json.dumps({"\x1b[2J\n" + "x" * 100_000: 1}).encode())
+    assert str(caught.value).isprintable()
+    assert len(str(caught.value)) < 500
 
 
 def test_tables_come_back() -> None:
@@ -232,7 +246,7 @@ def test_schema_with_any_byte_changed_gives_a_schema_or_a_usage_error() -> None:
         damaged = bytearray(encoded)
         damaged[position] ^= 0x55
         try:
-            found = wire.decode_schema(base64.b64encode(damaged).decode())
+            found = wire.decode_schema(bytes(damaged))
         except UsageError:
             continue
         assert isinstance(found, pa.Schema)
@@ -266,20 +280,20 @@ def test_stamp_comes_back(session: int, sequence: int) -> None:
     [
         (b"", "not JSON"),
         (b"?", "not JSON"),
-        (b"[1, 2]", "must be a JSON object"),
-        (b'{"session":1}', "no 'sequence'"),
-        (b'{"session":1,"sequence":1,"client":2}', "unknown key 'client'"),
-        (b'{"session":0,"sequence":1}', "session of a stamp must be 1 or more"),
-        (b'{"session":1,"sequence":0}', "sequence of a stamp must be 1 or more"),
-        (b'{"session":1,"sequence":1.0}', "whole number"),
-        (b'{"session":true,"sequence":1}', "whole number"),
-        (b'{"session":9223372036854775808,"sequence":1}', "whole number"),
-        (b'{"session":-1,"sequence":1}', "whole number"),
+        (b"[1, 2]", "Expected `object`"),
+        (b'{"session":1}', "missing required field `sequence`"),
+        (b'{"session":1,"sequence":1,"client":2}', "unknown field `client`"),
+        (b'{"session":0,"sequence":1}', ">= 1 at `$.session`"),
+        (b'{"session":1,"sequence":0}', ">= 1 at `$.sequence`"),
+        (b'{"session":1,"sequence":1.0}', "`float` at `$.sequence`"),
+        (b'{"session":true,"sequence":1}', "`bool` at `$.session`"),
+        (b'{"session":9223372036854775808,"sequence":1}', "<= 9223372036854775807 at `$.session`"),
+        (b'{"session":-1,"sequence":1}', ">= 1 at `$.session`"),
         (b'{"session":1,"sequence":' + b"1" * 300 + b"}", "more than 256"),
     ],
 )
 def test_stamp_that_is_none_is_a_usage_error(data: bytes, says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=re.escape(says)):
         acks.decode_stamp(data)
 
 

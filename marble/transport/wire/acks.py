@@ -18,15 +18,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.errors import ERROR_CODES, InvariantError, MarbleError, NotLeaderError, ProtocolError, UsageError
-from marble.transport.wire.json_values import (
-    check_number,
-    check_object,
-    check_whole,
-    decode_from_server,
-    decode_object,
-    encode_json,
-)
+from marble.errors import ERROR_CODES, InvariantError, MarbleError, NotLeaderError, ProtocolError
+from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json, encode_json
 
 ACK_BYTES_MAX: Final = 64 * 1024
 ACKS_MAX: Final = 256
@@ -91,6 +84,23 @@ class Stamp:
     sequence: int
 
 
+class _Ack(Message):
+    index: Unsigned | None = None
+    term: Unsigned | None = None
+    value: Unsigned | None = None
+    error: str | None = None
+    message: str = ""
+    leader: str | None = None
+
+
+_ONE_OR_SEVERAL: Final[Any] = _Ack | list[_Ack]
+
+
+class _Stamp(Message):
+    session: Positive
+    sequence: Positive
+
+
 def sequence_start() -> int:
     """Where a client begins to count in a new session. It is random, so that a session's id alone does not tell the next stamp."""
     return secrets.randbits(62)
@@ -106,7 +116,7 @@ def encode_acks(acks: Sequence[Ack]) -> bytes:
     return encode_ack(acks[0]) if len(acks) == 1 else encode_json([_ack_to_json(ack) for ack in acks])
 
 
-def _ack_to_json(ack: Ack) -> dict[str, Any]:
+def _ack_to_json(ack: Ack) -> dict[str, object]:
     if ack.error_code is None:
         return {"index": ack.index, "term": ack.term, "value": ack.value}
     return {"error": ack.error_code, "message": ack.message[:MESSAGE_CHARACTERS_MAX], "leader": ack.leader}
@@ -132,7 +142,7 @@ def decode_acks(data: bytes | pa.Buffer, count_max: int = ACKS_MAX) -> list[Ack]
     ProtocolError
         If it is not an ack, or a list of 1 to `count_max`.
     """
-    value = decode_from_server(data, "an ack", ACK_BYTES_MAX)
+    value: _Ack | list[_Ack] = decode_json(data, _ONE_OR_SEVERAL, "an ack", ACK_BYTES_MAX, ProtocolError)
     if not isinstance(value, list):
         return [_ack_from_json(value)]
     if not 1 <= len(value) <= count_max:
@@ -140,20 +150,14 @@ def decode_acks(data: bytes | pa.Buffer, count_max: int = ACKS_MAX) -> list[Ack]
     return [_ack_from_json(each) for each in value]
 
 
-def _ack_from_json(value: object) -> Ack:
-    names = ("index", "term", "value", "error", "message", "leader")
-    try:
-        fields = check_object(value, "an ack", (), names)
-        if "error" not in fields:
-            index, term, rows = (check_whole(fields.get(name), f"{name} of an ack") for name in names[:3])
-            return Ack(index, term, rows)
-    except UsageError as error:
-        raise ProtocolError(str(error)) from None
-    code, message, leader = fields["error"], fields.get("message", ""), fields.get("leader")
-    if not (isinstance(code, str) and isinstance(message, str) and isinstance(leader, str | None)):
-        raise ProtocolError("an ack's error, message and leader must be strings")
-    # A code that this version does not know is still an error.
-    return Ack(error_code=code if code in ERROR_CODES else InvariantError.code, message=message, leader=leader)
+def _ack_from_json(ack: _Ack) -> Ack:
+    if ack.error is not None:
+        # A code that this version does not know is still an error.
+        code = ack.error if ack.error in ERROR_CODES else InvariantError.code
+        return Ack(error_code=code, message=ack.message, leader=ack.leader)
+    if ack.index is None or ack.term is None or ack.value is None:
+        raise ProtocolError("an ack must have an error, or index, term and value")
+    return Ack(ack.index, ack.term, ack.value)
 
 
 def encode_stamp(stamp: Stamp) -> bytes:
@@ -169,5 +173,5 @@ def decode_stamp(data: bytes | pa.Buffer) -> Stamp:
     UsageError
         If it is not that.
     """
-    value = decode_object(data, "a stamp", STAMP_BYTES_MAX, ("session", "sequence"))
-    return Stamp(*(check_number(value[name], f"{name} of a stamp") for name in ("session", "sequence")))
+    stamp = decode_json(data, _Stamp, "a stamp", STAMP_BYTES_MAX)
+    return Stamp(stamp.session, stamp.sequence)

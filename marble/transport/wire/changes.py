@@ -12,25 +12,24 @@ A message has the rows of `marble.model.changes.change_schema`. If several table
 like it, and at most one row: the list of its changes as structs, or null. Its ``app_metadata`` is the index up to which everything was
 given, in digits; nothing while a state comes first. The first message comes at once, and at least one a second: they may have no rows.
 With ``spans`` a space may follow, and the payload of a SET_SPAN: `marble.model.changes.ChangeStep.span`.
-
-Rule 1: as in `marble.transport.wire.tables`: bounded before it is parsed, every field checked, unknown keys refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 import pyarrow as pa
 import pyarrow.types as pt
+from msgspec import Meta, Raw
 
 from marble.errors import ProtocolError, UsageError
 from marble.lsm import payload
 from marble.model.changes import ChangesRequest, ChangeStep, change_schema
 from marble.model.key_ranges import KeySpan
 from marble.model.schema import TableInfo, check_table_name
-from marble.transport.wire.json_values import check_number, check_object, check_whole, decode_json, encode_json
+from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json, encode_json
 from marble.transport.wire.tables import TICKET_BYTES_MAX, decode_index, encode_index
 
 TABLES_MAX: Final = 256
@@ -39,6 +38,17 @@ TABLES_MAX: Final = 256
 TIMEOUT_MS_MAX: Final = 366 * 86_400_000
 
 _MARK: Final = b'"changes"'
+
+
+class _Ticket(Message):
+    changes: Annotated[list[str], Meta(min_length=1, max_length=TABLES_MAX)]
+    ids: list[Positive | None] | None = None
+    since: Unsigned | None = None
+    until: Unsigned | None = None
+    timeout_ms: Annotated[int, Meta(ge=0, le=TIMEOUT_MS_MAX)] | None = None
+    snapshot: bool = False
+    spans: bool = False
+    before: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,39 +89,19 @@ def decode_changes_ticket(data: bytes) -> ChangesTicket | None:
     """
     if not data.lstrip().startswith(b"{") or _MARK not in data[:TICKET_BYTES_MAX]:
         return None
-    optional = ("ids", "since", "until", "timeout_ms", "snapshot", "spans", "before")
     what = "a ticket for changes"
-    asked = decode_json(data, what, TICKET_BYTES_MAX)
-    if not isinstance(asked, dict) or "changes" not in asked:
-        return None  # Somebody has a table or a column of that name.
-    value = check_object(asked, what, ("changes",), optional)
-    names = value["changes"]
-    snapshot, spans, before = (value.get(each, False) for each in ("snapshot", "spans", "before"))
-    if not isinstance(names, list) or not 1 <= len(names) <= TABLES_MAX:
-        raise UsageError(f"changes of a ticket must be a list of 1 to {TABLES_MAX} names of tables")
-    names = [check_table_name(name) for name in names]
-    ids = value.get("ids", [None] * len(names))
-    if not isinstance(ids, list) or len(ids) != len(names) or len(set(names)) < len(names):
+    if "changes" not in decode_json(data, dict[str, Raw], what, TICKET_BYTES_MAX):
+        return None  # A table or a column has that name.
+    asked = decode_json(data, _Ticket, what, TICKET_BYTES_MAX)
+    names = [check_table_name(name) for name in asked.changes]
+    ids = [None] * len(names) if asked.ids is None else asked.ids
+    if len(ids) != len(names) or len(set(names)) < len(names):
         raise UsageError("ids of a ticket must be one for each of its tables, and none of these may stand there twice")
-    if not all(isinstance(each, bool) for each in (snapshot, spans, before)):
-        raise UsageError("snapshot, spans and before of a ticket must be true or false")
-    if spans and len(names) > 1:
+    if asked.spans and len(names) > 1:
         raise UsageError("spans are those of one table")
-    since, until, timeout_ms = (value.get(key) for key in ("since", "until", "timeout_ms"))
-    if timeout_ms is not None and check_whole(timeout_ms, "timeout_ms of a ticket") > TIMEOUT_MS_MAX:
-        raise UsageError(f"timeout_ms of a ticket must be at most {TIMEOUT_MS_MAX}")
-    return ChangesTicket(
-        tuple(
-            (name, None if id_ is None else check_number(id_, "an id of a ticket"))
-            for name, id_ in zip(names, ids, strict=True)
-        ),
-        None if since is None else check_whole(since, "since of a ticket"),
-        None if until is None else check_whole(until, "until of a ticket"),
-        None if timeout_ms is None else timeout_ms / 1000,
-        snapshot,
-        spans,
-        before,
-    )
+    timeout_s = None if asked.timeout_ms is None else asked.timeout_ms / 1000
+    tables = tuple(zip(names, ids, strict=True))
+    return ChangesTicket(tables, asked.since, asked.until, timeout_s, asked.snapshot, asked.spans, asked.before)
 
 
 def stream_schema(tables: Sequence[TableInfo], before: bool = False) -> pa.Schema:

@@ -1,120 +1,62 @@
-"""JSON that strangers send, read within bounds.
-
-Rule 1: it is bounded before it is parsed, every field is checked, and whatever is wrong is one error that says what was expected;
-nothing is evaluated, and unknown keys are refused.
-"""
+"""JSON on the wire. Untrusted input is limited in size, then parsed into a `Message`, whose annotations are its schema."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
-from typing import Any, Final
+from typing import Annotated, Final
 
+import msgspec
 import pyarrow as pa
+from msgspec import Meta
 
-from marble.errors import ProtocolError, UsageError
-from marble.model.schema import COLUMN_NAME_BYTES_MAX, COLUMNS_MAX
-from marble.types import INDEX_MAX
+from marble.errors import MarbleError, UsageError
+from marble.types import INDEX_MAX, NODE_ID_MAX
 
 CONSISTENCIES: Final = ("linearizable", "local")
 
+QUOTE_CHARACTERS_MAX: Final = 200
+"""Of msgspec's error text, which may quote the input."""
+
+type Unsigned = Annotated[int, Meta(ge=0, le=INDEX_MAX)]
+type Positive = Annotated[int, Meta(ge=1, le=INDEX_MAX)]
+type NodeId = Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
+
+# Not msgspec's encoder, which raises for the lone surrogates that a file name or a caller's text can have.
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=msgspec.to_builtins)
+
+
+class Message(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """A JSON object. Fields with a default are optional, and ``bytes`` are base64."""
+
 
 def encode_json(value: object) -> bytes:
-    """`value` as compact UTF-8 JSON."""
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace")
+    """`value`, which may contain messages, as compact JSON in valid UTF-8."""
+    return _ENCODER.encode(value).encode("utf-8", "xmlcharrefreplace")
 
 
-def decode_json(data: bytes | pa.Buffer, what: str, bytes_max: int) -> Any:
-    """Parse bounded JSON from a stranger.
-
-    Raises
-    ------
-    UsageError
-        If it is longer than `bytes_max` or is not JSON.
-    """
-    size = data.size if isinstance(data, pa.Buffer) else len(data)
-    if size > bytes_max:
-        raise UsageError(f"{what} has {size} bytes, more than {bytes_max}")
+def decode_json[T](
+    data: bytes | pa.Buffer, type_: type[T], what: str, bytes_max: int, error: type[MarbleError] = UsageError
+) -> T:
+    """Parse `data` as a `type_`. Raises `error`, naming `what`, the field and the cause."""
+    if len(data) > bytes_max:
+        raise error(f"{what} has {len(data)} bytes, more than {bytes_max}")
     try:
-        return json.loads(bytes(data).decode("utf-8"), parse_constant=_refuse_constant)
-    except (ValueError, RecursionError) as error:
-        raise UsageError(f"{what} is not JSON in UTF-8: {str(error)[:200]}") from None
+        return msgspec.json.decode(data, type=type_)
+    except msgspec.ValidationError as cause:
+        problem, _, path = str(cause).partition(" - at ")
+        fields = ", ".join(getattr(type_, "__struct_fields__", ()))
+        hint = f" at {_quoted(path)}" if path else fields and f"; its fields are {fields}"
+        raise error(f"{what} is invalid: {_quoted(problem)}{hint}") from None
+    except (ValueError, RecursionError) as cause:
+        raise error(f"{what} is not JSON in UTF-8: {_quoted(str(cause))}") from None
 
 
-def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is not JSON")
+def _quoted(text: str) -> str:
+    return "".join(each if each.isprintable() else "?" for each in text[:QUOTE_CHARACTERS_MAX])
 
 
-def decode_object(
-    data: bytes | pa.Buffer, what: str, bytes_max: int, required: Iterable[str], optional: Iterable[str] = ()
-) -> dict[str, Any]:
-    """Parse a bounded JSON object that has all `required` keys, and beside them only `optional` ones.
-
-    Raises
-    ------
-    UsageError
-        Naming the key that is missing or unknown.
-    """
-    return check_object(decode_json(data, what, bytes_max), what, required, optional)
-
-
-def check_object(value: object, what: str, required: Iterable[str], optional: Iterable[str] = ()) -> dict[str, Any]:
-    """Return `value` if it is an object with all `required` keys and beside them only `optional` ones, else UsageError."""
-    required, optional = tuple(required), tuple(optional)
-    if not isinstance(value, dict):
-        raise UsageError(f"{what} must be a JSON object with {_listed(required + optional)}, not a {_kind(value)}")
-    for key in required:
-        if key not in value:
-            raise UsageError(f"{what} has no {key!r}")
-    for key in value:
-        if key not in required and key not in optional:
-            raise UsageError(f"{what} has an unknown key {key[:80]!r}: it knows {_listed(required + optional)}")
-    return value
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(repr(name) for name in names)
-
-
-def _kind(value: object) -> str:
-    return {dict: "object", list: "list", str: "string", bool: "boolean", type(None): "null"}.get(type(value), "number")
-
-
-def check_whole(value: object, what: str) -> int:
-    """Return `value` if it is a whole number from 0 that fits the log, else raise UsageError."""
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= INDEX_MAX:
-        raise UsageError(f"{what} must be a whole number from 0, not {str(value)[:80]!r}")
-    return value
-
-
-def check_consistency(value: object) -> str:
+def check_consistency(value: str) -> str:
     """Return `value` if it names a consistency, else raise UsageError."""
     if value not in CONSISTENCIES:
-        raise UsageError(f"consistency must be one of {_listed(CONSISTENCIES)}, not {str(value)[:80]!r}")
-    return str(value)
-
-
-def check_number(value: object, what: str) -> int:
-    """Return `value` if it is a whole number from 1 that fits the log, else raise UsageError."""
-    if not check_whole(value, what):
-        raise UsageError(f"{what} must be 1 or more")
-    return int(value)  # type: ignore[call-overload, no-any-return]
-
-
-def check_names(value: object, what: str) -> tuple[str, ...]:
-    """Return `value` as a tuple of names of columns (which need not exist), else raise UsageError."""
-    if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
-        raise UsageError(f"{what} must be a list of names, not a {_kind(value)}")
-    if not 1 <= len(value) <= COLUMNS_MAX:
-        raise UsageError(f"{what} must be 1 to {COLUMNS_MAX} names, not {len(value)}")
-    for name in value:
-        if len(name) > COLUMN_NAME_BYTES_MAX:
-            raise UsageError(f"{what}: {name[:80]!r}... is longer than {COLUMN_NAME_BYTES_MAX} bytes")
-    return tuple(value)
-
-
-def decode_from_server(data: bytes | pa.Buffer, what: str, bytes_max: int) -> Any:
-    try:
-        return decode_json(data, what, bytes_max)
-    except UsageError as error:
-        raise ProtocolError(str(error)) from None
+        raise UsageError(f"consistency must be one of {', '.join(map(repr, CONSISTENCIES))}, not {value[:80]!r}")
+    return value

@@ -1,6 +1,6 @@
 """Definitions of tables as JSON, so that a Flight client in any language can speak of them.
 
-Rule 1: everything decoded here came from a stranger: see `marble.transport.wire.json_values`.
+Everything decoded here is untrusted input: see `marble.transport.wire.json_values`.
 
 A table is ``{"id": i, "name": name, "key": [name, ...], "schema": base64 of the schema as an IPC message, "options": o}``, where each
 option that is as usual may be left out: ``{"compression": "lz4" or "zstd", "ttl_column": name, "ttl_us": n, "ttl_stamped": true,
@@ -14,11 +14,11 @@ of what `marble.lsm.payload` makes of them. One that lies together with others h
 from __future__ import annotations
 
 import base64
-import binascii
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from marble.errors import ProtocolError, UsageError
@@ -27,15 +27,8 @@ from marble.model.alteration import Alteration
 from marble.model.metadata import decode_metadata, encode_metadata, metadata_of
 from marble.model.partitioning import Division, Partitioning, check_division, check_partitioning
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name
-from marble.model.table_options import DEFAULT_OPTIONS, TableOptions, check_options
-from marble.transport.wire.json_values import (
-    check_number,
-    check_object,
-    check_whole,
-    decode_from_server,
-    decode_object,
-    encode_json,
-)
+from marble.model.table_options import TableOptions, check_options
+from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json, encode_json
 
 TICKET_BYTES_MAX: Final = 2 * 1024 * 1024
 """Names of `COLUMNS_MAX` columns, escaped, and two ends of a range of keys fit."""
@@ -45,9 +38,6 @@ FORMER_MAX: Final = 4
 """Definitions of a table that was altered that are told, the latest ones: in their columns clients may write."""
 TABLES_BYTES_MAX: Final = 256 * 1024 * 1024
 """The whole catalog as JSON, or a table with its former definitions, as a client accepts it from a server."""
-
-_OPTIONS: Final = {"compression": str, "ttl_column": str, "ttl_us": int, "ttl_stamped": bool, "keep_before": bool}
-
 
 UPSERT: Final = "upsert"
 DELETE: Final = "delete"
@@ -68,6 +58,52 @@ DEFINITION_KEY: Final = b"marble.definition"
 """The same for the id that their table had then."""
 
 
+class _Options(Message):
+    compression: str | None = None
+    ttl_column: str | None = None
+    ttl_us: int = 0
+    ttl_stamped: bool = False
+    keep_before: bool = False
+    metadata: str | None = None
+    merge: dict[str, str] | None = None
+
+
+class _Partitions(Message):
+    by: tuple[str, ...]
+    voters: tuple[tuple[int, ...], ...]
+    replicas: int
+    ranges: bytes | None = None
+
+
+class _Table(Message):
+    id: Unsigned
+    name: str
+    key: tuple[str, ...]
+    schema: bytes
+    options: _Options
+    keep_before: bool = False
+    altered: bytes | None = None
+    indexes: tuple[tuple[str, ...], ...] = ()
+    partitions: _Partitions | None = None
+    home: Positive | None = None
+
+
+class _Division(Message):
+    count: int
+    by: tuple[str, ...]
+    replicas: int | None = None
+    ranges: bool = False
+    home: Positive | None = None
+
+
+class _CreateTable(Message):
+    name: str
+    key: tuple[str, ...]
+    schema: bytes
+    options: _Options = msgspec.field(default_factory=_Options)
+    partitions: _Division | None = None
+
+
 def encode_index(index: int) -> bytes:
     """An index of the log as digits: what comes with the rows that were read."""
     return str(index).encode()
@@ -83,24 +119,11 @@ def decode_index(data: bytes | pa.Buffer | None) -> int | None:
     return int(text)
 
 
-def encode_schema(schema: pa.Schema) -> str:
-    """`schema` as base64 of an IPC message, as it stands in JSON."""
-    return base64.b64encode(schema.serialize().to_pybytes()).decode("ascii")
-
-
-def decode_schema(text: object) -> pa.Schema:
-    """The inverse of `encode_schema`.
-
-    Raises
-    ------
-    UsageError
-        If it is not that.
-    """
-    if not isinstance(text, str) or len(text) > TABLE_BYTES_MAX:
-        raise UsageError("a schema must be base64 of an IPC message: base64.b64encode(schema.serialize())")
+def decode_schema(data: bytes) -> pa.Schema:
+    """The schema in an untrusted IPC message. Raises UsageError if there is none."""
     try:
-        schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(text, validate=True)))
-    except (binascii.Error, pa.ArrowException, OSError, ValueError) as error:
+        schema = pa.ipc.read_schema(pa.py_buffer(data))
+    except (pa.ArrowException, OSError, ValueError) as error:
         raise UsageError(f"a schema must be base64 of an IPC message: {str(error)[:200]}") from None
     return check_texts(schema)
 
@@ -131,33 +154,32 @@ def _look_at(fields: Iterable[pa.Field]) -> None:
         _look_at(type_.field(i) for i in range(type_.num_fields))
 
 
-def options_to_json(options: TableOptions) -> dict[str, Any]:
-    """`options` as an object of JSON, without what is as usual."""
-    values = {
-        name: getattr(options, name) for name in _OPTIONS if getattr(options, name) != getattr(DEFAULT_OPTIONS, name)
-    }
-    if options.metadata:
-        values["metadata"] = encode_metadata(options.metadata).decode()
-    return {**values, "merge": dict(options.merge)} if options.merge else values
+def _encode_options(options: TableOptions) -> _Options:
+    return _Options(
+        compression=options.compression,
+        ttl_column=options.ttl_column,
+        ttl_us=options.ttl_us,
+        ttl_stamped=options.ttl_stamped,
+        keep_before=options.keep_before,
+        metadata=encode_metadata(options.metadata).decode() if options.metadata else None,
+        merge=dict(options.merge) or None,
+    )
 
 
-def options_from_json(value: object, schema: pa.Schema) -> TableOptions:
-    """The inverse of `options_to_json`, for a table of `schema`; `marble.model.table_options.check_options` is still to come.
-
-    Raises
-    ------
-    UsageError
-        If it is not that.
-    """
-    given = dict(check_object(value, "options of a table", (), (*_OPTIONS, "merge", "metadata")))
-    given["metadata"] = decode_metadata(given["metadata"]) if "metadata" in given else metadata_of(schema)
-    merge = check_object(given.pop("merge", {}), "merge operators", (), schema.names)
-    for name, type_ in _OPTIONS.items():
-        if type(given.get(name, getattr(DEFAULT_OPTIONS, name))) not in (type_, type(getattr(DEFAULT_OPTIONS, name))):
-            raise UsageError(f"option {name} of a table must be a {type_.__name__}")
-    if not all(isinstance(operator, str) for operator in merge.values()):
-        raise UsageError("a merge operator must be a str")
-    return TableOptions(**given, merge=tuple((column, merge[column]) for column in schema.names if column in merge))
+def _decode_options(given: _Options, schema: pa.Schema) -> TableOptions:
+    """The options of a table of `schema`, which `marble.model.table_options.check_options` has yet to check."""
+    merge = given.merge or {}
+    if unknown := merge.keys() - schema.names:
+        raise UsageError(f"merge operators: the table has no column {min(unknown)[:80]!r}")
+    return TableOptions(
+        compression=given.compression,
+        ttl_column=given.ttl_column,
+        ttl_us=given.ttl_us,
+        ttl_stamped=given.ttl_stamped,
+        keep_before=given.keep_before,
+        metadata=metadata_of(schema) if given.metadata is None else decode_metadata(given.metadata),
+        merge=tuple((column, merge[column]) for column in schema.names if column in merge),
+    )
 
 
 class Creation(NamedTuple):
@@ -168,161 +190,93 @@ class Creation(NamedTuple):
     division: Division | None
 
 
+def encode_creation(
+    name: str, schema: pa.Schema, key: Sequence[str], options: TableOptions, division: Division | None = None
+) -> bytes:
+    """The body of the action "create_table"."""
+    partitions = None
+    if division is not None:
+        partitions = _Division(
+            division.partitions, division.by, division.replicas, division.ranges, division.home or None
+        )
+    return encode_json(_CreateTable(name, tuple(key), bytes(schema.serialize()), _encode_options(options), partitions))
+
+
 def decode_creation(body: bytes | pa.Buffer) -> Creation:
     """Read and check the body of the action "create_table". Raises UsageError for a table that cannot exist."""
-    asked = decode_object(body, "create_table", TABLE_BYTES_MAX, ("name", "key", "schema"), ("options", "partitions"))
-    name, schema = asked["name"], decode_schema(asked["schema"])
-    options = options_from_json(asked.get("options", {}), schema)
-    definition = payload.encode_create_table(name, schema, asked["key"], options)
-    divided = "partitions" in asked
-    return Creation(name, definition, division_from_json(name, asked["key"], asked["partitions"]) if divided else None)
+    asked = decode_json(body, _CreateTable, "create_table", TABLE_BYTES_MAX)
+    schema = decode_schema(asked.schema)
+    definition = payload.encode_create_table(asked.name, schema, asked.key, _decode_options(asked.options, schema))
+    if (wanted := asked.partitions) is None:
+        return Creation(asked.name, definition, None)
+    division = Division(wanted.count, wanted.by, wanted.replicas, wanted.ranges, wanted.home or 0)
+    return Creation(asked.name, definition, check_division(asked.name, asked.key, division))
 
 
 def encode_alteration(change: Alteration) -> str:
     """`change` as it stands in JSON: base64 of the payload of an ALTER_TABLE."""
-    return _encode_bytes(payload.encode_alter_table(change))
+    return base64.b64encode(payload.encode_alter_table(change)).decode("ascii")
 
 
-def decode_alteration(text: object) -> Alteration:
-    """The inverse of `encode_alteration`. Raises UsageError if it is not that."""
-    return payload.decode_alter_table(_decode_bytes(text, "the change of a table"))
-
-
-def _encode_bytes(data: pa.Buffer) -> str:
-    return base64.b64encode(data).decode("ascii")
-
-
-def _decode_bytes(text: object, what: str) -> pa.Buffer:
-    """Its length was limited with that of the JSON in which it stood."""
-    try:
-        if not isinstance(text, str):
-            raise ValueError
-        return pa.py_buffer(base64.b64decode(text, validate=True))
-    except ValueError:
-        raise UsageError(f"{what} must be base64 of a payload") from None
-
-
-def table_to_json(table: TableInfo, former_max: int | None = FORMER_MAX) -> dict[str, Any]:
-    """`table` as an object of JSON, with so many of its definitions; None: all."""
-    altered = {} if table.lineage is None else {"altered": _encode_bytes(payload.encode_definitions(table, former_max))}
-    partitioning = table.partitioning
-    ranges: dict[str, Any] = {}
-    if partitioning is not None and partitioning.ranges is not None:
-        ranges["ranges"] = _encode_bytes(payload.encode_ranges(partitioning.ranges))
-    divided = (
-        {}
-        if partitioning is None
-        else {
-            "partitions": {
-                "by": list(partitioning.by),
-                "voters": [list(voters) for voters in partitioning.voters],
-                "replicas": partitioning.replicas,
-            }
-            | ranges
-        }
-    )
-    kept = {"keep_before": True} if table.options.keep_before else {}
-    together = {} if table.home == table.origin else {"home": table.home}
-    return (
-        altered
-        | divided
-        | kept
-        | together
-        | ({"indexes": [list(index) for index in table.indexes]} if table.indexes else {})
-        | {
-            "id": table.id,
-            "name": table.name,
-            "key": list(table.key),
-            "schema": encode_schema(table.schema),
-            "options": options_to_json(replace(table.options, keep_before=False)),
-        }
+def encode_table_info(table: TableInfo, former_max: int | None = FORMER_MAX) -> bytes:
+    """`table` as JSON, with at most `former_max` of its schema versions; None: all."""
+    partitions = None
+    if (partitioning := table.partitioning) is not None:
+        ranges = None if partitioning.ranges is None else bytes(payload.encode_ranges(partitioning.ranges))
+        partitions = _Partitions(partitioning.by, partitioning.voters, partitioning.replicas, ranges)
+    return encode_json(
+        _Table(
+            table.id,
+            table.name,
+            table.key,
+            bytes(table.schema.serialize()),
+            _encode_options(replace(table.options, keep_before=False)),
+            keep_before=table.options.keep_before,
+            altered=None if table.lineage is None else bytes(payload.encode_definitions(table, former_max)),
+            indexes=table.indexes,
+            partitions=partitions,
+            home=None if table.home == table.origin else table.home,
+        )
     )
 
 
-def table_from_json(value: object) -> TableInfo:
-    """The inverse of `table_to_json`.
-
-    Raises
-    ------
-    ProtocolError
-        If it is not the description of a table that can exist.
-    """
-    if not isinstance(value, Mapping) or not value.keys() >= {"id", "name", "key", "schema", "options"}:
-        raise ProtocolError("a table must have id, name, key, schema and options")
+def decode_table_info(data: bytes | pa.Buffer) -> TableInfo:
+    """The inverse of `encode_table_info`. Raises ProtocolError unless it describes a table that can exist."""
+    given = decode_json(data, _Table, "a table", TABLES_BYTES_MAX, ProtocolError)
     try:
-        if "altered" in value:
-            table = payload.decode_definitions(_decode_bytes(value["altered"], "definitions of a table"))
-            check_table_name(value["name"])
-            if (table.id, table.name) != (value["id"], value["name"]):
-                raise UsageError("the definitions are those of another one")
-            return _with_partitions(table, value)
-        schema, key = check_table(value["name"], decode_schema(value["schema"]), value["key"])
-        options = options_from_json(value["options"], schema)
-        options = replace(options, keep_before=value.get("keep_before") is True)
-        check_options(value["name"], schema, key, options)
-        table = TableInfo(check_whole(value["id"], "id of a table"), value["name"], schema, key, options)
-        return _with_partitions(table, value)
+        table = _defined(given)
+        if given.indexes:
+            table = replace(table, indexes=tuple(check_index(table, columns) for columns in given.indexes))
+        return table if given.partitions is None else _partitioned(table, given.partitions, given.home)
     except UsageError as error:
         raise ProtocolError(f"a table that cannot exist: {error}") from None
 
 
-def _with_partitions(table: TableInfo, value: Mapping[str, Any]) -> TableInfo:
-    """`table` with what else `value` says of it."""
-    indexes = value.get("indexes", [])
-    if not isinstance(indexes, list):
-        raise UsageError("indexes of a table are lists of columns")
-    if indexes:
-        table = replace(table, indexes=tuple(check_index(table, columns) for columns in indexes))
-    if "partitions" not in value:
+def _defined(given: _Table) -> TableInfo:
+    if given.altered is not None:
+        table = payload.decode_definitions(pa.py_buffer(given.altered))
+        if (table.id, table.name) != (given.id, check_table_name(given.name)):
+            raise UsageError("the definitions are those of another one")
         return table
-    found = check_object(value["partitions"], "partitions of a table", ("by", "voters", "replicas"), ("ranges",))
-    lists = isinstance(found["by"], list) and isinstance(found["voters"], list)
-    if not lists or not all(isinstance(voters, list) for voters in found["voters"]):
-        raise UsageError("partitions of a table are lists of columns and nodes")
-    voters = tuple(tuple(nodes) for nodes in found["voters"])
-    partitioning = Partitioning(tuple(found["by"]), voters, voters, found["replicas"])
-    if "ranges" in found:
-        ranges = payload.decode_ranges(_decode_bytes(found["ranges"], "the ranges of a table"), partitioning.count)
+    schema, key = check_table(given.name, decode_schema(given.schema), given.key)
+    options = replace(_decode_options(given.options, schema), keep_before=given.keep_before)
+    check_options(given.name, schema, key, options)
+    return TableInfo(given.id, given.name, schema, key, options)
+
+
+def _partitioned(table: TableInfo, given: _Partitions, home: int | None) -> TableInfo:
+    partitioning = Partitioning(given.by, given.voters, given.voters, given.replicas)
+    if given.ranges is not None:
+        ranges = payload.decode_ranges(pa.py_buffer(given.ranges), partitioning.count)
         partitioning = replace(partitioning, ranges=ranges)
-    if "home" in value:
-        partitioning = replace(partitioning, home=check_number(value["home"], "home of a table"))
+    if home is not None:
+        partitioning = replace(partitioning, home=home)
     return replace(table, partitioning=check_partitioning(table.name, table.key, partitioning))
 
 
-def division_to_json(division: Division) -> dict[str, Any]:
-    """What is wanted of a table's partitions, as an object of JSON."""
-    replicas = {} if division.replicas is None else {"replicas": division.replicas}
-    ranges = {"ranges": True} if division.ranges else {}
-    together = {"home": division.home} if division.home else {}
-    return {"count": division.partitions, "by": list(division.by), **replicas, **ranges, **together}
-
-
-def division_from_json(name: str, key: Sequence[str], value: object) -> Division:
-    """The inverse of `division_to_json`, for a table `name` with this `key`. Raises UsageError if it is not that."""
-    found = check_object(value, "partitions of a table", ("count", "by"), ("replicas", "ranges", "home"))
-    if not isinstance(found["by"], list):
-        raise UsageError("by must be a list of key columns")
-    ranged = found.get("ranges", False)
-    if type(ranged) is not bool:
-        raise UsageError("ranges must be true or false")
-    home = check_number(found["home"], "home") if "home" in found else 0
-    division = Division(found["count"], tuple(found["by"]), found.get("replicas"), ranged, home)
-    return check_division(name, key, division)
-
-
-def encode_table_info(table: TableInfo) -> bytes:
-    """`table` as JSON."""
-    return encode_json(table_to_json(table))
-
-
-def decode_table_info(data: bytes | pa.Buffer) -> TableInfo:
-    """The inverse of `encode_table_info`; raises ProtocolError."""
-    return table_from_json(decode_from_server(data, "a table", TABLES_BYTES_MAX))
-
-
-def encode_tables(tables: Iterable[TableInfo]) -> bytes:
+def encode_tables(tables: Iterable[TableInfo], former_max: int | None = FORMER_MAX) -> bytes:
     """A catalog as JSON: a list of tables."""
-    return CatalogEncoder().encode([*tables])
+    return b"[%b]" % b",".join(encode_table_info(table, former_max) for table in tables)
 
 
 def decode_tables(data: bytes | pa.Buffer) -> list[TableInfo]:
@@ -348,17 +302,17 @@ class CatalogDecoder:
     """The inverse of `CatalogEncoder`: a table that has not changed is the same object as before. Thread-safe."""
 
     def __init__(self) -> None:
-        self._last: tuple[bytes | None, list[str], list[TableInfo]] = None, [], []
+        self._last: tuple[bytes | None, list[bytes], list[TableInfo]] = None, [], []
         """The last list as it came, what it says of each table, and the tables."""
 
     def decode(self, data: bytes) -> list[TableInfo]:
         """Raises ProtocolError."""
         last, said, tables = self._last
         if data != last:
-            value = decode_from_server(data, "a list of tables", TABLES_BYTES_MAX)
-            if not isinstance(value, list):
-                raise ProtocolError("a list of tables must be a list")
-            known, said = dict(zip(said, tables, strict=True)), [*map(repr, value)]
-            tables = [known.get(text) or table_from_json(each) for text, each in zip(said, value, strict=True)]
+            known = dict(zip(said, tables, strict=True))
+            said = [
+                *map(bytes, decode_json(data, list[msgspec.Raw], "a list of tables", TABLES_BYTES_MAX, ProtocolError))
+            ]
+            tables = [known.get(text) or decode_table_info(text) for text in said]
             self._last = data, said, tables
         return [*tables]
