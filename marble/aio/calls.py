@@ -26,6 +26,7 @@ from marble.aio.answers import Answers, Room, closed
 from marble.aio.crews import Crews
 from marble.aio.finishing import Finishing
 from marble.aio.patience import Patience, call_before
+from marble.aio.window import Window
 from marble.database.backend import Backend, Begun
 from marble.database.window import told
 from marble.database.write_gathering import size_of
@@ -302,21 +303,27 @@ class Calls:
         send: Callable[[], Future[int] | None],
         write_alone: Callable[[], int] | None = None,
         table: Hashable = None,
+        version: tuple[int, Callable[[], object]] | None = None,
     ) -> int:
         """`send` a write of `size` bytes when there is room for it, and return its index; 0 if that sends nothing. See Rule 5.
 
-        `write_alone` does it on a thread, and is quicker while writes come one at a time.
+        `write_alone` does it on a thread, and is quicker while writes come one at a time. `version` is the write's schema
+        version, with a function that blocks until pending writes of other versions have ended: each has its own stream.
         """
         self.check_open()
         came, take_turn, here = time.monotonic(), self.patience.take_turn, self.here
         window, nested = here.window_of(self._subject), size > AT_ONCE_BYTES_MAX
         window.alone = window.alone + 1 if window.is_empty else 0
         alone = write_alone if window.alone > ALONE_AFTER else None
+        if window.is_empty:
+            window.versions.clear()
         await window.enter(size)
         try:
             if self._abandoned or here.order.must_wait(table):
                 await self._turn_in(table)
             self.check_open()
+            if version is not None and window.versions.setdefault(table, version[0]) != version[0]:
+                nested, send = True, functools.partial(_send_in_version, window, table, *version, send)
             work: Callable[[], Any] = alone or send
             sent: Future[Any] | None = self.submit(take_turn, came, work) if alone or nested else take_turn(came, send)
         except BaseException:
@@ -419,6 +426,15 @@ class Calls:
             pool.shutdown()
         self.lease_errands.join()
         self._changes_errands.join()
+
+
+def _send_in_version(
+    window: Window, table: Hashable, version: int, drain: Callable[[], object], send: Callable[[], Future[int] | None]
+) -> Future[int] | None:
+    """Runs on a thread, while later writes into `table` wait."""
+    drain()
+    window.versions[table] = version
+    return send()
 
 
 def subject_of(tables: Iterable[TableInfo]) -> Hashable:

@@ -120,9 +120,8 @@ class Table:
         if if_absent or batch is None or not fits(batch, self._plain._entry_bytes_max):
             return await self._send_many(functools.partial(self._plain._write_stream, data, if_absent))
         alone = None if self._prompt is None else functools.partial(self._plain.write, batch)
-        return await self._calls.write(
-            size_of(batch), functools.partial(self._plain._send_write, batch), alone, self._identity
-        )
+        send, version = functools.partial(self._plain._send_write, batch), (self.info.id, self._plain._keep_order)
+        return await self._calls.write(size_of(batch), send, alone, self._identity, version)
 
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""

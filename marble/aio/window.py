@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import Hashable
 from typing import Final
 
 from marble.model.sessions import CONDITIONS_TOLD_MAX
@@ -24,11 +25,13 @@ class Window:
 
     - ``transactions``: room for those that have no thread.
     - ``alone``: so many writes in a row had no other beside them.
+    - ``versions``: by table, the schema version of the writes in flight.
     """
 
     def __init__(self, whole: Window | None = None, *, counts: bool = True) -> None:
         self.transactions: Final = asyncio.Semaphore(CONDITIONS_TOLD_MAX)
         self.alone = 0
+        self.versions: Final[dict[Hashable, int]] = {}
         self._whole = whole
         self._writes_max = WRITES_MAX if counts else math.inf
         self._bytes_max = BYTES_MAX if whole is None else BYTES_MAX * 3 // 4
