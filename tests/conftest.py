@@ -7,7 +7,7 @@ import os
 import signal
 import zlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -89,6 +89,12 @@ def pytest_collection() -> Iterator[None]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="session")
+def free_endpoints() -> Callable[[int], list[str]]:
+    """Returns that many loopback endpoints from this process's range of ports."""
+    return lambda count: [f"127.0.0.1:{port}" for port in processes.find_free_ports(count)]
 
 
 def _environment() -> dict[str, str]:

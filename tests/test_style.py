@@ -29,6 +29,12 @@ IN_TESTS = {
     r"parametrize\([^\n]*\bFRESH_SEED\b(?!, id=)": "has another name in each process of a run, which then ends at once",
 }
 
+IN_CONTRACT = {
+    r"^\s*(import|from) marble\.(?!aio$|lsm\.machine import TableMachine$)": "imports an internal module",
+    r"(?<!\bself)\._[a-z]": "uses a private attribute",
+    r"\b(monkeypatch|mock)\b": "patches the product",
+}
+
 MAY_SKIP = "machine.py"
 """In `tests`: where a test that needs what some machines do not have is left out, with the reason."""
 
@@ -148,6 +154,10 @@ def test_tests_can_fail_and_wait_for_events() -> None:
         fault for path in files("tests", endings=(".py",)) if path not in exempt for fault in faults(IN_TESTS, path)
     ]
     assert found == []
+
+
+def test_the_contract_suite_uses_only_the_public_api() -> None:
+    assert [fault for path in files("tests/contract") for fault in faults(IN_CONTRACT, path)] == []
 
 
 def test_every_kernel_has_its_stub() -> None:

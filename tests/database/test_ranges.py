@@ -48,72 +48,6 @@ def found(table: Table, *arguments: Any, **options: Any) -> list[dict[str, Any]]
     return rows
 
 
-def test_prefix(table: Table) -> None:
-    rows = trips(120)
-    for city in ("", "a", "ab", "a\0", "éa", "nowhere"):
-        assert found(table, prefix=city) == [row for row in rows if row["city"] == city]
-    assert found(table, prefix=("a", rows[30]["at"])) == [
-        row for row in rows if (row["city"], row["at"]) == ("a", rows[30]["at"])
-    ]
-
-
-def test_between(table: Table) -> None:
-    rows = trips(120)
-    assert found(table, between=("a", "b")) == [row for row in rows if "a" <= row["city"] <= "b"]
-    assert found(table, between=(("a", 3), ("b", -3))) == [
-        row for row in rows if ("a", 3) <= (row["city"], row["at"]) <= ("b", -3)
-    ]
-    assert found(table, between=(None, "a")) == [row for row in rows if row["city"] <= "a"]
-    assert found(table, between=(("z", 5), None)) == [row for row in rows if (row["city"], row["at"]) >= ("z", 5)]
-    assert found(table, between=("b", "a")) == []
-    assert found(table, between=(None, None)) == rows
-
-
-def test_between_behind_a_prefix(table: Table) -> None:
-    rows = trips(120)
-    for low, high in ((-5, 5), (None, 0), (0, None), (5, -5)):
-        assert found(table, prefix="ab", between=(low, high)) == [
-            row
-            for row in rows
-            if row["city"] == "ab" and (low is None or row["at"] >= low) and (high is None or row["at"] <= high)
-        ]
-
-
-def test_order_and_limit(table: Table) -> None:
-    rows = trips(120)
-    assert found(table, reverse=True) == rows[::-1]
-    for limit in (0, 1, 7, 1000):
-        assert found(table, limit=limit) == rows[:limit]
-        assert found(table, ["n"], reverse=True, limit=limit) == [{"n": row["n"]} for row in rows[::-1][:limit]]
-    odd = [row for row in rows if row["n"] % 2]
-    assert found(table, filter=pc.field("n").isin([1, 3, 5, 7]), limit=3) == odd[:3]
-    assert found(table, filter=pc.field("n").isin([1, 3, 5, 7]), limit=3, reverse=True) == odd[::-1][:3]
-
-
-@pytest.mark.parametrize("options", [{}, {"reverse": True}, {"limit": 2}, {"reverse": True, "limit": 3}])
-def test_a_filter_on_keys_within_other_bounds(table: Table, options: dict[str, Any]) -> None:
-    rows, city, at = trips(120), pc.field("city"), pc.field("at")
-
-    def expected(passes: Callable[[dict[str, Any]], bool]) -> list[dict[str, Any]]:
-        passing = [row for row in rows if passes(row)]
-        return passing[:: -1 if options.get("reverse") else 1][: options.get("limit")]
-
-    starts = pc.starts_with(city, "a")
-    assert found(table, None, starts, between=("ab", None), **options) == expected(
-        lambda row: row["city"].startswith("a") and row["city"] >= "ab"
-    )
-    assert found(table, None, starts, between=(None, "a"), **options) == expected(
-        lambda row: row["city"].startswith("a") and row["city"] <= "a"
-    )
-    assert found(table, None, starts, prefix="b", **options) == []
-    assert found(table, None, starts & (pc.field("n") > 4), prefix="ab", **options) == expected(
-        lambda row: row["city"] == "ab" and row["n"] > 4
-    )
-    assert found(table, None, (city == "a") & (at > 0), prefix="a", between=(None, 9), **options) == expected(
-        lambda row: row["city"] == "a" and 0 < row["at"] <= 9
-    )
-
-
 def test_a_filter_means_the_keys_of_the_table_that_it_is_given_to(db: Database) -> None:
     text, number = pa.schema([("k", pa.string()), ("v", pa.int8())]), pa.schema([("k", pa.int8()), ("v", pa.string())])
     filters = [pc.field("k") <= "5", pc.field("v") == 5, pc.starts_with(pc.field("k"), "1")]
@@ -134,36 +68,6 @@ def test_a_filter_means_the_keys_of_the_table_that_it_is_given_to(db: Database) 
             with pytest.raises(UsageError, match="does not fit"):
                 made.scan(None, each)
         db.drop_table("changing")
-
-
-FILTERS = [
-    (pc.field("city") == "a", lambda row: row["city"] == "a"),
-    (pc.field("city") > "a", lambda row: row["city"] > "a"),
-    (pc.scalar("ab") >= pc.field("city"), lambda row: row["city"] <= "ab"),
-    (
-        (pc.field("city") == "b") & (pc.field("at") < 3) & (pc.field("at") >= -7),
-        lambda row: row["city"] == "b" and -7 <= row["at"] < 3,
-    ),
-    (pc.field("city").isin(["a", "z", "q"]), lambda row: row["city"] in "azq" and row["city"]),
-    (pc.starts_with(pc.field("city"), "a"), lambda row: row["city"].startswith("a")),
-    ((pc.field("city") == "a") | (pc.field("n") == 3), lambda row: row["city"] == "a" or row["n"] == 3),
-    (~(pc.field("city") == "a"), lambda row: row["city"] != "a"),
-    ((pc.field("city") == "a") & (pc.field("city") == "b"), lambda row: False),
-    ((pc.field("city") == "ab") & (pc.field("at") > 2.5), lambda row: row["city"] == "ab" and row["at"] > 2.5),
-    ((pc.field("city") == "ab") & (pc.field("at") > 10**12), lambda row: False),
-    ((pc.field("city") == "ab") & (pc.field("at") < 10**12), lambda row: row["city"] == "ab"),
-    (pc.field("at") == 3, lambda row: row["at"] == 3),
-    ((pc.field("city") <= "b") & (pc.field("v") > 0), lambda row: row["city"] <= "b" and (row["v"] or 0) > 0),
-]
-
-
-@pytest.mark.parametrize(("expression", "fits"), FILTERS)
-def test_filters_give_what_they_say(table: Table, expression: pc.Expression, fits: Any) -> None:
-    rows = [row for row in trips(120) if fits(row)]
-    assert found(table, filter=expression) == rows
-    assert found(table, filter=expression, reverse=True, limit=4) == rows[::-1][:4]
-    inside = [row for row in rows if "a" <= row["city"] <= "b"]
-    assert found(table, filter=expression, between=("a", "b")) == inside
 
 
 @pytest.mark.parametrize(
@@ -217,18 +121,9 @@ def test_what_makes_no_sense_is_refused_at_once(table: Table, options: dict[str,
         table.scan(**options)
 
 
-def test_delete_range(table: Table) -> None:
-    rows = trips(120)
-    table.delete_range(prefix="a", between=(0, None))
-    rows = [row for row in rows if not (row["city"] == "a" and row["at"] >= 0)]
-    assert found(table) == rows
-    table.delete_range(between=("b", "z"))
-    rows = [row for row in rows if not "b" <= row["city"] <= "z"]
-    assert found(table) == rows
+def test_delete_range_needs_bounds(table: Table) -> None:
     with pytest.raises(UsageError, match="say which keys to delete"):
         table.delete_range()
-    table.delete_range(between=(None, None))
-    assert table.count_rows() == 0
 
 
 def test_past_states() -> None:

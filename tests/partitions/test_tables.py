@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import math
-import random
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pytest
 
 import marble
@@ -42,70 +39,6 @@ def table(db: marble.Database) -> marble.Table:
 
 def in_order(rows: pa.RecordBatch) -> list[dict[str, object]]:
     return sorted(rows.to_pylist(), key=lambda row: (row["customer"], row["id"]))
-
-
-def test_what_was_written_is_read_in_key_order(table: marble.Table) -> None:
-    assert table.partitions == 5
-    assert table.count_rows() == 1000
-    assert table.scan().to_table().to_pylist() == in_order(orders(0, 1000))
-    assert table.scan(reverse=True, limit=7).to_table().to_pylist() == in_order(orders(0, 1000))[:-8:-1]
-    assert table.scan(["city"], pc.field("id") < 3).to_table().column("city").to_pylist() == [
-        "city 0",
-        "city 1",
-        "city 2",
-    ]
-    assert table.scan(prefix=3).to_table().to_pylist() == [
-        row for row in in_order(orders(0, 1000)) if row["customer"] == 3
-    ]
-    assert table.scan(between=(38, None)).to_table().num_rows == 50
-
-
-NUMBERS = random.Random(1).sample(range(-20_000, 20_000), 300)
-
-
-@pytest.mark.parametrize(
-    "keys",
-    [
-        pa.array([2**63 + number for number in NUMBERS], pa.uint64()),
-        pa.array([*(number / 3 for number in NUMBERS), math.inf, -math.inf]),
-        pa.array(NUMBERS).cast(pa.decimal128(21, 2)),
-        pa.array(NUMBERS, pa.timestamp("us", "UTC")),
-        pa.array(["", *(f"ä\0{number}" for number in NUMBERS)]),
-        pa.array([b"%d\xff" % number for number in NUMBERS]),
-        pa.array([number.to_bytes(4, signed=True) for number in NUMBERS], pa.binary(4)),
-        pa.array([True, False]),
-    ],
-    ids=lambda keys: str(keys.type),
-)
-def test_keys_of_any_type_have_the_order_of_a_plain_table(db: marble.Database, keys: pa.Array) -> None:
-    written = pa.table({"place": range(len(keys)), "key": keys})
-    plain = db.create_table("plain", written.schema, ["key"])
-    divided = db.create_table("divided", written.schema, ["key"], partitions=5)
-    plain.write(written)
-    divided.write(written)
-    for asked in ({}, {"reverse": True}, {"limit": 7}, {"columns": ["place"]}):
-        assert divided.scan(**asked).to_table() == plain.scan(**asked).to_table(), asked
-
-
-def test_keys_are_found_wherever_they_are(table: marble.Table) -> None:
-    assert table.get((5, 45)) == {"customer": 5, "id": 45, "city": "city 3"}
-    assert table.get((5, 46)) is None
-    keys = [(i % CUSTOMERS, i) for i in random.Random(1).sample(range(2000), 300)]
-    found = table.get_many(keys).to_pylist()
-    assert [row["id"] for row in found] == [key[1] if key[1] < 1000 else None for key in keys]
-
-
-def test_rows_are_replaced_and_deleted(table: marble.Table) -> None:
-    changed = orders(0, 100).set_column(2, SCHEMA.field("city"), pa.array(["elsewhere"] * 100))
-    table.write(changed)
-    assert table.count_rows() == 1000
-    assert table.get((7, 7)) == {"customer": 7, "id": 7, "city": "elsewhere"}
-    table.delete([(i % CUSTOMERS, i) for i in range(100)])
-    assert table.count_rows() == 900
-    table.delete_range(prefix=3)
-    assert table.count_rows() == 900 - 22
-    table.delete_range(between=(None, None))
-    assert table.count_rows() == 0
 
 
 def test_each_row_is_in_one_partition_with_its_customer(table: marble.Table) -> None:
@@ -153,12 +86,6 @@ def test_items_are_taken_within_a_partition(db: marble.Database, partition_by: o
         taken = db.sql("update stock set count = count - 5 where shop = ? and item = 'pen' and count >= 5", [shop])
         assert taken["index"][0].is_valid == (shop >= 4)
     assert stock.scan(["count"]).to_table()["count"].to_pylist() == [1, 2, 3, 4, 0, 1, 2, 3, 4]
-
-
-def test_rows_are_written_if_they_are_not_there(table: marble.Table) -> None:
-    table.write(orders(1000, 1001), if_absent=True)
-    with pytest.raises(ConditionError):
-        table.write(orders(1000, 1001), if_absent=True)
 
 
 def test_a_partition_is_a_table_with_changes_of_its_own(db: marble.Database, table: marble.Table) -> None:

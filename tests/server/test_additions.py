@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -39,24 +37,6 @@ def add(db: Database, *additions: tuple[Table, object, dict[str, Any]]) -> None:
     with db.transaction() as t:
         for addition in additions:
             t.add(*addition)
-
-
-def test_ten_tasks_take_fifty_items_in_fifty_attempts(db: Database, stock: Table) -> None:
-    def task(_: int) -> int:
-        taken = 0
-        while True:
-            try:
-                take(db, "pen")
-            except ConditionError:
-                return taken
-            taken += 1
-
-    with ThreadPoolExecutor(10) as pool:
-        assert sum(pool.map(task, range(10))) == 50
-    with pytest.raises(ConditionError, match='key "pen": count is 0, not at least 1') as caught:
-        take(db, "pen")
-    assert caught.value.row == {"item": "pen", "count": 0, "note": "blue"}
-    assert stock.get("pen") == {"item": "pen", "count": 0, "note": "blue"}
 
 
 def test_sql_takes_items_without_reading_them(db: Database, stock: Table, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,40 +82,6 @@ def test_bounds(db: Database, stock: Table) -> None:
             holds("pen", **wrong)
 
 
-NUMBERS: dict[str, tuple[pa.DataType, Any, Any, Any]] = {
-    "i8": (pa.int8(), 100, 27, 127),
-    "u64": (pa.uint64(), 2**64 - 1, -(2**63), 2**63 - 1),
-    "f32": (pa.float32(), 0.5, 0.25, 0.75),
-    "f64": (pa.float64(), float("inf"), 1, float("inf")),
-    "money": (pa.decimal128(38, 2), Decimal("9" * 36), Decimal("0.99"), Decimal("9" * 36 + ".99")),
-}
-
-
-def test_numbers_of_each_type(db: Database) -> None:
-    schema = pa.schema([("k", pa.date32()), *((name, type_) for name, (type_, *_) in NUMBERS.items())])
-    day = dt.date(2026, 1, 2)
-    table = db.create_table("numbers", schema, ["k"])
-    table.write({"k": day} | {name: value for name, (_, value, _, _) in NUMBERS.items()})
-    with db.transaction() as t:
-        t.require(table, day, at_least={name: value for name, (_, value, _, _) in NUMBERS.items()})
-        t.add(table, day, {name: addend for name, (_, _, addend, _) in NUMBERS.items()})
-    expected = {"k": day} | {name: total for name, (*_, total) in NUMBERS.items()}
-    assert table.get(day) == expected
-    for name, more in (("i8", 1), ("u64", -(2**63)), ("money", 1)):
-        with pytest.raises(UsageError, match=f"column '{name}' is .* does not hold what comes of adding"):
-            add(db, (table, day, {"f32": 1}), (table, day, {name: more}))
-    assert table.get(day) == expected
-    db.drop_table("numbers")
-
-
-def test_a_transaction_adds_to_one_row_twice(db: Database, stock: Table) -> None:
-    before = stock.get("pen")["count"]
-    with db.transaction() as t:
-        for count in (1, 2):
-            t.add(stock, "pen", {"count": count})
-    assert stock.get("pen")["count"] == before + 3
-
-
 def test_what_cannot_be_added(db: Database, stock: Table) -> None:
     merged = db.create_table("merged", STOCK, ["item"], merge={"count": "sum"})
     for table, numbers, why in (
@@ -162,34 +108,10 @@ def test_what_cannot_be_added(db: Database, stock: Table) -> None:
 
     with pytest.raises(UsageError, match="no row to which something could be added"):
         add_to_what_is_deleted()
+    with pytest.raises(UsageError, match=r"column 'count' is .* does not hold what comes of adding"):
+        add(db, (stock, "pen", {"count": 2**63 - 1}))
     assert stock.get("pen")["count"] == 50
     db.drop_table("merged")
-
-
-def test_changes_tell_the_rows_that_additions_left(db: Database, stock: Table) -> None:
-    with db.transaction() as t:
-        t.write(stock, {"item": "nib", "count": 1, "note": None})
-        t.add(stock, "pen", {"count": -3})
-        t.write(stock, {"item": "pen", "count": 7, "note": "red"})
-        t.add(stock, "pen", {"count": 2})
-        t.delete(stock, "ink")
-        t.add(stock, "pen", {"count": 2})
-    assert stock.get("pen") == {"item": "pen", "count": 11, "note": "red"}
-    with pytest.raises(ConditionError):
-        take(db, "pen", 12)
-    take(db, "pen", 11)
-    with stock.changes(since=0, timeout_s=0) as changes:
-        found = [row for batch in changes for row in batch.to_pylist()]
-    told = [(row["item"], row["count"], row["note"]) for row in found if row["_marble_index"] >= (t.index or 0)]
-    assert told == [
-        ("nib", 1, None),
-        ("pen", 47, "blue"),
-        ("pen", 7, "red"),
-        ("pen", 9, "red"),
-        ("ink", None, None),
-        ("pen", 11, "red"),
-        ("pen", 0, "red"),
-    ]
 
 
 def test_changes_outlive_a_restart_and_have_an_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.flight as flight
 import pytest
 from server.cluster import SCHEMA as SERVED
@@ -29,53 +28,6 @@ def orders(db: Database) -> Iterator[Table]:
 
 def rows(*ids: int) -> pa.RecordBatch:
     return pa.record_batch([ids, ids, [f"c{id_}" for id_ in ids]], schema=SCHEMA)
-
-
-def test_whoever_knows_other_columns_goes_on(db: Database, orders: Table) -> None:
-    late = db.table("orders")
-    first = late.write(rows(1))
-    index = orders.alter(
-        add={"note": pa.string()}, default={"note": "-"}, rename={"city": "town"}, widen={"price": pa.int64()}
-    )
-    assert index > first
-    for id_ in (2, 3):
-        late.write(rows(id_))
-    orders.write(pa.table({"id": [4], "price": [2**40], "town": ["c4"]}))
-    expected = [{"id": id_, "price": id_, "town": f"c{id_}", "note": "-"} for id_ in (1, 2, 3)]
-    expected.append({"id": 4, "price": 2**40, "town": "c4", "note": "-"})
-    assert orders.scan().to_table().to_pylist() == late.scan().to_table().to_pylist() == expected
-    assert [late.get(1), *orders.get_many([4]).to_pylist()] == [expected[0], expected[3]]
-    assert orders.scan(["id"], (pc.field("price") > 2) & (pc.field("note") == "-")).to_table()["id"].to_pylist() == [
-        3,
-        4,
-    ]
-    with db.transaction() as t:
-        t.require(late, 1, equals={"city": "c1"})
-        t.write(late, rows(5))
-        t.write("orders", pa.table({"id": [6], "price": [6], "town": ["c6"], "note": ["x"]}))
-    assert db.table("orders").count_rows() == 6
-    with pytest.raises(UsageError, match="renamed or dropped"):
-        db.table("orders").write(rows(7))
-    db.create_table("orders", SCHEMA, ["id"], exist_ok=True).write(rows(7))
-    assert orders.get(7) == {"id": 7, "price": 7, "town": "c7", "note": "-"}
-    with pytest.raises(UsageError, match="is in the key, which stays as it is"):
-        orders.alter(drop=["id"])
-
-
-def test_a_late_write_leaves_a_new_column_alone_that_has_the_name_of_a_dropped_one(db: Database, orders: Table) -> None:
-    late = db.table("orders")
-    late.write(rows(1))
-    orders.alter(drop=["price"])
-    orders.alter(add={"price": SCHEMA.field("price").type}, default={"price": -1})
-    for id_ in (2, 3, 4):
-        late.write(rows(id_))
-    late.write_async(rows(5)).result(WAIT_S)
-    with db.transaction() as t:
-        t.write(late, rows(6))
-    orders.write(pa.table({"id": [7], "city": ["c7"], "price": [7]}, schema=orders.schema))
-    db.table("orders").write(rows(8))  # Whoever looks it up anew means the columns of now.
-    found = orders.scan(["id", "price"]).to_table()
-    assert dict(zip(*found.to_pydict().values(), strict=True)) == {**dict.fromkeys(range(1, 7), -1), 7: 7, 8: 8}
 
 
 def test_a_stream_of_rows_may_name_the_definition_that_it_knows(shared: Cluster, table: str, node: int) -> None:

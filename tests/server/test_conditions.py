@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -37,108 +36,22 @@ def row(source: str, offset: int, note: str | None = None) -> pa.RecordBatch:
     return pa.RecordBatch.from_pylist([{"source": source, "offset": offset, "note": note}], OFFSETS)
 
 
-def test_a_transaction_takes_effect_only_if_its_conditions_hold(db: Database, offsets: Table) -> None:
-    with db.transaction() as t:
-        t.require(offsets, "a", equals={"offset": 41, "note": None})
-        t.require("offsets", "b", absent=True)
-        t.write(offsets, row("a", 42))
-        t.write(offsets, row("b", 1))
-    assert t.index is not None
-
-    def change() -> None:
-        with db.transaction() as t:
-            t.require(offsets, "b")
-            t.require(offsets, "a", equals={"offset": 41})
-            t.delete(offsets, "b")
-            t.write(offsets, row("a", 43))
-
-    with pytest.raises(ConditionError) as caught:
-        change()
-    assert (caught.value.condition, caught.value.row) == (1, {"source": "a", "offset": 42, "note": None})
-    assert str(caught.value) == "table 'offsets', key \"a\": offset is 42, not 41"
-    assert offsets.scan(["offset"]).to_table()["offset"].to_pylist() == [42, 1]
-
-
-@pytest.mark.parametrize(
-    ("last", "number"),
-    [
-        (lambda t: t.require("offsets", "z"), 2),
-        (lambda t: t.write("offsets", row("a", 1), if_absent=True), 2),
-        (lambda t: t.add("offsets", "z", {"offset": 1}), None),
-    ],
-    ids=["require", "if_absent", "add"],
-)
-def test_conditions_are_counted_as_the_caller_gave_them(
-    db: Database, offsets: Table, last: Callable[[Any], object], number: int | None
-) -> None:
-    def change() -> None:
-        with db.transaction() as t:
-            t.add(offsets, "a", {"offset": 1})
-            t.require(offsets, "a", at_least={"offset": 0}, at_most={"offset": 99})
-            t.write(offsets, row("b", 1), if_absent=True)
-            last(t)
-
-    with pytest.raises(ConditionError) as caught:
-        change()
-    assert caught.value.condition == number
-
-
-def test_rows_are_written_if_they_are_absent(offsets: Table) -> None:
-    with pytest.raises(ConditionError, match="there is a row") as caught:
-        offsets.write(pa.concat_batches([row("b", 1), row("a", 1)]), if_absent=True)
-    assert caught.value.row == offsets.get("a")
-    assert offsets.get("b") is None
-    assert offsets.write(row("b", 1), if_absent=True) > 0
-    offsets.delete("b")
-    offsets.write(row("b", 2), if_absent=True)
-    assert offsets.get("b") == {"source": "b", "offset": 2, "note": None}
-
-
-def test_what_was_read_is_unchanged(db: Database, offsets: Table) -> None:
-    found, index = offsets.get("a", with_index=True)
-    assert found == offsets.get("a")
-    scan = offsets.scan()
-    scan.to_table()
-    assert scan.index is not None
-    assert scan.index >= index
-    offsets.write(row("other", 1))
-    for since in (index, scan.index):
-        with db.transaction() as t:
-            t.require(offsets, "a", unchanged_since=since)
-    written = offsets.write(row("a", 41))  # the same values, and yet a change
-    with pytest.raises(ConditionError, match=f"written at index {written}, after {index}"), db.transaction() as t:
-        t.require(offsets, "a", unchanged_since=index)
-    offsets.delete("a")
-    with pytest.raises(ConditionError, match="there is no row") as caught, db.transaction() as t:
-        t.require(offsets, "a", unchanged_since=written + 1000)
-    assert caught.value.row is None
-    assert offsets.get("a", with_index=True)[0] is None
-
-
-def test_one_of_many_who_ask_at_once_wins(db: Database, offsets: Table) -> None:
-    """A counter that each of several threads raises by comparing and setting loses nothing."""
-    rounds, threads = 5, 4
-
-    def count(_: int) -> int:
-        tries = 0
-        for _ in range(rounds):
-            while True:
-                tries += 1
-                found = offsets.get("a")
-                assert found is not None
-                try:
-                    with db.transaction() as t:
-                        t.require(offsets, "a", equals=found)
-                        t.write(offsets, row("a", int(str(found["offset"])) + 1))
-                    break
-                except ConditionError:
-                    pass
-        return tries
-
-    with ThreadPoolExecutor(threads) as pool:
-        tries = sum(pool.map(count, range(threads)))
-    assert tries >= rounds * threads
-    assert offsets.get("a") == {"source": "a", "offset": 41 + rounds * threads, "note": None}
+def test_a_refusal_says_how_the_row_differs(tmp_path: Path) -> None:
+    with marble.open(tmp_path) as db:
+        offsets = db.create_table("offsets", OFFSETS, ["source"])
+        first, second = offsets.write(row("a", 41)), offsets.write(row("a", 42))
+        for key, demand, reason in (
+            ("a", {"equals": {"offset": 41}}, "offset is 42, not 41"),
+            ("a", {"at_least": {"offset": 43}}, "offset is 42, not at least 43"),
+            ("a", {"absent": True}, "there is a row"),
+            ("a", {"unchanged_since": first}, f".*written at index {second}, after {first}"),
+            ("b", {"unchanged_since": second}, "there is no row"),
+        ):
+            with (
+                pytest.raises(ConditionError, match=f"^table 'offsets', key \"{key}\": {reason}"),
+                db.transaction() as t,
+            ):
+                t.require(offsets, key, **demand)
 
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -195,14 +108,6 @@ def test_mistakes_are_refused_before_anything_is_sent(db: Database, offsets: Tab
     assert t.index is None
     with pytest.raises(UsageError, match="inside of its block"):
         t.require(offsets, "a")
-
-
-def test_a_row_too_large_for_an_error_comes_in_part(db: Database, offsets: Table) -> None:
-    offsets.write(row("a", 5, '\u20ac\n"' * 5000))
-    with pytest.raises(ConditionError) as caught, db.transaction() as t:
-        t.require(offsets, "a", equals={"note": "x" * 5000})
-    assert caught.value.row == {"source": "a", "offset": 5}
-    assert "note is" in str(caught.value)
 
 
 def test_a_failed_condition_is_an_answer_that_a_retry_gets_too(shared: Cluster, node: int, table: str) -> None:

@@ -75,14 +75,6 @@ def test_rows_are_found_by_another_column(db: Database, orders: Table, used: lis
     assert used == []
 
 
-def test_no_row_is_among_no_values(db: Database, orders: Table) -> None:
-    db.create_index("orders", ["customer"])
-    among_none = pc.field("customer").isin(pa.array([], pa.string()))
-    for asked in (among_none, among_none & (pc.field("customer") >= "c7")):
-        assert db.table("orders").scan(filter=asked).to_table().num_rows == 0
-    assert db.table("orders").scan(filter=~among_none).to_table().num_rows == 200
-
-
 def test_indexes_are_made_and_dropped_once(db: Database, orders: Table) -> None:
     db.create_index("orders", ["customer", "price"])
     with pytest.raises(UsageError, match=r"has an index of \['customer', 'price'\] already"):

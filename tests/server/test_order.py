@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -31,23 +31,16 @@ CHANGES: dict[str, Change] = {
 }
 
 
-@pytest.fixture(params=["client", "embedded node"])
-def db(request: pytest.FixtureRequest, shared: Cluster) -> Iterator[marble.Database]:
-    if request.param == "embedded node":
-        with shared.servers[shared.leader()].database as found:
-            yield found
-        return
-    with marble.connect("grpc://" + shared.config.endpoints[shared.leader()]) as client:
-        yield client
+@pytest.fixture
+def db(shared: Cluster) -> marble.Database:
+    """An embedded node, for tables with partitions. The contract suite has the other kinds of access."""
+    return shared.servers[shared.leader()].database
 
 
-@pytest.mark.long(sample=3)
-@pytest.mark.parametrize("partitions", [None, 3])
+@pytest.mark.long(sample=1)
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_deletion_comes_after_writes_that_have_no_answer_yet(
-    db: marble.Database, change: str, partitions: int | None
-) -> None:
-    table = db.create_table(f"order_{partitions}", SCHEMA, ["id"], partitions=partitions, exist_ok=True)
+def test_a_deletion_comes_after_writes_that_have_no_answer_yet(db: marble.Database, change: str) -> None:
+    table = db.create_table("order_3", SCHEMA, ["id"], partitions=3, exist_ok=True)
     for _ in range(5):
         written = [table.write_async(rows(key, key + 1)) for key in range(WRITES)]
         CHANGES[change](db, table, WRITES - 1)

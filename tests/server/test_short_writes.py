@@ -18,16 +18,6 @@ def far(shared: Cluster, table: str) -> Iterator[marble.Table]:
         yield db.table(table)
 
 
-def test_all_ways_of_writing_keep_their_order(far: marble.Table) -> None:
-    large = pa.record_batch({"id": [1], "name": ["y" * 100_000]}, schema=SCHEMA)
-    respelled = pa.record_batch({"name": ["other order"], "id": pa.array([1], pa.int32())})
-    for last in (large, respelled, rows(1, 2)):
-        others = [each for each in (large, respelled, rows(1, 2)) if each is not last]
-        written = [far.write_async(each) for each in (*others, *others, last)]
-        assert sorted(future.result(30) for future in written) == [future.result() for future in written]
-        assert far.get(1) == {"id": 1, "name": last.column("name")[0].as_py()}
-
-
 @pytest.mark.parametrize(
     ("wrong", "told"),
     [

@@ -32,17 +32,6 @@ def url_of(cluster: Cluster) -> str:
     return "grpc://" + ",".join(cluster.config.endpoints.values())
 
 
-def test_queries_and_changes(url: str) -> None:
-    with marble.connect(url) as db:
-        db.create_table(TABLE, SCHEMA, key=["id"])
-        db.sql(f"insert into {TABLE} select range, range * 2 from range(1000)")
-        assert db.sql(f"select n from {TABLE} where id = ?", [7]).to_pylist() == [{"n": 14}]
-        both = db.sql(f"select a.n from {TABLE} a join {TABLE} b on a.n = b.id where b.id > 900 order by a.n")
-        assert both["n"].to_pylist() == list(range(902, 1000, 2))
-        db.sql(f"delete from {TABLE} where id in (1, 2)")
-        assert db.sql(f"select count(*) as n from {TABLE}").to_pylist() == [{"n": 998}]
-
-
 def test_a_join_is_of_one_index_while_others_write(url: str) -> None:
     stop = threading.Event()
     with marble.connect(url) as db:

@@ -61,15 +61,6 @@ def test_lines_that_stay_in_a_program_leave_the_table_as_it_is(db: Database, lin
     assert start("at_once", len(lines)).schema == once.schema
 
 
-def test_a_drop_that_found_nothing_spares_the_column_that_got_the_name_later(db: Database) -> None:
-    for start in range(2):
-        table = db.create_table("t", pa.schema({"id": pa.int64(), "a": TEXT}), ["id"], exist_ok=True)
-        table.alter(drop=["b"], exist_ok=True)
-        table.alter(rename={"a": "b"}, exist_ok=True)
-        table.write({"id": start, "b": "kept"})
-    assert table.get(0) == {"id": 0, "b": "kept"}
-
-
 def test_a_past_state_is_asked_for_by_the_names_of_then(db: Database) -> None:
     table = db.create_table("past", pa.schema([("id", pa.int64()), ("a", TEXT)]), ["id"])
     index = table.write([{"id": 1, "a": "x"}, {"id": 2, "a": "y"}])
@@ -122,12 +113,3 @@ def test_an_index_is_of_the_column_that_had_its_name_at_first(db: Database, gone
 
     assert start() == start() == (() if "drop" in gone else (("label",),))
     db.drop_table(name)
-
-
-def test_a_table_that_was_looked_up_judges_by_the_present_names(db: Database) -> None:
-    first = pa.schema({"id": pa.int64(), "a": TEXT, "b": TEXT})
-    db.create_table("t", first, ["id"]).alter(drop=["a"])
-    db.table("t").alter(add={"a": TEXT})
-    db.create_table("t", first, ["id"], exist_ok=True, index=["b"])
-    db.table("t").alter(drop=["a"], exist_ok=True)
-    assert db.table("t").schema.names == ["id", "b"]

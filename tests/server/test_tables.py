@@ -45,19 +45,6 @@ def ids(scan: Any) -> list[int]:
     return scan.to_table()["id"].to_pylist()
 
 
-def test_scans_say_which_keys_in_which_order_and_how_many(database: Database, table: str) -> None:
-    made = database.table(table)
-    made.write(rows(0, 1000))
-    assert ids(made.scan(["id"], between=(990, None))) == list(range(990, 1000))
-    assert ids(made.scan(prefix=7)) == [7]
-    assert ids(made.scan(reverse=True, limit=3)) == [999, 998, 997]
-    assert ids(made.scan(limit=0)) == []
-    even = pc.bit_wise_and(pc.field("id"), 1) == 0
-    assert ids(made.scan(["id"], even & (pc.field("id") > 500), limit=3)) == [502, 504, 506]
-    assert ids(made.scan(["id"], pc.field("name") == "x77", reverse=True)) == [77]
-    assert made.scan(["name"], pc.field("id").isin([3, 5]), between=(4, 9)).to_table().to_pylist() == [{"name": "x5"}]
-
-
 def test_only_rows_that_a_filter_leaves_possible_travel(
     database: Database, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,22 +148,6 @@ def test_transactions(database: Database, shared: Cluster, table: str) -> None:
         eventually(lambda view=view: view.scan(consistency="local").count_rows() == 2, f"the transaction at {each}")
     made.delete_range(between=(None, 5))
     assert ids(made.scan()) == [9]
-
-
-def test_a_transaction_that_is_refused_changes_nothing(database: Database, shared: Cluster, table: str) -> None:
-    made = database.table(table)
-    made.write(rows(0, 3))
-    gone = database.create_table(f"{table}_gone", SCHEMA, ["id"])
-    database.drop_table(gone.name)
-
-    def change() -> None:
-        with database.transaction() as t:
-            t.delete_range(made, between=(None, None))
-            t.write(gone, rows(0, 1))
-
-    with pytest.raises(UsageError, match="it has been dropped"):
-        change()
-    assert ids(made.scan()) == [0, 1, 2]
 
 
 def test_what_is_no_transaction_is_refused_before_the_log(shared: Cluster, node: int, table: str) -> None:
