@@ -109,6 +109,34 @@ def test_what_has_one_meaning_is_read_so(
     assert read(tmp_path, data, hints, wanted)["v"].to_pylist() == values
 
 
+@pytest.mark.parametrize(
+    ("data", "values"),
+    [
+        # DuckDB splits at the decimal commas.
+        ("w;v\n1,5;2,5\n3,5;4,5\n", [2.5, 4.5]),
+        # DuckDB takes the title for the header.
+        ("Umsatz 2024;;\nid;w;v\n7;a;1\n8;b;2\n", [1, 2]),
+        # csv.Sniffer finds no delimiter.
+        ("Sales of 2024\n\nid;v\n1;1,5\n2;2,5\n3;3,5\n", [1.5, 2.5, 3.5]),
+        # CleverCSV splits at the bars.
+        ("Sales, 2024\n\nv;a;b\na|b|c;Doe, John;Doe, John\na|b|c;Roe, Ann;Roe, Ann\n", ["a|b|c"] * 2),
+        # The escape character of pyarrow and DuckDB drops the backslash of the path.
+        ('id,v\n1,"5\\" pipe, C:\\new"\n', ['5" pipe, C:\\new']),
+        # csv.reader(strict=True) accepts this without escapes, as one row.
+        ('id,v,w\n1,"5\\"",x\n2,",a",y\n', ['5"', ",a"]),
+        # CleverCSV takes the backslash for an escape.
+        ('id,v\r\n0,"xa\\,x"\r\n1,"xaa\\ \n"",x"\r\n2,"x\nx"\r\n', ["xa\\,x", 'xaa\\ \n",x', "x\nx"]),
+        # pyarrow.json and DuckDB round to floats.
+        ('{"v": 9007199254740993}\n{"v": 0.5}', [2**53 + 1, 0.5]),
+        # pyarrow.json and msgspec refuse what json.dumps writes for an infinite float.
+        ('{"v": Infinity}', [float("inf")]),
+    ],
+    ids=lambda value: value[:30] if isinstance(value, str) else "",
+)
+def test_files_that_parsing_libraries_misread(tmp_path: Path, data: str, values: list[object]) -> None:
+    assert read(tmp_path, data)["v"].to_pylist() == values
+
+
 @pytest.mark.parametrize("block_chars", [3, 1 << 20])
 def test_any_text_in_quotes_behind_a_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block_chars: int) -> None:
     monkeypatch.setattr("marble.commands.reading.escapes.BLOCK_CHARS", block_chars)

@@ -149,12 +149,18 @@ def test_what_is_ambiguous_or_broken_is_told(tmp_path: Path, data: bytes | str, 
         ('id,name\r\n1,"a\r\nb"\r\n2,"c""\r\n3,d\r\n', 4),
         ('id,"name\n1,pipe\n2,elbow\n', 1),
         ('id,name\n1,pipe\n2,"elbow', 3),
-        ('id,name\n1,"pipe\n' + f"2,{'elbow' * 100}\n" * 20_000, 2),
+        ('id,name\n1,"pipe\n' + f"2,{'elbow' * 100}\n" * 1000, 2),
+        ('id,a,b\n1,"x" y,"open\n2,a,b\n', 2),
     ],
 )
 def test_a_quote_that_is_not_closed_is_named(tmp_path: Path, data: str, line: int) -> None:
-    with pytest.raises(UsageError, match=rf"file.csv, line {line}: the quote that opens .* is not closed.* --quote ''"):
+    with pytest.raises(UsageError, match=rf"file.csv, line {line}: a quote in the row .* is not closed.* --quote ''"):
         read(tmp_path, data)
+
+
+def test_an_open_quote_before_more_text_than_a_row_may_have(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=r"line 2: this row is longer than 8 MiB.* not closed.* --quote ''"):
+        read(tmp_path, 'id,name\n1,"pipe\n' + f"2,{'elbow' * 100}\n" * 20_000)
 
 
 def test_quotes_that_are_closed_or_within_a_text_are_right(tmp_path: Path) -> None:

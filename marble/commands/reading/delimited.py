@@ -35,6 +35,9 @@ PADDED_SHARE: Final = 0.7
 
 CELL_CHARS_MAX: Final = 1 << 24
 
+SHOWN_CHARS: Final = 100
+"""How much of a row an error quotes."""
+
 
 @dataclass(frozen=True, slots=True)
 class Layout:
@@ -102,26 +105,51 @@ def _line_breaks(data: bytes) -> int:
     return data.count(b"\n") + (data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0)
 
 
-def check_row_lengths(text: io.TextIOBase, name: str, layout: Layout) -> None:
-    """Raise UsageError for the first row that is longer than `BLOCK_BYTES`, without reading on to its end."""
-    first, nbytes = 1, 0
+def check_rows(text: io.TextIOBase, name: str, layout: Layout) -> None:
+    """Raise UsageError for the first row that is too long, or whose quotes pyarrow would silently misread.
 
-    def counted() -> Iterator[str]:
+    pyarrow lets an open quote swallow the rows below, and drops the quotes of ``"Big" Ben``. The second is what spreadsheets do,
+    and is refused only between tabs, where cells are seldom quoted. Reading stops within `BLOCK_BYTES` of the row's start.
+    """
+    first, nbytes = 1, 0
+    row: list[str] = []
+
+    def bounded() -> Iterator[str]:
         nonlocal nbytes
-        for line in text:
+        for line in itertools.chain(text, ["\n"]):  # The extra line makes an open quote in the last row span lines too.
             nbytes += len(line.encode())
             if nbytes > BLOCK_BYTES:
                 raise row_too_long(name, first)
+            row.append(line)
             yield line
 
-    reader = csv.reader(
-        counted(),
-        delimiter=layout.delimiter,
-        quotechar=layout.quote or None,
-        quoting=csv.QUOTE_MINIMAL if layout.quote else csv.QUOTE_NONE,
-    )
-    for _ in reader:
-        first, nbytes = reader.line_num + 1, 0
+    lines = bounded()
+    for line in lines:
+        if layout.quote and layout.quote in line:
+            next(csv.reader(itertools.chain([line], lines), delimiter=layout.delimiter, quotechar=layout.quote))
+            if len(row) > 1 or (layout.delimiter == "\t" and first > layout.lines):
+                _check_quotes(row, f"{name}, line {first}", layout)
+        first, nbytes = first + len(row), 0
+        row.clear()
+
+
+def _check_quotes(lines: Sequence[str], where: str, layout: Layout) -> None:
+    """Raise UsageError unless each quoted cell of the row in `lines` ends with its quote, apart from spaces."""
+    row = "".join(lines)
+    if f"{layout.quote} " in row or (layout.delimiter != "\t" and f"{layout.quote}\t" in row):
+        row = re.sub(rf"(?<={re.escape(layout.quote)})[ \t]+(?=[{re.escape(layout.delimiter)}\r\n])", "", row)
+    try:
+        next(csv.reader([row], delimiter=layout.delimiter, quotechar=layout.quote, strict=True))
+    except csv.Error:
+        fault = (
+            "a cell begins with a quote that ends before the cell does"
+            if len(lines) == 1
+            else f"a quote in the row {lines[0].rstrip()[:SHOWN_CHARS]!r} is not closed at the end of its cell"
+        )
+        raise UsageError(
+            f"{where}: {fault}: enclose the whole cell and double the quotes within it, or say --quote '' if quotes are only text "
+            "in this file"
+        ) from None
 
 
 def find_layout(start: bytes, name: str, delimiter: str | None, quote: str = QUOTE, *, whole: bool) -> Layout:

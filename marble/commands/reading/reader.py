@@ -27,10 +27,11 @@ from marble.commands.reading.converting import WrongValue, converted, values_of
 from marble.commands.reading.delimited import (
     QUOTE,
     SAMPLE_BYTES,
+    SHOWN_CHARS,
     Layout,
     RaggedRow,
     check_distinct,
-    check_row_lengths,
+    check_rows,
     find_layout,
     numbered_rows,
     read_cells,
@@ -42,7 +43,7 @@ from marble.commands.reading.inference import TEXT, Column, Contrary, Outlier, S
 from marble.commands.reading.json_lines import JsonRows, check_no_json_below
 from marble.commands.reading.json_values import as_array, as_text, parsed
 from marble.commands.reading.lending import RETURN_S, Lent
-from marble.commands.reading.quotes import early_quote, has_line_break, open_quote
+from marble.commands.reading.letters import may_have
 from marble.commands.reading.types import is_one_of, what_to_do
 from marble.database.rows import stored
 from marble.database.values import cast, is_number, is_text
@@ -269,49 +270,26 @@ class _Delimited:
         names = self._layout.names
         columns = [Column() for _ in names]
         row = 0
-        broken = has_line_break(pa.array(names))
+        # `check_rows` can object to quotes only between tabs, or where a cell has a line break.
+        suspect = self._layout.delimiter == "\t" or may_have(pa.array(names), "\r\n")
         try:
             for batch in self._cells():
                 for name, column, values in zip(names, columns, batch.columns, strict=True):
-                    broken = broken or has_line_break(values)
+                    suspect = suspect or may_have(values, "\r\n")
                     if name not in texts:
                         column.look(values, row)
                 row += batch.num_rows
         except UsageError:
             # All else that is wrong may only follow from a row without an end, or from a quote.
-            with self._text() as text:
-                check_row_lengths(text, self._name, self._layout)
-            self._check_quotes()
+            self._check_rows()
             raise
-        if broken:
-            self._check_quotes()
-        if self._layout.delimiter == "\t" and self._layout.quote:
-            self._check_inner_quotes()
+        if suspect and self._layout.quote:
+            self._check_rows()
         return columns
 
-    def _check_quotes(self) -> None:
-        """Refuse a text that goes on over the rows below because nobody has closed its quote."""
-        quote = self._layout.quote
-        if not quote:
-            return
+    def _check_rows(self) -> None:
         with self._text() as text:
-            found = open_quote(text, self._layout.delimiter, quote)
-        if found is not None:
-            line, start = found
-            raise UsageError(
-                f"{self._name}, line {line}: the quote that opens {start!r} is not closed, so that the rows below would be part of this "
-                f"text: close it, or say --quote '' if quotes are only text in this file"
-            )
-
-    def _check_inner_quotes(self) -> None:
-        """Who parts cells by tabs often encloses none, and a text that begins with a quotation would lose its quotes."""
-        with self._text() as text:
-            line = early_quote(text, self._layout.delimiter, self._layout.quote, self._layout.lines)
-        if line is not None:
-            raise UsageError(
-                f"{self._name}, line {line}: a cell begins with a quote that ends before the cell does: say --quote '' if quotes are "
-                "only text in this file, or enclose all of the cell and double those within"
-            )
+            check_rows(text, self._name, self._layout)
 
     def _cells(self) -> Iterator[pa.RecordBatch]:
         with self._utf8() as text:
@@ -323,7 +301,7 @@ class _Delimited:
                 width, delimiter = len(self._layout.names), self._layout.delimiter
                 raise UsageError(
                     f"{self._name}, line {self._line(lambda number, cells: cells != width)}: {row.cells} cells instead of {width}: "
-                    f"{row.text[:100]!r}: a cell with {delimiter!r} in it must stand in quotes; --delimiter says what parts cells"
+                    f"{row.text[:SHOWN_CHARS]!r}: a cell with {delimiter!r} in it must stand in quotes; --delimiter says what parts cells"
                 ) from None
 
     def _typed(self, spellings: list[Spelling], schema: pa.Schema) -> Iterator[pa.RecordBatch]:
