@@ -1,4 +1,4 @@
-"""Streams over each carrier: gRPC, plain sockets of TCP and Unix, and within a process; and over a long line.
+"""Streams over each carrier: gRPC, TCP and Unix sockets; and over a long line.
 
     pytest bench/test_carriers.py --benchmark-enable --benchmark-group-by=group --benchmark-columns=median,ops
 
@@ -18,14 +18,14 @@ import pytest
 
 from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload
 from marble.testing.relay import Line, RelayProcess
-from marble.transport.inprocess import InProcessNetwork
-from marble.transport.link.carrier import Arrival, FlightArrival, FlightCarrier, Stream
 from marble.transport.link.options import SOCKETS
+from marble.transport.link.peer_stream import FlightArrival, FlightStream
 from marble.transport.port.flight import FlightTransport
 from marble.transport.port.limits import ServerLimits
+from marble.transport.security.files import PLAIN
 from marble.types import EntryKind
 
-CARRIERS = ("gRPC", "tcp", "auto", "in process")
+CARRIERS = ("gRPC", "tcp", "auto")
 """``auto`` is a Unix socket here."""
 
 BURST = 64
@@ -33,7 +33,7 @@ ROUND_TRIPS = 100
 LINE = Line(delay_s=0.05, bytes_per_s=40e6)
 
 
-def echo(arrival: Arrival) -> None:
+def echo(arrival: FlightArrival) -> None:
     for metadata, batch in arrival:
         if batch is None and metadata is not None:
             arrival.answer(metadata.to_pybytes())
@@ -47,19 +47,10 @@ class Echo(fl.FlightServerBase):
 
 
 @pytest.fixture(params=CARRIERS)
-def stream(request: pytest.FixtureRequest) -> Iterator[Stream]:
-    if request.param == "in process":
-        network = InProcessNetwork()
-        network.listen("there", echo)
-        opened: Stream = network.open("there", ENTRY_SCHEMA, connect_timeout_s=5.0, silent_peer_s=5.0)
-        yield opened
-        opened.finish()
-        return
+def stream(request: pytest.FixtureRequest) -> Iterator[FlightStream]:
     limits = ServerLimits(1 << 30, sockets=request.param if request.param in SOCKETS else "off")
     with Echo(limits.location("127.0.0.1:0", tls=False)) as server:
-        opened = FlightCarrier().open(
-            f"127.0.0.1:{server.port}", ENTRY_SCHEMA, connect_timeout_s=5.0, silent_peer_s=5.0
-        )
+        opened = FlightStream(PLAIN, f"127.0.0.1:{server.port}", ENTRY_SCHEMA, connect_timeout_s=5.0, silent_peer_s=5.0)
         yield opened
         opened.finish()
         opened.close()
@@ -67,7 +58,7 @@ def stream(request: pytest.FixtureRequest) -> Iterator[Stream]:
 
 
 @pytest.mark.benchmark(group="100 answers, one after the other")
-def test_round_trips(benchmark: Any, stream: Stream) -> None:
+def test_round_trips(benchmark: Any, stream: FlightStream) -> None:
     metadata = bytes(96)
 
     def ask() -> None:
@@ -79,7 +70,7 @@ def test_round_trips(benchmark: Any, stream: Stream) -> None:
 
 
 @pytest.mark.benchmark(group="64 MiB in chunks of 1 MiB")
-def test_bulk(benchmark: Any, stream: Stream) -> None:
+def test_bulk(benchmark: Any, stream: FlightStream) -> None:
     payload = encode_payload(pa.record_batch({"a": np.arange(131072, dtype=np.int64)}))
     batch = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, payload)])
 

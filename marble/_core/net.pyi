@@ -148,9 +148,6 @@ def way_to(host: str, port: int) -> tuple[str, str]:
 def open_ways(host: str, port: int) -> list[tuple[str, str]]:
     """The same for each exchange that this process has open there."""
 
-def own_way() -> tuple[str, bool]:
-    """What this thread's last stream took, and whether it is a detour: something quicker has failed, and may not the next time."""
-
 def spin_ucx(microseconds: int) -> None:
     """Set how long this process polls UCX for a message before it sleeps."""
 

@@ -13,7 +13,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 import pyarrow.flight as fl
@@ -25,7 +24,6 @@ from marble.runtime import forks
 from marble.runtime.deadlines import left_s
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
-from marble.transport.link.detours import until_direct
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
 from marble.transport.wire.tables import CALLS, CALLS_SCHEMA
@@ -101,10 +99,8 @@ class CallStreams:
         if are_greenlets():
             return None, WITHOUT_S
         try:
-            begin = partial(
-                self._client(endpoint).do_exchange, fl.FlightDescriptor.for_path(*CALLS), call_options(None)
-            )
-            writer, reader = begin()
+            descriptor = fl.FlightDescriptor.for_path(*CALLS)
+            writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(None))
         except (MarbleError, *STREAM_ERRORS) as error:
             _log.debug("%s cannot be reached for a stream: %s", endpoint, from_flight_error(error))
             return None, AGAIN_S
@@ -119,8 +115,7 @@ class CallStreams:
             return None, AGAIN_S if passes else WITHOUT_S
         try:
             stream = CallStream(writer, reader)
-            way = until_direct(lambda: _end(*begin()), stream.cancel)
-            thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, way, writer, reader))
+            thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
             thread.start()
             with self._lock:
                 self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
@@ -166,18 +161,12 @@ def _cancel(places: dict[str, _Place]) -> None:
             place.stream.cancel()
 
 
-def _hear(
-    stream: CallStream,
-    way: contextlib.AbstractContextManager[None],
-    writer: fl.FlightStreamWriter,
-    reader: fl.FlightStreamReader,
-) -> None:
+def _hear(stream: CallStream, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> None:
     """Hear answers until the end. pyarrow ends the whole exchange when its writer is collected, so it is held here."""
     tells_outcomes()
     try:
-        with way:
-            while stream.hear():
-                pass
+        while stream.hear():
+            pass
     except Exception:
         _log.exception("a stream that many share failed, and another one begins")
         stream.end()

@@ -13,7 +13,6 @@ leads it opens the stream and then hears the answers in C++. One more syncs what
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections import Counter
@@ -30,8 +29,7 @@ from marble.errors import MarbleError, ProtocolError
 from marble.logstore.log import Log
 from marble.model.machine import Result
 from marble.runtime.metrics import Metrics
-from marble.transport.link.carrier import FlightStream
-from marble.transport.link.detours import until_direct
+from marble.transport.link.peer_stream import FlightStream
 from marble.transport.wire.acks import Ack, encode_ack
 from marble.transport.wire.codec import Codec, Envelope
 from marble.transport.wire.errors import STREAM_ERRORS
@@ -298,24 +296,8 @@ class FastPathReplication:
                 if self._stopped or (peer, lane) not in self._wanted:
                     return
                 self._streams[peer, lane] = stream
-            with self._until_direct(peer, lane, stream):
-                self._peer_streams.read_answers(peer, lane, *stream.ends)
+            self._peer_streams.read_answers(peer, lane, *stream.ends)
         finally:
             with self._lock:
                 self._streams.pop((peer, lane), None)
             stream.close()
-
-    def _until_direct(self, peer: int, lane: int, stream: FlightStream) -> contextlib.AbstractContextManager[None]:
-        transport = self._transport
-        assert transport is not None
-
-        def try_another() -> None:
-            if opened := transport.open_fast_path(peer):
-                opened.close()
-
-        def end() -> None:
-            with self._lock:
-                self._dismissed.add((peer, lane))
-            stream.cancel()
-
-        return until_direct(try_another, end)

@@ -11,7 +11,7 @@ from fast_path.test_native_log import WAIT_S, open_log
 
 from marble.fast_path import replication
 from marble.fast_path.replication import FastPathReplication
-from marble.transport.link.carrier import FlightStream
+from marble.transport.link.peer_stream import FlightStream
 from marble.transport.wire.codec import Codec
 
 

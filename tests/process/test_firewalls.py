@@ -1,4 +1,4 @@
-"""A firewall that begins to drop plain sockets while they are in use, and ends again: it costs nothing but speed, and that for a while."""
+"""A firewall that starts to drop plain sockets while they are in use costs only speed."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ from transport.test_sockets import Node
 import marble
 from marble.commands.doctor import examine
 from marble.config import TransportConfig, parse_endpoint
-from marble.transport.link import detours
 from marble.transport.security.files import PLAIN
 
 DEADLINE_S = 120.0
 
 
-def test_changes_go_on_over_flight_and_streams_come_back(tmp_path: Path) -> None:
+def test_changes_go_on_over_grpc(tmp_path: Path) -> None:
     run_in_a_network(str(tmp_path))
 
 
@@ -72,13 +71,11 @@ def play(cluster: Cluster) -> None:
         with Writer(table) as writer:
             writer.wait_for_more()
             # A read finds out about the streams of questions, which are idle.
-            slow = eventually(lambda: table.get(0) and len(found := streams()) == 7 and found, "streams over gRPC", 60)
+            eventually(lambda: table.get(0) and len(found := streams()) == 7 and found, "streams over gRPC", 60)
             eventually(lambda: any("gRPC" in way and "a firewall" in way for way in ways()), "the doctor's word")
             subprocess.run(["nft", "delete table inet wall"], check=True)
-            eventually(lambda: table.get(0) and not streams() & slow, "other streams", 90)
             writer.wait_for_more()
         assert table.count_rows() == writer.written
-        eventually(lambda: ways() == ["streams between nodes: TCP sockets"], "no stream over gRPC", 60)
         cluster.await_fast_path(lambda: table.write(rows(0, 1)))
 
 
@@ -100,7 +97,6 @@ if __name__ == "__main__":
     faulthandler.dump_traceback_later(1.5 * DEADLINE_S, exit=True)
     if sys.argv[1] == "--silent":
         fall_silent(sys.argv[2])
-    detours.TRY_MIN_S = detours.TRY_MAX_S = 1.0
     three = Cluster(Path(sys.argv[1]), transport=TransportConfig(sockets="tcp"))
     try:
         play(three)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.flight as flight
 import pytest
-from server.cluster import SCHEMA, Cluster, Writer, eventually, options
+from server.cluster import SCHEMA, Cluster, options
 
 import marble
 from marble.commands.backup import restore
@@ -151,30 +151,3 @@ def test_what_was_answered_is_in_a_checkpoint(shared: Cluster, db: Database, tab
         restore(place, restored, "embedded")
         with marble.open(restored) as copy:
             assert copy.table(table).count_rows() == 20 * (number + 1)
-
-
-def test_streams_on_a_detour_stay_until_there_is_another_way_and_no_write_notices(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    closed, tries = True, []
-    monkeypatch.setattr("marble.transport.link.detours.TRY_MIN_S", 0.1)
-    monkeypatch.setattr("marble.transport.link.detours.TRY_MAX_S", 0.1)
-    monkeypatch.setattr(
-        "marble.transport.link.detours.own_way", lambda: tries.append(closed) or ("grpc" if closed else "tcp", closed)
-    )
-    cluster = make_cluster()
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
-        table = db.create_table("t", SCHEMA, ["id"])
-        follower = cluster.config.endpoints[cluster.follower()]
-        idle = db._backend._call_streams.at(follower)
-        with Writer(table) as writer:
-            tries.clear()
-            eventually(lambda: len(tries) >= 60, "some tries of each stream")
-            writer.wait_for_more()
-            assert not idle.ended
-            of_nodes = cluster.servers[cluster.leader()].backend.node.fast_path._streams
-            slow, closed = set(of_nodes.copy().values()), False
-            eventually(lambda: idle.ended and slow.isdisjoint(of_nodes.copy().values()), "other streams")
-            writer.wait_for_more()
-        assert table.count_rows() == writer.written
-        cluster.await_fast_path(lambda: table.write(rows(0)))

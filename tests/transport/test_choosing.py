@@ -13,12 +13,12 @@ from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.env import SystemRandom
 from marble.runtime.metrics import Metrics
-from marble.transport.link.carrier import FlightCarrier
 from marble.transport.link.handshake import Handshake
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import QUIET_S, Paths
 from marble.transport.link.stream_writer import LinkContext
+from marble.transport.security.files import PLAIN
 from marble.transport.wire.codec import Codec, Envelope, Lane
 from marble.types import EntryKind
 
@@ -76,7 +76,7 @@ class Scene:
         self.told: list[str] = []
         metrics = Metrics()
         context = LinkContext(
-            FlightCarrier(),
+            lambda: PLAIN,
             Handshake(CODEC, "127.0.0.1:1", 1, metrics),
             OPTIONS,
             SystemRandom(1),

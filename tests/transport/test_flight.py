@@ -18,8 +18,8 @@ import pytest
 from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload, entry_span
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind
-from marble.transport.link.carrier import RAFT_COMMAND
 from marble.transport.link.options import TransportOptions
+from marble.transport.link.peer_stream import RAFT_COMMAND
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Codec, Envelope
 from marble.transport.wire.errors import from_flight_error

@@ -24,7 +24,7 @@ from marble._core.net import own_way
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
-from marble.transport.link.detours import slowest_way
+from marble.transport.link.open_transports import slowest_transport
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN, Credentials
 from marble.transport.wire.channel import CONNECT_MS
@@ -183,9 +183,9 @@ def test_a_stream_over_grpc_is_known_for_as_long_as_it_is_open(tls: bool) -> Non
     ):
         writer, _reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
         with writer:
-            assert slowest_way([endpoint]) == ("grpc", "the node offers no plain sockets")
+            assert slowest_transport([endpoint]) == ("grpc", "the node offers no plain sockets")
             assert own_way() == ("grpc", False)
-        assert slowest_way([endpoint]) == ("", "")
+        assert slowest_transport([endpoint]) == ("", "")
 
 
 def test_a_quick_stream_does_not_hide_a_slow_one_that_began_before_it() -> None:
@@ -215,10 +215,10 @@ def test_a_quick_stream_does_not_hide_a_slow_one_that_began_before_it() -> None:
         with ThreadPoolExecutor(1) as pool:
             assert pool.submit(begin).result()[1] == ("tcp", True)
         assert own_way() == ("grpc", True)
-        way, why = slowest_way([node.endpoint])
+        way, why = slowest_transport([node.endpoint])
         assert (way, why.split(",")[0]) == ("grpc", f"1 of 2 streams: its port {closed}")
         slow.cancel()
-        assert slowest_way([node.endpoint]) == ("tcp", "its Unix socket did not answer when the stream began")
+        assert slowest_transport([node.endpoint]) == ("tcp", "its Unix socket did not answer when the stream began")
 
 
 @pytest.mark.parametrize(("uid", "way"), [(os.geteuid(), "unix"), (os.geteuid() + 1, "grpc")])

@@ -18,13 +18,13 @@ from marble.raft.messages import Message, MessageKind
 from marble.runtime import threads
 from marble.runtime.env import SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
-from marble.transport.link.carrier import FlightCarrier
 from marble.transport.link.handshake import Handshake
 from marble.transport.link.link import Link
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.raft_queue import TAKEN_BYTES_MAX
 from marble.transport.link.stream_writer import LinkContext
 from marble.transport.port.flight import FlightTransport
+from marble.transport.security.files import PLAIN
 from marble.transport.wire.codec import Codec, Envelope, Lane, Packet
 from marble.types import EntryKind
 
@@ -193,7 +193,7 @@ def link_to(endpoint: str, options: TransportOptions, metrics: Metrics) -> tuple
     failures: list[BaseException] = []
     codec = Codec("c", 1, 1 << 20)
     context = LinkContext(
-        FlightCarrier(),
+        lambda: PLAIN,
         Handshake(codec, "127.0.0.1:1", 1, metrics),
         options,
         SystemRandom(1),

@@ -10,7 +10,8 @@ import pytest
 
 from marble._core.raft import ENTRY_SCHEMA
 from marble.commands import doctor
-from marble.transport.link.carrier import FlightCarrier
+from marble.transport.link.peer_stream import FlightStream
+from marble.transport.security.files import PLAIN
 from marble.transport.wire.calls import connect
 
 DEADLINE_S = 30.0
@@ -27,7 +28,7 @@ class Echo(fl.FlightServerBase):
 
 
 def _open_stream(endpoint: str) -> None:
-    stream = FlightCarrier().open(endpoint, ENTRY_SCHEMA, connect_timeout_s=1.0, silent_peer_s=1.0)
+    stream = FlightStream(PLAIN, endpoint, ENTRY_SCHEMA, connect_timeout_s=1.0, silent_peer_s=1.0)
     try:
         assert stream.answer() is None
     finally:

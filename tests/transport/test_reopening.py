@@ -17,6 +17,7 @@ from marble.runtime.metrics import Metrics
 from marble.testing.relay import Line, Relay
 from marble.transport.link.handshake import ONLY
 from marble.transport.link.options import TransportOptions
+from marble.transport.link.peer_stream import FlightStream
 from marble.transport.link.stream_writer import PATIENT_EVERY, UNHURRIED_EVERY, StreamWriter
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Lane
@@ -157,7 +158,9 @@ def test_most_attempts_are_quick_and_some_are_patient() -> None:
 def test_what_comes_late_on_an_older_stream_is_of_the_past(pair: Pair) -> None:
     """Here the older stream is one that nobody cancelled. The newer one is the link's, after that was ended by the older one's start."""
     context = pair.one._context
-    old = context.carrier.open(pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S)
+    old = FlightStream(
+        context.credentials(), pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S
+    )
     try:
         context.handshake.call(2, Lane.CONTROL, old, ONLY)
         old.write(*pair.one._codec.encode(2, ())[0])
@@ -180,11 +183,11 @@ def test_what_comes_late_on_an_older_stream_is_of_the_past(pair: Pair) -> None:
 def test_entries_that_come_late_on_a_stream_from_before_the_one_for_control_are_of_the_past(pair: Pair) -> None:
     """As those of a leader that has stepped down meanwhile, and sends no others: followers would go on to wait for it."""
     context = pair.one._context
-    before = context.carrier.open(
-        pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S
+    before = FlightStream(
+        context.credentials(), pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S
     )
-    after = context.carrier.open(
-        pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S
+    after = FlightStream(
+        context.credentials(), pair.two.endpoint, ENTRY_SCHEMA, connect_timeout_s=DEADLINE_S, silent_peer_s=DEADLINE_S
     )
     with contextlib.closing(before), contextlib.closing(after):
         # It stands, and nothing has come on it when the link opens another stream for control.

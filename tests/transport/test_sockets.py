@@ -202,7 +202,7 @@ WITHOUT_DESCRIPTORS = """
 import contextlib, os, resource, sys
 import pyarrow as pa
 import pyarrow.flight as fl
-from marble._core.net import own_way
+from marble._core.net import way_to
 from marble.transport.security.files import PLAIN
 
 with PLAIN.client(sys.argv[1]) as client:
@@ -213,15 +213,15 @@ with PLAIN.client(sys.argv[1]) as client:
         while True:
             os.dup(1)
     writer, reader = client.do_exchange(fl.FlightDescriptor.for_command(b""))
-    print(*own_way())
+    print(way_to("127.0.0.1", int(sys.argv[1].rpartition(":")[2]))[0])
     writer.close()
 """
 
 
-def test_who_is_short_of_descriptors_knows_that_his_stream_is_on_a_detour(node: Node) -> None:
+def test_a_client_without_free_descriptors_stays_on_grpc(node: Node) -> None:
     command = [sys.executable, "-P", "-c", WITHOUT_DESCRIPTORS, f"127.0.0.1:{node.port}"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
-    assert ended.stdout == "grpc True\n", ended.stderr
+    assert ended.stdout == "grpc\n", ended.stderr
 
 
 def test_who_comes_through_something_in_between_stays_there(node: Node) -> None:

@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from marble.errors import LimitError, ProtocolError
 from marble.runtime.metrics import Metrics
-from marble.transport.link.carrier import NO_HELLO, Stream
+from marble.transport.link.peer_stream import NO_HELLO, FlightStream
 from marble.transport.security.proof import CalleeProof, CallerProof, Secret
 from marble.transport.wire.codec import Codec, Hello, Lane
 from marble.types import NO_NODE
@@ -35,7 +35,7 @@ WAY_BACK: Final = 1 << 15
 """A flag of the stream's opener: the stream only answers a peer that is not a member."""
 
 Chunk = tuple[pa.Buffer | None, pa.RecordBatch | None]
-"""As an `Arrival` gives it."""
+"""As a `FlightArrival` gives it."""
 
 
 class PeerIncarnations(Protocol):
@@ -152,7 +152,7 @@ class Handshake:
             self._keep(caller.hello)
         return True
 
-    def call(self, peer: int, lane: Lane, stream: Stream, flags: int = 0) -> int:
+    def call(self, peer: int, lane: Lane, stream: FlightStream, flags: int = 0) -> int:
         """Say hello on `stream`, with these flags of the stream, and wait for the answer of `peer`. Returns the peer's flags.
 
         Raises ProtocolError as `greet` and `confirm`, and what the stream raises.
@@ -165,13 +165,15 @@ class Handshake:
             stream.write(last_word, None)
         return hello.flags
 
-    def ask(self, stream: Stream, endpoint: str) -> int:
+    def ask(self, stream: FlightStream, endpoint: str) -> int:
         """Ask who is at the other end of `stream`, at `endpoint`; the stream is of no other use. Raises as `call`."""
         hello, _ = self._meet(NO_NODE, Lane.CONTROL, stream, f"who is at {endpoint}")
         self._keep(hello, dict(hello.founders))
         return hello.sender
 
-    def _meet(self, peer: int, lane: Lane, stream: Stream, who: str, flags: int = 0) -> tuple[Hello, bytes | None]:
+    def _meet(
+        self, peer: int, lane: Lane, stream: FlightStream, who: str, flags: int = 0
+    ) -> tuple[Hello, bytes | None]:
         """The answer to a hello, proved where there is a secret, and what is to be sent in return."""
         proof = CallerProof(self._secret())
         stream.write(proof.hello(self.hello(peer, lane, flags)), None)

@@ -33,12 +33,12 @@ from marble._core.raft import ENTRY_SCHEMA
 from marble.raft.messages import MessageKind
 from marble.runtime.logs import fields
 from marble.runtime.threads import alarm
-from marble.transport.link.carrier import FlightStream
 from marble.transport.link.handshake import FAST_PATH
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_queue import MessageQueue
+from marble.transport.link.peer_stream import FlightStream
 from marble.transport.link.raft_queue import RaftQueue
 from marble.transport.link.stream_writer import LinkContext, StreamWriter
 from marble.transport.link.striped_stream import PartsQueue, StripedStreamHooks
@@ -153,15 +153,13 @@ class Link:
         if not (self._control.connected and self._control.peer_flags & FAST_PATH and near):
             return None
         options = self._context.options
-        stream = self._context.carrier.open(
+        stream = FlightStream(
+            self._context.credentials(),
             self.endpoint,
             ENTRY_SCHEMA,
             connect_timeout_s=options.connect_quick_s,
             silent_peer_s=options.silent_quick_s,
         )
-        if not isinstance(stream, FlightStream):
-            stream.close()
-            return None
         try:
             with alarm(f"marble-fast-path-alarm-{self.peer}", options.connect_timeout_s, stream.cancel):
                 self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)

@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections.abc import Callable, Iterator
@@ -28,12 +27,12 @@ from marble.runtime.env import Clock, Random
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import Thread, has_begun, is_lacking
-from marble.transport.link.carrier import Carrier, FlightStream, Stream
-from marble.transport.link.detours import until_direct
 from marble.transport.link.handshake import ONLY, WAY_BACK, Handshake
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.options import TransportOptions
+from marble.transport.link.peer_stream import FlightStream
+from marble.transport.security.files import Credentials
 from marble.transport.security.tls_errors import explain
 from marble.transport.wire.codec import Lane, Packet
 from marble.transport.wire.errors import STREAM_ERRORS, cause_of, from_flight_error
@@ -50,7 +49,7 @@ and for machines that are busy."""
 class LinkContext:
     """What all streams of a transport share.
 
-    - ``carrier``: what opens streams. ``handshake``: what is said on one before the first message.
+    - ``credentials``: gives the current ones. ``handshake``: what is said on one before the first message.
     - ``options``, ``random``, ``clock``, ``metrics``: limits; jitter; what tells how long a stream has lasted; where sent,
       dropped and broken are counted.
     - ``unreachable``: called with the peer's id, on a writer's thread, whenever a stream broke or could not be opened.
@@ -59,7 +58,7 @@ class LinkContext:
     - ``is_named``: whether the cluster or a user wants the link to a peer; else it is the way back to a visitor.
     """
 
-    carrier: Carrier
+    credentials: Callable[[], Credentials]
     handshake: Handshake
     options: TransportOptions
     random: Random
@@ -149,7 +148,7 @@ class StreamWriter:
         self._stopping = threading.Event()
         self._finishing = threading.Event()
         self._poked = threading.Event()
-        self._stream: Stream | None = None
+        self._stream: FlightStream | None = None
         self.peer_flags = 0
         """The flags of the peer's hello on the last stream."""
         self._logged: set[str] = set()
@@ -248,8 +247,7 @@ class StreamWriter:
                 stream = self._open()
                 opened_at = self._context.clock.monotonic()
                 try:
-                    with self._until_direct(stream):
-                        self._write_all(stream)
+                    self._write_all(stream)
                 finally:
                     self._connected.clear()
                     lasted_s = self._context.clock.monotonic() - opened_at
@@ -274,13 +272,6 @@ class StreamWriter:
                 self.queue.give_up()
                 self._pause(pause_s)
                 pause_s = min(2 * pause_s, self._options.backoff_max_s)
-
-    def _until_direct(self, stream: Stream) -> contextlib.AbstractContextManager[None]:
-        """Raft sends again what a change of streams loses. Other lanes change when they have been idle."""
-        if not isinstance(stream, FlightStream) or self._lane not in (Lane.CONTROL, Lane.LOG):
-            return contextlib.nullcontext()
-        end = partial(self.break_off, "its stream goes back to a quicker way")
-        return until_direct(lambda: self._connect(self._options.connect_timeout_s).close(), end)
 
     def _wait_until_needed(self, gate: Callable[[], bool]) -> bool:
         """Whether there is something to send, and a peer that could be reached; if not, look again."""
@@ -324,11 +315,16 @@ class StreamWriter:
             level, "node %d lost node %d at %s: %s", self._node, self.peer, self.endpoint, self.trouble, extra=where
         )
 
-    def _connect(self, timeout_s: float) -> Stream:
-        carrier = self._context.carrier
-        return carrier.open(self.endpoint, self._schema, connect_timeout_s=timeout_s, silent_peer_s=self._silent_s)
+    def _connect(self, timeout_s: float) -> FlightStream:
+        return FlightStream(
+            self._context.credentials(),
+            self.endpoint,
+            self._schema,
+            connect_timeout_s=timeout_s,
+            silent_peer_s=self._silent_s,
+        )
 
-    def _open(self) -> Stream:
+    def _open(self) -> FlightStream:
         self._attempts += 1
         # What has ended the last stream is not why this attempt fails.
         self._broken_off, self._heard = "", None
@@ -375,7 +371,7 @@ class StreamWriter:
             return most_s
         return min(most_s, self._options.connect_quick_s * (2 if attempt % UNHURRIED_EVERY == 0 else 1))
 
-    def _forget(self, stream: Stream) -> None:
+    def _forget(self, stream: FlightStream) -> None:
         with self._lock:
             self._stream = None
         if self._keepalive is not None:
@@ -390,7 +386,7 @@ class StreamWriter:
             self._active_hooks = None
         stream.close()
 
-    def _start_listener(self, stream: Stream, heard: Callable[[bytes], None]) -> None:
+    def _start_listener(self, stream: FlightStream, heard: Callable[[bytes], None]) -> None:
         name = self._thread.name.replace("marble-link", "marble-echo")
         listener = Thread(name, partial(self._listen, stream, heard))
         listener.start()
@@ -402,7 +398,7 @@ class StreamWriter:
         if taken_s is not None:
             self._round_trips.observe(taken_s)
 
-    def _listen(self, stream: Stream, heard: Callable[[bytes], None]) -> None:
+    def _listen(self, stream: FlightStream, heard: Callable[[bytes], None]) -> None:
         """Take what the peer answers, and notice when it ends the stream. On a thread of its own."""
         try:
             while (answer := stream.answer()) is not None:
@@ -414,7 +410,7 @@ class StreamWriter:
             self._context.failed(error)
         self.queue.wake()
 
-    def _write_all(self, stream: Stream) -> None:
+    def _write_all(self, stream: FlightStream) -> None:
         """Write what is taken until the link stops, or has been idle for long. Raises when the stream breaks."""
         clock = self._context.clock
         used_at = clock.monotonic()
@@ -446,7 +442,7 @@ class StreamWriter:
                 stream.write(*self._ping())
                 self._packets.add()
 
-    def _finish(self, stream: Stream) -> None:
+    def _finish(self, stream: FlightStream) -> None:
         if self._active_hooks is None or self._listener is None:
             stream.finish()
         else:
@@ -461,7 +457,7 @@ class StreamWriter:
         except STREAM_ERRORS as error:
             raise InvariantError(f"messages for node {self.peer} cannot be made into packets: {error}") from error
 
-    def _write_taken(self, stream: Stream) -> None:
+    def _write_taken(self, stream: FlightStream) -> None:
         """One empty packet if that is nothing: it shows whether the stream still lives."""
         clock = self._context.clock
         spent_s = 0.0
@@ -476,7 +472,7 @@ class StreamWriter:
             self._packets.add()
         self.queue.written(spent_s)
 
-    def _write_or_replace(self, stream: Stream, packet: Packet, talking: StreamHooks) -> None:
+    def _write_or_replace(self, stream: FlightStream, packet: Packet, talking: StreamHooks) -> None:
         instead = talking.replace(packet, self._going_on)
         began = self._context.clock.monotonic()
         stream.write(*instead)

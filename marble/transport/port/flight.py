@@ -29,14 +29,14 @@ from marble.errors import InvariantError, ProtocolError, UnavailableError, Usage
 from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
-from marble.transport.link.carrier import Arrival, Carrier, FlightCarrier, FlightStream
-from marble.transport.link.detours import slowest_way
 from marble.transport.link.handshake import FAST_PATH, Handshake, PeerIncarnations
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.messaging import SEND_TIMEOUT_S, Messaging, OnMessages, Peer
+from marble.transport.link.open_transports import slowest_transport
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import Peering, make_link
+from marble.transport.link.peer_stream import FlightArrival, FlightStream
 from marble.transport.link.peers import Peers, host_of
 from marble.transport.link.stream_writer import LinkContext
 from marble.transport.link.watchdog import LinkWatchdog
@@ -94,8 +94,6 @@ class FlightTransport(Messaging):
         ``host:port`` where others reach this node, if that is not `endpoint`.
     options, random, clock, metrics
         Limits; jitter; time; where everything is counted (names begin with ``transport_``).
-    carrier
-        What opens streams to peers. None: Flight.
     security
         Certificates, tokens and the cluster's secret; watched from `start` to `stop`. None: whoever reaches the port comes in.
     callers, trusted_network
@@ -120,7 +118,6 @@ class FlightTransport(Messaging):
         random: Random | None = None,
         clock: Clock | None = None,
         metrics: Metrics | None = None,
-        carrier: Carrier | None = None,
         security: WatchedSecurity | None = None,
         callers: Callers = Callers.ALL,
         trusted_network: bool = False,
@@ -159,7 +156,7 @@ class FlightTransport(Messaging):
         self._handshake = Handshake(self._codec, place, strangers_max, self.metrics, lambda: current().secret)
         self._peers = Peers(node_id, self._make_link)
         self._context = LinkContext(
-            carrier or FlightCarrier(self._peer_credentials),
+            self._peer_credentials,
             self._handshake,
             self.options,
             random or SystemRandom(),
@@ -307,7 +304,7 @@ class FlightTransport(Messaging):
 
     def way_to(self, peer: int) -> tuple[str, str]:
         """What carries the slowest stream to `peer`, and why nothing quicker."""
-        return slowest_way(self.reached_at(peer))
+        return slowest_transport(self.reached_at(peer))
 
     def _make_link(self, peer: int, endpoint: str) -> Peering:
         return make_link(peer, endpoint, self._codec, self._context)
@@ -333,8 +330,12 @@ class FlightTransport(Messaging):
         host_of(endpoint)
         context, timeout_s = self._context, self.options.connect_timeout_s
         try:
-            stream = context.carrier.open(
-                endpoint, ENTRY_SCHEMA, connect_timeout_s=timeout_s, silent_peer_s=self.options.silent_peer_s
+            stream = FlightStream(
+                context.credentials(),
+                endpoint,
+                ENTRY_SCHEMA,
+                connect_timeout_s=timeout_s,
+                silent_peer_s=self.options.silent_peer_s,
             )
             with contextlib.closing(stream), alarm(f"marble-ask-{self.node_id}", timeout_s, stream.cancel):
                 return self._handshake.ask(stream, endpoint)
@@ -454,7 +455,7 @@ class FlightTransport(Messaging):
             _log.error("a call failed", exc_info=error)
         return told
 
-    def take_messages(self, arrival: Arrival) -> None:
+    def take_messages(self, arrival: FlightArrival) -> None:
         """A stream of messages from a peer, until it ends."""
         try:
             if not self._started or self._stopped:

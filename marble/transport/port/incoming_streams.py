@@ -13,11 +13,11 @@ import pyarrow.flight as fl
 
 from marble.errors import ProtocolError
 from marble.runtime.metrics import Metrics
-from marble.transport.link.carrier import Arrival, FlightArrival
 from marble.transport.link.handshake import ONLY, WAY_BACK, Chunk, Handshake
 from marble.transport.link.latest_streams import LatestStreams
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.options import TransportOptions
+from marble.transport.link.peer_stream import FlightArrival
 from marble.transport.link.peers import Peers
 from marble.transport.link.reassembly import Assemblies
 from marble.transport.wire.codec import Codec, Envelope, Hello, Lane
@@ -67,7 +67,7 @@ class IncomingStreams:
         """Let nobody wait for parts that are still to come."""
         self._assemblies.close()
 
-    def take(self, arrival: Arrival) -> None:
+    def take(self, arrival: FlightArrival) -> None:
         """Serve a stream until it ends. Raises whatever is wrong with it."""
         chunks = iter(arrival)
         caller = self._handshake.greet(chunks)
@@ -83,7 +83,9 @@ class IncomingStreams:
                 if wanted:
                     self._take_lane(hello, chunks, arrival, newest)
 
-    def _take_lane(self, hello: Hello, chunks: Iterator[Chunk], arrival: Arrival, newest: Callable[[], bool]) -> None:
+    def _take_lane(
+        self, hello: Hello, chunks: Iterator[Chunk], arrival: FlightArrival, newest: Callable[[], bool]
+    ) -> None:
         """What a stream brings that began with `hello`."""
         with contextlib.ExitStack() as stack:
             if hello.lane in ORDERED and not hello.flags & ONLY:
@@ -95,7 +97,7 @@ class IncomingStreams:
             elif hello.lane is Lane.MESSAGES:
                 self._messages.take(hello.sender, chunks)
             elif hello.lane is Lane.FAST_PATH:
-                if self.fast_path is None or not isinstance(arrival, FlightArrival):
+                if self.fast_path is None:
                     raise ProtocolError(f"node {self._codec.node_id} takes entries on another stream")
                 self.fast_path(hello.sender, *arrival.ends)
             else:

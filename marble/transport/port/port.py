@@ -13,7 +13,7 @@ import pyarrow.flight as fl
 
 from marble.errors import MarbleError
 from marble.runtime import forks
-from marble.transport.link.carrier import RAFT_COMMAND, Arrival, FlightArrival
+from marble.transport.link.peer_stream import RAFT_COMMAND, FlightArrival
 from marble.transport.port.authentication import CallIdentity, CallIdentityFactory, check_node
 from marble.transport.wire import calls
 from marble.transport.wire.errors import to_flight_error
@@ -55,7 +55,7 @@ class PortOwner(Protocol):
         """Around a client's call: who answers it. Raises the Flight error that the client is told."""
         ...
 
-    def take_messages(self, arrival: Arrival) -> None:
+    def take_messages(self, arrival: FlightArrival) -> None:
         """Take a stream of another node in, until it ends. Raises the Flight error that the caller is told."""
         ...
 

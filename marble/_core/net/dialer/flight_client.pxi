@@ -12,15 +12,12 @@ cdef extern from "net/dialer/flight_client.hpp" namespace "marble" nogil:
 
     cdef cppclass CWay "marble::Way":
         string carrier, why
-        bint detour
 
     vector[CWay] OpenWays "marble::ListedStream::To"(const string& host, const string& port)
 
     cdef cppclass CSocketPlaces "marble::SocketPlaces":
         @staticmethod
         CSocketPlaces& Get()
-        @staticmethod
-        CWay Own()
         CWay To(const string& host, const string& port)
 
 
@@ -59,11 +56,6 @@ def way_to(str host, int port):
 def open_ways(str host, int port):
     cdef vector[CWay] ways = OpenWays(host.encode(), str(port).encode())
     return [in_words(way) for way in ways]
-
-
-def own_way():
-    cdef CWay way = CSocketPlaces.Own()
-    return way.carrier.decode(), way.detour
 
 
 def spin_ucx(int64_t microseconds):

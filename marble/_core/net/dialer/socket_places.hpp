@@ -116,7 +116,7 @@ class SocketPlaces {
     const bool says = answer.has_value();
     known.offer = answer.value_or(SocketOffer::None("the node gave no answer"));
     if (pauses && !known.unreached.empty() && known.offer.port == known.unreached) return nullptr;
-    known.way = {"grpc", known.offer.why, !says};
+    known.way = {"grpc", known.offer.why};
     const auto took = Clock::now() - asked;
     end = std::min(call_end, end + took);  // What a slow answer has left would make a busy node look like a firewall.
     std::shared_ptr<MessageLink> link;
@@ -126,7 +126,7 @@ class SocketPlaces {
       known.ask_again = asked + std::chrono::seconds(SocketOffer::kHoldsS - 60);
     } else {
       if (!known.offer.empty()) {
-        known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall, or the node is short of file descriptors?", true};
+        known.way = {"grpc", "its port " + known.offer.port + ", for plain sockets, was not reached when the stream began: a firewall, or the node is short of file descriptors?"};
       }
       // That there are none seldom changes. That none is reached may: the node was busy.
       known.pause = says && known.offer.empty() ? kPauseMax : std::min(2 * known.pause, kPauseMax);
@@ -170,7 +170,7 @@ class SocketPlaces {
       std::shared_ptr<MessageLink> link = socket;
       *way = {local ? "unix" : "tcp", offer.no_ucx};
       if (!local && offer.ucx.empty() && offer.no_ucx.empty() && HasRdma()) way->why = "this machine has a device for RDMA, and ucx is off there";
-      if (!local && is_here) *way = {"tcp", "its Unix socket did not answer when the stream began", true};
+      if (!local && is_here) *way = {"tcp", "its Unix socket did not answer when the stream began"};
       if (!offer.ucx.empty()) Lift(place, socket, offer.ucx == "auto", local, end, &link, way);
       if (!socket->Send(MessageLink::kWords, Joined(request.Words()))) continue;
       socket->ReadUntil(SocketReader::kNever);
@@ -190,7 +190,6 @@ class SocketPlaces {
     const auto begun = Clock::now();
     const UcxReach reach = rdma ? UcxReach::kRdma : ReachTo(NameOfPeer(socket->descriptor()));
     const auto worker = UcxWorker::Get(reach, &way->why);
-    if (worker != nullptr) way->detour = true;
     if (worker != nullptr && place.keep) place.keep(worker);
     end += Clock::now() - begun;
     socket->ReadUntil(end);

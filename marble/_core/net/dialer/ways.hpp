@@ -20,7 +20,6 @@ namespace marble {
 struct Way {
   // "unix", "tcp" or "grpc", and why nothing quicker, or "ucx", and what it uses. All empty if nobody has called there.
   std::string carrier, why;
-  bool detour = false;  // Something quicker has failed, and may not the next time.
 };
 
 // An exchange whose way is known for as long as it is open.
