@@ -67,6 +67,7 @@ with marble.connect(sys.argv[1]) as db:
         db.lease(sys.argv[2], ttl_s=600).__enter__()
     except KeyboardInterrupt:
         print("interrupted", flush=True)
+        sys.stdin.read()  # Closing the database would end the wait at the node.
 """
 
 
@@ -75,7 +76,9 @@ def test_ctrl_c_ends_the_wait_for_a_node(shared: Cluster, name: str) -> None:
     url = "grpc://" + ",".join(shared.config.endpoints.values())
     command = [sys.executable, "-P", "-c", INTERRUPTED, url, name]
     with marble.connect(url) as db, db.lease(name, ttl_s=600):
-        program = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        program = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
         eventually(lambda: waiting(name), "the program")
         program.send_signal(signal.SIGINT)
         assert program.stdout.readline() == "interrupted\n"
