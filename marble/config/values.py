@@ -48,7 +48,8 @@ def check_written_out(name: str, path: str, directory: Path = Path()) -> None:
         raise UsageError(f"{name} must name a directory, not {shown(path)}: write '.' for the current one")
     if os.path.exists(directory / path):
         return
-    if re.search(r"://|^[^/]*:\d+$|^:memory:?$|^memory:$", path.strip(), re.IGNORECASE):
+    is_address = all(re.fullmatch(r"(\[[^/]*\]|[^/:]*):\d+", part.strip()) for part in path.split(","))
+    if is_address or re.search(r"://|^:memory:?$|^memory:$", path.strip(), re.IGNORECASE):
         raise UsageError(
             f"{name} {path[:200]!r} is an address, no directory: use marble.connect to reach a cluster, or marble.open(':memory:')"
         )

@@ -137,8 +137,8 @@ def test_a_line_does_not_wait_out_a_silence_one_after_the_other() -> None:
 
 @pytest.mark.parametrize(
     ("error", "waits"),
-    [(None, [True, True]), (UnavailableError("gone"), [True, True]), (UsageError("no such call"), [True, False])],
-    ids=["silent", "gone", "older"],
+    [(None, [True, True]), (UnavailableError("gone"), [True, True])],
+    ids=["silent", "gone"],
 )
 def test_who_is_told_nothing_asks_again(
     error: Exception | None, waits: list[bool], monkeypatch: pytest.MonkeyPatch

@@ -45,7 +45,7 @@ def test_the_log_behind_a_snapshot_is_no_larger_than_the_state(monkeypatch: pyte
         assert 2000 < state < log.bytes(newest.index + 1, log.last_index + 1) * 10
         assert 0 < kept <= state
         # One entry more would be too much.
-        assert kept + 400 > state
+        assert kept + log.bytes(log.last_index, log.last_index + 1) > state
 
 
 def test_files_that_only_a_snapshot_needs_go_although_nobody_writes() -> None:

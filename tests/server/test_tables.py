@@ -97,7 +97,7 @@ def test_past_states(shared: Cluster, node: int, database: Database, table: str)
     assert made.get(1, at_index=second) == {"id": 1, "name": "new1"}
     assert made.get_many([2, 9], at_index=first)["name"].to_pylist() == ["old2", None]
     with pytest.raises(UsageError, match="has not been applied"):
-        made.get(1, at_index=2**62)
+        made.get(1, at_index=2**61)
     with pytest.raises(UsageError, match=r"is not kept|there is no table"):
         made.get(1, at_index=1)
     for index in ("x", "-1", "1.5", str(2**64), "9" * 30, "\u0661"):
