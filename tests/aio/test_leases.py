@@ -16,7 +16,7 @@ from server.cluster import WAIT_S
 
 import marble.aio
 from marble.aio.calls import Calls
-from marble.errors import UnavailableError, UsageError
+from marble.errors import UnavailableError
 from marble.lsm.lease_lines import LeaseLines
 from marble.model.leases import LeaseAction, LeaseRequest
 

@@ -458,7 +458,7 @@ void WriteAndWait(Pipeline* pipeline) {
       uint64_t last = 0;
       for (int64_t key = 0; key < kWritesEach; ++key) {
         const auto caller = pipeline->NewCaller(60);
-        Check(pipeline->Add(Row(key), 8, 1e18, caller, true) > 0, "a write was not taken");
+        Check(pipeline->Add(Row(key), 8, 1e18, caller) > 0, "a write was not taken");
         pipeline->Send();
         if (key % 10 == 3) {
           caller->Leave();
@@ -701,7 +701,7 @@ int main() {
   ProposalData first;
   PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
   Check(KeyCodec::Make(table.schema, &table.codec).ok() && ProposalOf(table, 1 << 20, Row(0), &first), "no plain row");
-  Check(EntryKeys().Admit(*table.codec, *Row(0), true), "no key");
+  Check(EntryKeys().Admit(*table.codec, *Row(0)), "no key");
   OwnWriters line;
   std::thread other([&] { Play(5, segment, table, &line); });
   const std::vector<EntryRun> runs = Play(0, segment, table, nullptr);

@@ -20,7 +20,6 @@ import pyarrow.flight as fl
 import pytest
 from transport.pki import DEADLINE_S, LOCAL, Files, authority, client
 
-from marble._core.net import own_way
 from marble.commands.certs import issue
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
@@ -141,30 +140,26 @@ def test_a_node_that_went_while_it_was_asked_gets_streams_on_its_sockets_when_it
     with program_at(("127.0.0.1", port), lambda connection: connection.recv(4096)):
         with pytest.raises(fl.FlightUnavailableError):
             carrier(endpoint, PLAIN)
-    assert own_way() == ("", False), "a stream has begun"
     with node_at(endpoint, "tcp", False):
         assert carrier(endpoint, PLAIN)[0] == "tcp"
 
 
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize(
-    ("error", "why", "is_moved"),
+    ("error", "why"),
     [
-        (fl.FlightCancelledError("it stops"), "the node gave no answer", True),
-        (to_flight_error(UsageError("there is no action")), "the node refuses to name its sockets", False),
+        (fl.FlightCancelledError("it stops"), "the node gave no answer"),
+        (to_flight_error(UsageError("there is no action")), "the node refuses to name its sockets"),
     ],
     ids=["broke", "refused"],
 )
-def test_a_stream_is_moved_later_only_if_the_question_for_sockets_broke(
-    error: Exception, why: str, is_moved: bool, tls: bool
-) -> None:
+def test_a_stream_uses_grpc_if_the_request_for_sockets_fails(error: Exception, why: str, tls: bool) -> None:
     class Failing(Echo):
         def do_action(self, context: Any, action: fl.Action) -> Iterator[bytes]:
             raise error
 
     with Failing(f"grpc{'+tls' * tls}://127.0.0.1:0") as node:
         assert carrier(node.endpoint, client() if tls else PLAIN) == ("grpc", why)
-        assert own_way() == ("grpc", is_moved)
 
 
 def test_a_socket_that_was_not_reached_says_nothing_of_the_next_node_at_that_place() -> None:
@@ -184,7 +179,6 @@ def test_a_stream_over_grpc_is_known_for_as_long_as_it_is_open(tls: bool) -> Non
         writer, _reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
         with writer:
             assert slowest_transport([endpoint]) == ("grpc", "the node offers no plain sockets")
-            assert own_way() == ("grpc", False)
         assert slowest_transport([endpoint]) == ("", "")
 
 
@@ -204,17 +198,16 @@ def test_a_quick_stream_does_not_hide_a_slow_one_that_began_before_it() -> None:
         contextlib.ExitStack() as streams,
     ):
 
-        def begin() -> tuple[Any, tuple[str, bool]]:
+        def begin() -> fl.FlightStreamReader:
             writer, reader = made.do_exchange(fl.FlightDescriptor.for_command(b""))
             streams.callback(pytest.raises, fl.FlightCancelledError, writer.close)
             streams.callback(reader.cancel)
-            return reader, own_way()
+            return reader
 
-        slow, _ = begin()
+        slow = begin()
         node._offer |= {"tcp": str(port), "unix": f"marble-test-{port}"}
         with ThreadPoolExecutor(1) as pool:
-            assert pool.submit(begin).result()[1] == ("tcp", True)
-        assert own_way() == ("grpc", True)
+            pool.submit(begin).result()
         way, why = slowest_transport([node.endpoint])
         assert (way, why.split(",")[0]) == ("grpc", f"1 of 2 streams: its port {closed}")
         slow.cancel()

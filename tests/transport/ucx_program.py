@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.flight as fl
 from server.cluster import WAIT_S, Cluster, eventually
 
-from marble._core.net import own_way, way_to
+from marble._core.net import way_to
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.config import TransportConfig
 from marble.database import Database
@@ -78,8 +78,6 @@ def main(directory: Path) -> None:
         assert sums["id"].to_pylist() == list(range(-1, ROUNDS * WRITES))
         assert set(sums["sum"].to_pylist()) == {1}
         ways = {way_to(host, int(port)) for host, _, port in ends}
-        carrier(cluster.config.endpoints[cluster.leader()])
-        assert own_way() == ("unix", True), "UCX is not tried again"
     cluster.stop()
     assert sum(cuts) > 0
     assert any(way == "unix" and "UCX broke off there a moment ago" in why for way, why in ways), ways
