@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import threading
@@ -85,10 +86,14 @@ def elect(node: Node) -> int:
         raft.campaign(force=True)
         return raft.term
 
-    term = node.call(campaign).result(DEADLINE_S)
-    node.receive([Envelope(0, Message(MessageKind.REQUEST_VOTE_RESPONSE, 2, 1, term))])
-    node.wait_for_leader(DEADLINE_S)
-    return term
+    # With short ticks, the election can time out while the node syncs its own vote.
+    for _ in range(int(DEADLINE_S)):
+        term = node.call(campaign).result(DEADLINE_S)
+        node.receive([Envelope(0, Message(MessageKind.REQUEST_VOTE_RESPONSE, 2, 1, term))])
+        with contextlib.suppress(UnavailableError):
+            node.wait_for_leader(1.0)
+            return term
+    raise AssertionError("node 1 was not elected")
 
 
 def test_a_message_that_nobody_would_send_is_dropped_and_counted(tmp_path: Path) -> None:

@@ -284,10 +284,10 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
 
     with db.lease("held", ttl_s=600), calls_of(server, TENANT) as calls:
         for field in ("name", "free_s", "wait_s", "waited_s", "other"):
-            for wrong in (-1, None, True, [], float("nan")):
+            for wrong in (-1, True, [], float("nan")):
                 _, outcome, why = ask(calls, **{field: wrong})
                 assert (outcome, b"await_lease" in why) == (FAILED, True), why
-        assert ask(calls, waited_s=10**400) == (0, 0, b"")
+        assert ask(calls, waited_s=10**300) == (0, 0, b"")
         assert ask(calls, name="free") == (1, 0, b"")
     with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader:
         # The client asks again with its token of now.

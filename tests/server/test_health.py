@@ -369,7 +369,7 @@ def test_a_cluster_says_how_it_is(tmp_path: Path) -> None:
             assert picture["moments"]["at"] == []
             (answer,) = client.do_action(flight.Action("metrics", b""))
             assert b"\nmarble_leads 0.0\n" in answer.body.to_pybytes()
-            with pytest.raises((flight.FlightError, pa.ArrowException), match="a number of seconds"):
+            with pytest.raises((flight.FlightError, pa.ArrowException), match=r"got `str` at `\$\.after`"):
                 list(client.do_action(flight.Action("picture", b'{"after": "x"}')))
     finally:
         cluster.stop()

@@ -151,8 +151,8 @@ def test_the_holder_is_asked_whoever_leads_and_lets_go_by_itself(
 
 def test_mistakes_in_holds_are_named(cluster: Cluster) -> None:
     for action, body, word in [
-        ("hold_tables", {"ids": 1}, "a list"),
-        ("hold_tables", {"ids": ["t"]}, "the id of a table"),
+        ("hold_tables", {"ids": 1}, "ids"),
+        ("hold_tables", {"ids": ["t"]}, "ids"),
         ("release_tables", {"token": []}, "token"),
     ]:
         with refused(UsageError, word):

@@ -51,7 +51,7 @@ def test_columns_that_the_table_fills_may_be_left_out_and_no_others(shared: Clus
         table.write({"id": 1, "name": "x", "n": 2})
         table.write({"id": 1, "name": "y"})
         with pytest.raises(UsageError, match="column 'name' is missing"):
-            table.write({"id": 1, "n": 1})
+            table.write(pa.record_batch({"id": [1], "n": [1]}))
         with pytest.raises(UsageError, match="has no column 'nn'"):
             table.write({"id": 1, "name": "z", "nn": 1})
         with pytest.raises(UsageError, match="has merge operators"), db.transaction() as t:

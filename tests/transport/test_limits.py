@@ -188,7 +188,7 @@ def test_without_limits_a_node_serves_only_authenticated_callers(
     if cause == "version":
         monkeypatch.setattr(limits, "TRIED", ("0.0.",))
     else:
-        monkeypatch.setattr(limits._gate, "ask", lambda number: (0, -1, 0, 0))
+        monkeypatch.setattr(limits, "ask_gate", lambda number: (0, -1, 0, 0))
     endpoint, files = f"127.0.0.1:{find_free_ports(1)[0]}", Files(tmp_path)
     with pytest.raises(
         UsageError, match=r"without limits on their messages.*Install that pyarrow, or add .*node\.tokens"
@@ -203,7 +203,7 @@ def test_without_limits_a_node_serves_only_authenticated_callers(
 def test_an_unauthenticated_stream_that_cannot_be_looked_at_is_refused(
     node: Takes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits._gate, "ask", lambda number: (0, 1, -1, 0))
+    monkeypatch.setattr(limits, "ask_gate", lambda number: (0, 1, -1, 0))
     with pytest.raises(pa.ArrowException, match="without limits on their messages"):
         put(node, pa.record_batch([[b"x"]], SCHEMA))
     assert node.rows.empty()
