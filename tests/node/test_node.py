@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import threading
@@ -80,20 +79,16 @@ def acknowledge(node: Node, term: int, index: int) -> None:
 
 
 def elect(node: Node) -> int:
-    """Make node 1 of three the leader by answering for node 2; return its term."""
+    """Make node 1 of three the leader by answering for the others; return its term."""
 
     def campaign(raft: object) -> int:
         raft.campaign(force=True)
         return raft.term
 
-    # With short ticks, the election can time out while the node syncs its own vote.
-    for _ in range(int(DEADLINE_S)):
-        term = node.call(campaign).result(DEADLINE_S)
-        node.receive([Envelope(0, Message(MessageKind.REQUEST_VOTE_RESPONSE, 2, 1, term))])
-        with contextlib.suppress(UnavailableError):
-            node.wait_for_leader(1.0)
-            return term
-    raise AssertionError("node 1 was not elected")
+    term = node.call(campaign).result(DEADLINE_S)
+    node.receive([Envelope(0, Message(MessageKind.REQUEST_VOTE_RESPONSE, peer, 1, term)) for peer in (2, 3)])
+    node.wait_for_leader(DEADLINE_S)
+    return term
 
 
 def test_a_message_that_nobody_would_send_is_dropped_and_counted(tmp_path: Path) -> None:
