@@ -100,7 +100,7 @@ def test_whoever_knows_other_columns_goes_on(db: marble.Database, orders: Table)
     assert found.to_pydict() == {"town": ["c18", "c19"]}
     late.delete(range(15))
     assert db.table("orders").count_rows() == 7
-    assert db.create_table("orders", SCHEMA, ["id"], partitions=PARTITIONS, exist_ok=True).schema == orders.schema
+    assert db.create_table("orders", SCHEMA, ["id"], partitions=PARTITIONS, exist_ok=True).schema == SCHEMA
     with pytest.raises(UsageError, match="is in the key, which stays as it is"):
         orders.alter(drop=["id"])
 
