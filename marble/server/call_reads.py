@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 from marble._core.lsm import Reader
 from marble._core.net import Replicator, scan_small
 from marble._core.rows import KeyCodec
+from marble.database.backend import check_scan
 from marble.errors import MarbleError, UnavailableError
 from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
@@ -190,6 +191,7 @@ def _scan(
 
 def _scan_index(view: TableView, request: ScanRequest) -> pa.RecordBatch | None:
     """The rows that an index names for `request`; None if they are many, or only a scan of the table finds them."""
+    check_scan(view.info, request.columns, None)
     special = request.at_index is not None or request.moment is not None or (request.lower and request.upper)
     if special or request.entries is None or view.keys_for is None:
         return None

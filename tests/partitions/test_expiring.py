@@ -15,6 +15,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
+from marble.database.positions import log_index
 from marble.errors import UnavailableError, UsageError
 from marble.node.quiet_partitions import MOVED_MAX, QuietPartitions
 
@@ -57,7 +58,7 @@ def test_who_has_missed_only_such_entries_goes_on_when_the_log_has_lost_them(tmp
             behind = early.index
             table.write({"id": 1, "at": None})
             slow = stack.enter_context(table.partition(0).changes())
-            position, last = {**behind, 0: slow.index}, slow.index
+            position, last = {**behind, 0: slow.index}, log_index(slow.index)
             eventually(lambda: node.machines[group].applied_index > last, "an entry that moves the time")
             node.shorten_log(60)
             assert node.log.first_index(group) > last + 1
