@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
+from relay import Line, RelayProcess
 
 from marble._core.raft import ENTRY_SCHEMA, Proposal, build_entries, encode_payload
-from marble.testing.relay import Line, RelayProcess
 from marble.transport.link.options import SOCKETS
 from marble.transport.link.peer_stream import FlightArrival, FlightStream
 from marble.transport.port.flight import FlightTransport

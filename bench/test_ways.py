@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import pyarrow as pa
 import pytest
+from relay import Line, RelayProcess
 
 from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
-from marble.testing.relay import Line, RelayProcess
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind

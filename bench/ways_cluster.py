@@ -44,7 +44,10 @@ import pyarrow.flight as fl
 import marble
 from marble.commands.demo.processes import NodeProcess, Nodes, running_on_free_ports, serve_command
 from marble.database import Table
-from marble.testing.relay import Line, RelayProcess
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+
+from relay import Line, RelayProcess
 
 MIB = 1 << 20
 KEYS = 64

@@ -15,13 +15,13 @@ import pyarrow as pa
 import pytest
 from aio.conftest import Connect
 from aio.running import next_turn, run, wait_until
+from relay import Line, Relay
 from server.cluster import WAIT_S, Cluster
 
 import marble.aio
 from marble.aio.calls import THREADS, Calls
 from marble.client import client
 from marble.errors import ConditionError, OutcomeUnknownError
-from marble.testing.relay import Line, Relay
 from marble.transport.security.files import Credentials
 
 SCHEMA = pa.schema([("id", pa.int64()), ("count", pa.int64())])

@@ -6,7 +6,7 @@ Rule 1: the kernel cleans up. A namespace has no name and lives as long as the p
 Rule 2: rules are replaced all at once (one transaction of nft), and hold for what passes from one host to another, so that a cut
         is of one direction between two hosts. They are for IP: names of the link layer (ARP) are always answered.
 
-The kernel here has no `netem`, so a delay needs a relay (`marble.testing.relay`). Loss is drawn for each packet by `numgen`.
+The kernel here has no `netem`, so a delay needs a relay (`relay`). Loss is drawn for each packet by `numgen`.
 """
 
 from __future__ import annotations

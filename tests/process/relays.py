@@ -1,4 +1,4 @@
-"""Bad lines between hosts, as a program on a host of its own: a `marble.testing.relay.Relay` for each way from one node to another.
+"""Bad lines between hosts, as a program on a host of its own: a `relay.Relay` for each way from one node to another.
 
 Its argument is a JSON object of where each listens and leads to, by name. Each line on standard input is one, too: the ``name`` of a
 relay and what is to happen to it (``there`` and ``back``, fields of `Line`; ``reset``); each is answered with its counts.
@@ -9,8 +9,11 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+from pathlib import Path
 
-from marble.testing.relay import Line, Relay
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from relay import Line, Relay
 
 
 def main() -> None:

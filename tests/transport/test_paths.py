@@ -12,12 +12,12 @@ from dataclasses import replace
 
 import pyarrow as pa
 import pytest
+from relay import Line, Relay
 
 from marble._core.raft import Proposal, build_entries, entry_span
 from marble.config import ADDRESSES_MAX, addresses_of, canonical_endpoint
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
-from marble.testing.relay import Line, Relay
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.paths import Paths
 from marble.transport.port.flight import FlightTransport

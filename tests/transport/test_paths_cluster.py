@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from relay import Line
 from transport.wan_support import FarCluster, wait_until
 
 import marble
-from marble.testing.relay import Line
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.string())])
 HEARTBEAT_MS = 400

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from relay import Line, Relay, RelayProcess
+from relay_line import Direction
 
 from marble.errors import UsageError
-from marble.testing.line import Direction
-from marble.testing.relay import Line, Relay, RelayProcess
 
 DEADLINE_S = 30.0
 

@@ -9,12 +9,12 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from relay import Line, Relay
 from transport.test_link import DEADLINE_S, append, heartbeat, wait_until
 
 from marble._core.raft import ENTRY_SCHEMA
 from marble.runtime.env import SystemClock
 from marble.runtime.metrics import Metrics
-from marble.testing.relay import Line, Relay
 from marble.transport.link.handshake import ONLY
 from marble.transport.link.options import TransportOptions
 from marble.transport.link.peer_stream import FlightStream

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 import pytest
+from relay import Line, Relay
 
 from marble._core.raft import Proposal, build_entries, entry_span
 from marble.raft.messages import Message, MessageKind
-from marble.testing.relay import Line, Relay
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
 from marble.transport.wire.codec import Envelope

@@ -17,11 +17,11 @@ from typing import Any
 import pyarrow.flight as fl
 import pytest
 from machine import machine_lacks, need_ucx
+from relay import RelayProcess
 
 from marble._core.net import way_to
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UsageError
-from marble.testing.relay import RelayProcess
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.limits import ServerLimits
 from marble.transport.security.files import PLAIN

@@ -16,11 +16,11 @@ from random import Random
 
 import pyarrow as pa
 import pytest
+from relay import Line, Relay
 from transport.wan_support import FarCluster, wait_until
 
 from marble._core.raft import Proposal
 from marble.lsm import payload
-from marble.testing.relay import Line, Relay
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
 from marble.types import EntryKind

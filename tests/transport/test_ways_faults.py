@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 
 import pyarrow as pa
 import pytest
+from relay import Line
 from transport.test_paths import DEADLINE_S, SILENT, Pair, wait_until
 
 from marble._core.raft import Proposal, build_entries, entry_span, payload_at
 from marble.errors import UnavailableError, UsageError
 from marble.raft.messages import Message, MessageKind
-from marble.testing.relay import Line
 from marble.transport.link.options import TransportOptions
 from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind

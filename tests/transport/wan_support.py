@@ -13,9 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from relay import Line, Relay
+
 from marble.config import RaftClusterConfig
 from marble.server.server import RaftServer, create_arrow_flight_transport, create_raft_server
-from marble.testing.relay import Line, Relay
 from marble.types import Role
 
 WAIT_S = 60.0

@@ -1,4 +1,4 @@
-"""What a `marble.testing.relay.Relay` does to the bytes of its connections: delays, limits, silence and flipped bits.
+"""What a `relay.Relay` does to the bytes of its connections: delays, limits, silence and flipped bits.
 
 Invariants:
 - All connections share a line: `Line.bytes_per_s` bounds their sum, in each direction by itself.

@@ -9,9 +9,9 @@ go on when it is lifted; `Relay.reset` is how they are lost, together with their
 Rule 2: one thread ("marble-relay-…") does everything. `Relay.stop` returns within its deadline whatever the ends do.
 
 Connections that have something to say take turns, a piece each: none starves while others say much. What happens to their bytes
-is `marble.testing.line`'s.
+is `relay_line`'s.
 
-As a process of its own, so that a slow test does not slow the line: `RelayProcess`, or ``python -m marble.testing.relay HOST:PORT``.
+As a process of its own, so that a slow test does not slow the line: `RelayProcess`, or ``python tests/relay.py HOST:PORT``.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ import time
 from dataclasses import asdict
 from typing import Any, Final, Self
 
+from relay_line import PIECE_BYTES, Connection, Direction, Line
+
 from marble.errors import UsageError
-from marble.testing.line import PIECE_BYTES, QUEUE_BYTES, QUEUE_S, Connection, Direction, Line  # noqa: F401  # all were offered here
 
 _COUNTS: Final = ("accepted", "passed_there", "passed_back", "flipped")
 
@@ -228,7 +229,7 @@ class RelayProcess:
     """A `Relay` in a process of its own, with the same methods but `refuse`. It ends with this one, at the latest."""
 
     def __init__(self, target: str, *, there: Line | None = None, back: Line | None = None, seed: int = 0) -> None:
-        command = [sys.executable, "-P", "-m", "marble.testing.relay", target, "--seed", str(seed)]
+        command = [sys.executable, __file__, target, "--seed", str(seed)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.endpoint = str(self._ask({"there": asdict(there or Line()), "back": asdict(back or Line())})["endpoint"])
 
@@ -277,7 +278,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     Its keys: ``there`` and ``back`` with fields of `Line`, ``target``, ``reset``.
     """
-    parser = argparse.ArgumentParser(prog="python -m marble.testing.relay", description=main.__doc__)
+    parser = argparse.ArgumentParser(prog="python tests/relay.py", description=main.__doc__)
     parser.add_argument("target", metavar="HOST:PORT")
     parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0")
     parser.add_argument("--seed", type=int, default=0)
