@@ -2,7 +2,7 @@
 
 ``python bench/modelled.py [--nodes 3,5,10] [--partitions 64] [--entries 3000]``
 
-What runs is what runs in production, from the log to the placement of partitions (`marble.testing.placement`), on virtual time. What a node
+What runs is what runs in production, from the log to the placement of partitions (`marble.testing.cluster`), on virtual time. What a node
 needs for its work is taken from measurements, given below: `bench/partitions.py` says what a row costs in processor time, and what a sync
 costs is the disk's of that machine. A node works off all that has come, in one go: it is busy for as long as the slower of processor and
 disk needs. What is printed does not depend on the machine that plays it.
@@ -11,21 +11,22 @@ disk needs. What is printed does not depend on the machine that plays it.
 from __future__ import annotations
 
 import argparse
-from collections import Counter, defaultdict
+from collections import defaultdict
+from collections.abc import Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any, Final
 
 import pyarrow as pa
 
 from marble._core.raft import Proposal
 from marble.lsm import payload
-from marble.model.partitioning import Partitioning, group_of
-from marble.model.placement import place
-from marble.node.node import GROUP
+from marble.model.partitioning import group_of
 from marble.replica.futures import Committed, promise
-from marble.testing import placement
-from marble.testing.loop import SECOND, Loop
-from marble.testing.placed_node import PlacedNode
+from marble.testing.clients import SCHEMA
+from marble.testing.cluster import Simulation
+from marble.testing.loop import SECOND
+from marble.testing.plan import PLANS
 from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind
 
@@ -49,35 +50,35 @@ UNDER_WAY: Final = 4
 """Entries of each partition that have no answer."""
 
 
-class CertainLoop(Loop):
-    """In which nothing happens by chance."""
-
-    def chance(self, probability: float) -> bool:
-        return probability >= 1
-
-
-class ModelledCluster(placement.PlacementSimulation):
-    """Nodes that nothing befalls, and that need time for what they do."""
+class ModelledCluster(Simulation):
+    """Nodes without faults that need time for what they do."""
 
     def __init__(self, nodes: int) -> None:
-        self.seed, self.loop, self.injected = 1, CertainLoop(1), Counter[str]()
-        self.nodes = {number: PlacedNode(self, number, range(1, nodes + 1)) for number in range(1, nodes + 1)}
-        self.faulty, self.cut, self.answers = False, set(), 0
+        calm = PLANS["placement"].healed()
+        plan = replace(
+            calm,
+            nodes=nodes,
+            disk=replace(calm.disk, sync_us=0),
+            apply_us=20,
+            late_turns=0,
+            one_by_one=0,
+            lending=0,
+            memory_bytes_max=1 << 30,
+        )
+        super().__init__(plan, 1)
+        self.context.send = self._send
+        self.answers = 0
         self._waiting: defaultdict[int, list[tuple[float, int, Any]]] = defaultdict(list)
         """What has come to each node: processor time, bytes for its disk, and what is to be done."""
         self._busy: set[int] = set()
-        for node in self.nodes.values():
-            self.loop.after(0, node.start)
 
-    def send(self, sender: int, to: int, envelopes: list[Envelope]) -> bool:
+    def _send(self, sender: int, to: int, envelopes: list[Envelope]) -> bool:
         self.loop.after(LINK_US, self._deliver, to, envelopes)
         return True
 
-    def _deliver(self, to: int, envelopes: list[Envelope]) -> None:
+    def _deliver(self, to: int, envelopes: Sequence[Envelope]) -> None:
         rows = ROWS * sum(0 if each.batch is None else each.batch.num_rows for each in envelopes)
-        process = self.nodes[to].process
-        if process is not None:
-            self._do(to, rows * FOLLOWER_US, rows * ROW_BYTES, lambda: process.receive(envelopes))
+        self._do(to, rows * FOLLOWER_US, rows * ROW_BYTES, lambda: self.nodes[to].receive(envelopes))
 
     def _do(self, node: int, cpu_us: float, nbytes: int, action: Any) -> None:
         self._waiting[node].append((cpu_us, nbytes, action))
@@ -96,29 +97,24 @@ class ModelledCluster(placement.PlacementSimulation):
 
         def done() -> None:
             for _, _, action in work:
-                self.nodes[node].act(action)
+                action()
             self._work(node)
 
         self.loop.after(int(max(sum(each[0] for each in work) / CORES, disk_us)), done)
 
     def create(self, partitions: int) -> None:
         """Make a table, and wait until each partition is where it belongs."""
-        while (process := self.leader(GROUP)) is None:
+        while not self.partitions.create("t", partitions, 3):
             self.loop.step()
-        voters = place("t", partitions, 3, [*self.nodes])
-        definition = payload.encode_create_table("t", placement.SCHEMA, ["k"])
-        body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters, 3))
-        process.hosted.offer_to(GROUP, Proposal(EntryKind.CREATE_PARTITIONED, 0, body))
-        process.turn()
-        while self.catalog() is None or not self.catalog().catalog.tables() or self.what_lacks() is not None:  # type: ignore[union-attr]
+        while not self.partitions.tables() or self.partitions.what_lacks() is not None:
             for _ in range(1000):
                 self.loop.step()
 
     def write(self, group: int) -> None:
         """Send an entry to who leads `group`, and another one when it is acknowledged."""
-        leader = self.leader(group)
+        leader = self.partitions.leader(group)
         assert leader is not None
-        row = payload.encode_rows(pa.record_batch([pa.array([self.answers]), pa.array([1])], placement.SCHEMA))
+        row = payload.encode_rows(pa.record_batch([pa.array([self.answers]), pa.array([1])], SCHEMA))
         done: Future[Committed] = promise()
 
         def acknowledged(future: Future[Committed]) -> None:
@@ -131,10 +127,10 @@ class ModelledCluster(placement.PlacementSimulation):
         self.loop.after(
             LINK_US,
             self._do,
-            leader.node.id,
+            leader.id,
             ROWS * LEADER_US,
             ROWS * ROW_BYTES,
-            lambda: leader.write(group, entry, done),
+            lambda: leader.propose(group, entry, done),
         )
 
 

@@ -2,55 +2,61 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from marble.node.node import GROUP
+from marble.testing.cluster import Simulation
 from marble.testing.loop import SECOND
-from marble.testing.placement import PlacementSimulation
+from marble.testing.plan import PLANS
 from marble.types import NO_NODE
 
 
-class Calm(PlacementSimulation):
-    """A cluster without faults, in which it is watched for how long each group has no leader."""
+class Calm(Simulation):
+    """A cluster of three to five nodes without faults or clients. It records for how long a group has no leader."""
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed)
-        self.faulty = False
+        plan = PLANS["placement"].healed()
+        super().__init__(replace(plan, nodes=3 + seed % 3, one_by_one=0, memory_bytes_max=1 << 20), seed)
+        self.leader = self.partitions.leader
         self.longest_us = 0
         self._unled_since: dict[int, int | None] = {}
         """None: it had a leader after the last step, and so has one until the next, however long that takes."""
 
-    def until(self, what: str, lives: int = 1) -> None:
-        """Go on until all is where it belongs, and the nodes have begun so many lives together."""
+    def until(self, what: str) -> None:
+        """Go on until all nodes run and all partitions are where they belong."""
         end = self.loop.now + 60 * SECOND
-        while sum(node.life for node in self.nodes.values()) < lives or not self.settled():
-            assert self.loop.now < end, f"{what}: {self.what_lacks()}"
-            self.loop.step()
-            self._watch()
+        while not self._is_settled():
+            assert self.loop.now < end, f"{what}: {self.partitions.what_lacks()}"
+            for _ in range(20):
+                self.step()
 
-    def settled(self) -> bool:
-        return all(node.process is not None for node in self.nodes.values()) and self.what_lacks() is None
+    def _is_settled(self) -> bool:
+        running = all(node.alive for node in self.nodes.values())
+        return running and self.leader(GROUP) is not None and self.partitions.what_lacks() is None
 
     def begin_watch(self) -> None:
         """From now on, over all groups that can do without one of their nodes."""
-        running = [node.process.hosted for node in self.nodes.values() if node.process is not None]
-        groups = {group for hosted in running for group in hosted.requests if len(hosted.core(group).voters) >= 3}
-        self._unled_since = dict.fromkeys(groups)
+        groups = [GROUP, *self.partitions.groups()]
+        self._unled_since = dict.fromkeys(group for group in groups if len(self.operator.members(group).voters) >= 3)
 
-    def _watch(self) -> None:
+    def step(self) -> None:
+        """Play one event."""
+        self.loop.step()
         now = self.loop.now
         for group, since in self._unled_since.items():
-            process = self.leader(group)
+            node = self.leader(group)
             if since is not None:
                 self.longest_us = max(self.longest_us, now - since)
-            is_led = process is not None and process.hosted.core(group).transferee == NO_NODE
+            is_led = node is not None and node.replicas[group].raft.transferee == NO_NODE
             self._unled_since[group] = None if is_led else since or now
 
 
 def cluster(seed: int) -> Calm:
-    """One of three or more nodes with a table or two, all at rest."""
-    found = next(calm for each in range(seed, seed + 1000, 100) if len((calm := Calm(each)).nodes) >= 3)
-    found.until("an empty cluster")
-    for _ in range(2):
-        found._create()
-        for _ in range(2000):
-            found.loop.step()
-    found.until("tables")
-    return found
+    """One with two tables, all at rest. The partitions of the first have three replicas, those of the second fewer."""
+    calm = Calm(seed)
+    calm.until("an empty cluster")
+    assert calm.partitions.create("t1", 4, 3)
+    assert calm.partitions.create("t2", 2, 1 + seed % 2)
+    calm.loop.run_for(20 * SECOND)
+    calm.until("tables")
+    return calm

@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from marble.errors import MarbleError, UsageError
-from marble.testing.cluster import PLACED, simulate
+from marble.testing.cluster import simulate
 from marble.testing.plan import PLANS, SWARM, SWARM_FILES, plan_for
 from marble.testing.report import Report
 
@@ -145,7 +145,7 @@ def _check(options: argparse.Namespace) -> None:
             )
     if options.minutes is not None and not options.minutes > 0:
         raise UsageError(f"--minutes {options.minutes}: there must be more than 0")
-    if options.plan != "all" and options.plan not in PLACED:
+    if options.plan != "all":
         plan_for(options.plan, 1)
 
 

@@ -12,17 +12,18 @@ Rule 4: there is none for a reason only: the node is gone, or a disk has failed 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from marble.errors import CorruptionError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
+from marble.logstore.segment import DIRECTORY as LOG_DIRECTORY
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.replica.backup import UNFINISHED, back_up_node, restore_directory
-from marble.replica.checkpoint import Checkpoints
+from marble.replica.checkpoint import CHECKPOINTS, Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.recovery import recover
 from marble.replica.verify import Verified, verify
@@ -78,6 +79,8 @@ class Backups:
         if not disk.files.exists(BACKUP):
             raise Violation(f"the backup of node {node.id} was made, and did not survive a loss of power")
         self._context.injected["backups"] += 1
+        if self._context.creating_until_us:
+            return  # With partitions one node has too little for a restore: see `marble.testing.cluster_backups`.
         places = {number: f"new-{number}:1" for number in range(1, loop.between(0, 3) + 1)}
         files = disk.files.below(BACKUP)
         made = disk.attempt(
@@ -97,7 +100,8 @@ class Backups:
             files = disk.files.below(made)
             found = verify(files)
             if found.sound:
-                for group, ledger in self._context.ledgers.items():
+                for group in self._context.shared_groups:
+                    ledger = self._context.ledgers[group]
                     self._check_group(files, group, ledger, applied.get(group, 0), f"{made} of node {node.id}")
             elif made == name and not disk.flipped:
                 raise Violation(f"{made} of node {node.id} is there, and damaged: {found.findings[0]}")
@@ -235,6 +239,8 @@ class _Source:
         self._disk = disk
         self._token = ""
         self._checkpoints: Checkpoints | None = None
+        self._segments: dict[str, bytes] = {}
+        """The log files of the checkpoint as they were when it was made."""
 
     def begin(self) -> Mapping[str, object]:
         made: list[Mapping[str, object]] = []
@@ -250,6 +256,7 @@ class _Source:
                 self._loop.note(node.id, "cannot make a checkpoint: {}", error)
                 return
             self.applied, self._checkpoints = applied, node.checkpoints
+            self._segments = self._read_segments(listed)
             made.append(listed)
 
         node.act(0, make)
@@ -266,7 +273,15 @@ class _Source:
             raise UnavailableError(f"{self.name} is gone")
         return self._checkpoints.read(self._token, path, offset, min(bytes_max, self._loop.between(1, PIECE_BYTES_MAX)))
 
+    def _read_segments(self, paths: Iterable[str]) -> dict[str, bytes]:
+        files = self._node.files
+        with files.undisturbed():
+            logs = (path for path in paths if path.startswith(f"{LOG_DIRECTORY}/"))
+            return {path: files.read(f"{CHECKPOINTS}/{self._token}/{path}") for path in logs}
+
     def end(self) -> None:
         checkpoints = self._checkpoints
         if self._node.life == self._life and checkpoints is not None:
+            if not self._node.damaged and self._read_segments(self._segments) != self._segments:
+                raise Violation(f"{self.name} has overwritten the log of a checkpoint")
             self._node.act(0, lambda driver: checkpoints.drop(self._token))

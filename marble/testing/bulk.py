@@ -67,15 +67,9 @@ class Bulk:
         if seed % 2:
             self._create[PLAIN] = _CREATE_KEEPING
         if context.plan.tables is not None:
-            self._later()
-
-    def _later(self) -> None:
-        tables = self._context.plan.tables
-        if tables is not None and tables.load > 0:
-            self._loop.after(1 + int(self._loop.random.expovariate(tables.load) * 1_000_000), self._write)
+            context.repeat(context.plan.tables.load, self._write)
 
     def _write(self) -> None:
-        self._later()
         group = self._loop.between(0, self._context.plan.groups - 1)
         leaders = [core for core in self._context.cores[group].values() if core.role is Role.LEADER]
         if leaders:

@@ -16,9 +16,10 @@ import pyarrow as pa
 
 from marble._core.plain import plain_table
 from marble._core.raft import followed_ids
-from marble.errors import CorruptionError, UsageError
+from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import CERTAIN, TableChanges, changes_in
+from marble.lsm.machine import TableMachine
 from marble.model.alteration import altered
 from marble.model.changes import (
     ALTER,
@@ -178,6 +179,10 @@ class ChangesWitness:
         return [rows[key] for key in sorted(rows)]
 
 
+def _unpartitioned(machine: TableMachine) -> tuple[TableInfo, ...]:
+    return tuple(info for info in machine.tables() if info.partitioning is None)
+
+
 def _rows(batch: pa.RecordBatch) -> list[tuple[Any, ...]]:
     columns = (column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column for column in batch.columns)
     return list(zip(*(column.to_pylist() for column in columns), strict=True))
@@ -281,12 +286,16 @@ class ChangeReader:
             if not node.excuses(error):
                 raise
             self._stream = None
+        except UnavailableError:
+            if not node.replicas[self._group].pending.halted:
+                raise
+            self._stream = None  # The node is no member, and sends its subscribers elsewhere.
 
     def _take_at_commit(self) -> bool:
         """Take what a leader has committed of a plain table, as clients do that have caught up. False: no node gives it."""
         for node in self._nodes.values():
             replica = node.replicas.get(self._group)
-            infos = [] if replica is None else replica.machine.tables()
+            infos = [] if replica is None else _unpartitioned(replica.machine)
             for info in infos:
                 altered = info.lineage is not None and info.lineage.since > self._index
                 if altered or plain_table(info) is None or self._random.random() < 0.5:
@@ -312,7 +321,7 @@ class ChangeReader:
         """Take what there is now, or a part of it."""
         machine = node.replicas[self._group].machine
         if self._stream is None:
-            self._tables = tuple(machine.tables())
+            self._tables = _unpartitioned(machine)
             keeping = tuple(info for info in self._tables if info.options.keep_before)
             self._before = bool(keeping) and self._random.random() < 0.7
             if self._before:

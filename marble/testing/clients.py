@@ -8,7 +8,6 @@ Rule 2: an operation that certainly had no effect is tried again, at another nod
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -203,11 +202,11 @@ class Client:
             self._refused(operation, 0)
         elif operation.kind == "read":
             found: Future[int] = promise()
-            found.add_done_callback(partial(self._heard, self._read, operation, number))
+            found.add_done_callback(self._loop.guarded(partial(self._read, operation, number)))
             node.read_index(operation.group, found, self._loop.chance(0.5), self._slots(operation))
         else:
             done: Future[Committed] = promise()
-            done.add_done_callback(partial(self._heard, self._written, operation, number))
+            done.add_done_callback(self._loop.guarded(partial(self._written, operation, number)))
             node.propose(operation.group, self._proposal(operation), done)
 
     def _slots(self, read: Operation) -> list[int]:
@@ -253,13 +252,6 @@ class Client:
         return batch
 
     # -- hearing -----------------------------------------------------------------------------------------------------
-
-    def _heard(self, action: Callable[..., None], operation: Operation, number: int, future: Future[Any]) -> None:
-        """A node has decided `future`. What is wrong with that is raised by the loop: a future only logs what its callbacks raise."""
-        try:
-            action(operation, number, future)
-        except Exception as error:
-            self._loop.after(0, _throw, error)
 
     def _written(self, operation: Operation, number: int, future: Future[Committed]) -> None:
         error = future.exception()
@@ -397,7 +389,3 @@ class Client:
         operation.done = True
         self.operation = None
         self._loop.after(self._loop.between(0, self._context.plan.load.think_us), self._begin)
-
-
-def _throw(error: Exception) -> None:
-    raise error

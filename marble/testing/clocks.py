@@ -23,15 +23,17 @@ class SimulatedClock:
         Virtual time.
     drift
         The rate is drawn from 1 - drift to 1 + drift.
+    skew_us
+        The wall clock starts up to this much early or late.
     """
 
     __slots__ = ("_drift", "_loop", "_offset_us", "_offset_us_max", "rate")
 
-    def __init__(self, loop: Loop, drift: float) -> None:
+    def __init__(self, loop: Loop, drift: float, skew_us: int) -> None:
         self._loop = loop
         self.rate = 1 + drift * (2 * loop.random.random() - 1)
         self._drift = drift
-        self._offset_us = self._offset_us_max = _EPOCH_US + loop.between(-SECOND, SECOND)
+        self._offset_us = self._offset_us_max = _EPOCH_US + loop.between(-skew_us, skew_us)
 
     def monotonic(self) -> float:
         """Seconds on this node's clock."""

@@ -1,4 +1,4 @@
-"""A whole cluster in one thread, on virtual time: the production core, driver, log and tables on a simulated network, disks and clocks.
+"""A whole cluster in one thread, on virtual time: production's groups, partitions, log and tables on a simulated network, disks and clocks.
 
 Rule 1: a history is what a plan and a seed make it, to the byte. Nothing here reads a clock, starts a thread, or draws chance that is not
         seeded.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -24,24 +25,27 @@ from marble.testing.backups import Backups
 from marble.testing.bulk import Bulk
 from marble.testing.changes import READERS, ChangeReader, ChangesWitness
 from marble.testing.clients import OPEN_SESSION, Client, Workload
+from marble.testing.cluster_backups import ClusterBackups
 from marble.testing.context import SimulationContext
+from marble.testing.disk import SimulatedFiles
 from marble.testing.history import History, check
 from marble.testing.leases import LeaseTraffic, LeaseWitness
-from marble.testing.ledger import Ledger, Violation
+from marble.testing.ledger import Violation
 from marble.testing.linearize import Answer
 from marble.testing.loop import SECOND, Loop, collector_paused
 from marble.testing.model import Model
 from marble.testing.network import Network
 from marble.testing.node import SimulatedNode
 from marble.testing.operator import Operator
-from marble.testing.payments import PAYMENTS, simulate_payments
-from marble.testing.placement import PLACEMENT, simulate_placement
+from marble.testing.partitioned_tables import PartitionedTables
+from marble.testing.partitions import PartitionView
+from marble.testing.payments import Payments
 from marble.testing.plan import Plan, SessionLimits, TableFiles, plan_for
 from marble.testing.report import Report
 from marble.testing.stock import StockTraffic
 from marble.testing.write_lines import LineWriter
 from marble.transport.wire.codec import Envelope
-from marble.types import Members, Role
+from marble.types import Role
 
 STEPS: Final = 10_000
 """How many events the faulty part of a history has, unless somebody says otherwise."""
@@ -59,54 +63,66 @@ class Simulation:
         What happens.
     record
         Keep the whole transcript instead of its end.
+    restored
+        Node -> its disk, for a cluster that starts from a backup.
     """
 
-    def __init__(self, plan: Plan, seed: int, *, record: bool = False) -> None:
+    def __init__(
+        self, plan: Plan, seed: int, *, record: bool = False, restored: Mapping[int, SimulatedFiles] | None = None
+    ) -> None:
         self.seed = seed
         self.plan = plan
         self.loop = Loop(seed, record=record)
-        self.context = SimulationContext(self.loop, plan)
-        self.followed: dict[int, ChangesWitness] = {}
-        for group in range(plan.groups):
-            self.context.ledgers[group] = Ledger(
-                group,
-                clock_us=lambda node: self.nodes[node].clock.monotonic_us(),
-                latest_us=lambda node: self.nodes[node].clock.latest_us(),
-                founders=Members(tuple(range(1, plan.nodes + 1))),
-            )
-            self.context.cores[group] = {}
-            if plan.tables is not None:
-                self.context.models[group] = Model()
-            self.followed[group] = ChangesWitness(self.context.models.get(group))
-            self.context.witnesses[group] = (LeaseWitness(), self.followed[group])
-        voters = range(1, plan.nodes + 1)
-        self.network = Network(self.loop, plan.network, self._deliver, self._tell, self.context.injected)
-        self.context.send = self.network.send
-        self.nodes = {number: SimulatedNode(self.context, number, voters) for number in voters}
-        self.workload = Workload(History(), {})
-        self.clients = [
-            Client(self.context, number, self.nodes, self.workload) for number in range(1, plan.load.clients + 1)
-        ]
-        self.operator = Operator(self.context, self.nodes)
-        self._back_us = self._level_us = 0
+        self.context = context = SimulationContext(self.loop, plan, restored is not None)
+        self.network = Network(self.loop, plan.network, self._deliver, self._tell, context.injected)
+        context.send, context.reaches = self.network.send, self._reaches
+        disks = restored or dict.fromkeys(range(1, plan.nodes + 1))
+        self.nodes = {number: SimulatedNode(context, number, [*disks], files) for number, files in disks.items()}
         for node in self.nodes.values():
-            self.loop.after(self.loop.between(0, 50_000), node.start)
+            self.loop.after(self.loop.between(0, 5 * SECOND if restored else 50_000), node.start)
+        self.partitions = PartitionView(context, self.nodes)
+        self.operator = Operator(context, self.nodes, self.partitions)
+        self._back_us = self._level_us = 0
+        for group in () if restored else context.shared_groups:
+            self._watch(group)
+        self._start_workloads()
+        self._plan_faults()
+
+    def _watch(self, group: int) -> None:
+        """Give a shared group its ledger, its checkers and its subscribers."""
+        context = self.context
+        context.ledger(group)
+        if self.plan.tables is not None:
+            context.models[group] = Model()
+        changes = ChangesWitness(context.models.get(group))
+        context.witnesses[group] = (LeaseWitness(), changes)
+        for number in range(1, READERS + 1):
+            ChangeReader(context, self.nodes, group, changes, f"reader {number} of group {group}, seed {self.seed}")
+
+    def _start_workloads(self) -> None:
+        """Each workload schedules its own events, as far as the plan has any for it."""
+        context, nodes, load = self.context, self.nodes, self.plan.load
+        self.workload = workload = Workload(History(), {})
+        self.clients = [Client(context, number, nodes, workload) for number in range(1, load.clients + 1)]
         for client in self.clients:
             client.start()
-        self.bulk = Bulk(self.context, self.nodes, seed)
-        self.leases = LeaseTraffic(self.context, self.nodes)
-        self.stock = StockTraffic(self.context, self.nodes)
-        self.lines = [
-            LineWriter(self.context, plan.load.keys + number, self.nodes, self.workload)
-            for number in range(plan.load.lines)
-        ]
-        self.backups = Backups(self.context)
-        self.readers = [
-            ChangeReader(self.context, self.nodes, group, witness, f"reader {number} of group {group}, seed {seed}")
-            for group, witness in self.followed.items()
-            for number in range(1, READERS + 1)
-        ]
-        self._plan_faults()
+        self.bulk = Bulk(context, nodes, self.seed)
+        self.leases = LeaseTraffic(context, nodes)
+        self.stock = StockTraffic(context, nodes)
+        self.lines = [LineWriter(context, load.keys + number, nodes, workload) for number in range(load.lines)]
+        self.backups = Backups(context)
+        self.partitioned = PartitionedTables(self.partitions, workload, self.seed)
+        self.payments = Payments(self.partitions, workload)
+        self.cluster_backups = ClusterBackups(self.partitions, self.partitioned, self._start_restored)
+
+    def _start_restored(self, disks: Mapping[int, SimulatedFiles]) -> PartitionView:
+        """Run another cluster on these disks, without faults or clients, until its partitions are in place."""
+        plan = self.plan.healed()
+        restored = Simulation(replace(plan, load=replace(plan.load, clients=0)), self.loop.steps, restored=disks)
+        restored.loop.run_for(5 * SECOND)
+        restored.heal()
+        restored.partitions.check_catalogs()
+        return restored.partitions
 
     # -- what goes wrong ---------------------------------------------------------------------------------------------
 
@@ -118,6 +134,9 @@ class Simulation:
             (plan.network.lags, lambda: self.network.lag(list(self.nodes), self._leaders())),
             (plan.process.blackouts, self._blackout),
             (plan.operations.changes, self.operator.change),
+            (plan.operations.joins, self.operator.join),
+            (plan.operations.drains, self.operator.drain),
+            (plan.operations.stops, self.operator.stop),
             (plan.operations.transfers, self._transfer),
             (plan.operations.wipes * plan.nodes, self._at_some_node(self.operator.wipe)),
             (plan.clocks.astray, self._lead_astray),
@@ -142,16 +161,7 @@ class Simulation:
             ),
         )
         for rate, action in faults:
-            if rate > 0:
-                self._again(rate, action, first=True)
-
-    def _again(self, rate: float, action: Callable[[], None], first: bool = False) -> None:
-        """Let `action` happen `rate` times a second on average, until the faults end."""
-        if self.context.plan is not self.plan:
-            return
-        if not first:
-            action()
-        self.loop.after(int(self.loop.random.expovariate(rate) * SECOND) + 1, self._again, rate, action)
+            self.context.repeat(rate, action)
 
     def _at_some_node(self, action: Callable[[SimulatedNode], None]) -> Callable[[], None]:
         def act() -> None:
@@ -161,11 +171,14 @@ class Simulation:
 
         return act
 
+    def _some_group(self) -> int:
+        return self.loop.random.choice([*self.context.shared_groups, *self.partitions.groups()])
+
     def _leaders(self) -> list[int]:
         """Those who take themselves for leaders, whether or not they still are, if the plan wants them hit now; else nobody."""
         if not self.loop.chance(self.plan.at_leaders):
             return []
-        cores = self.context.cores[self.loop.between(0, self.plan.groups - 1)]
+        cores = self.context.cores[self._some_group()]
         return sorted(number for number, core in cores.items() if core.role is Role.LEADER)
 
     def _down(self, node: SimulatedNode, longest: int) -> None:
@@ -195,10 +208,10 @@ class Simulation:
     def _election(self, node: SimulatedNode) -> None:
         self.context.injected["elections out of turn"] += 1
         force = self.loop.chance(0.5)
-        node.act(self.loop.between(0, self.plan.groups - 1), lambda driver: driver.raft.campaign(force))
+        node.act(self._some_group(), lambda driver: driver.raft.campaign(force))
 
     def _transfer(self) -> None:
-        self.operator.transfer(self.loop.between(0, self.plan.groups - 1))
+        self.operator.transfer(self._some_group())
 
     def _pause(self, node: SimulatedNode) -> None:
         self.context.injected["pauses"] += 1
@@ -266,6 +279,9 @@ class Simulation:
     def _deliver(self, to: int, envelopes: Sequence[Envelope]) -> None:
         self.nodes[to].receive(envelopes)
 
+    def _reaches(self, sender: int, to: int) -> bool:
+        return to in self.nodes and self.nodes[to].alive and self.network.connects(sender, to)
+
     def _tell(self, sender: int, to: int, another: bool) -> None:
         """A stream of `sender` to another node broke; it may have another way."""
         node = self.nodes[sender]
@@ -299,7 +315,7 @@ class Simulation:
         """End all faults and demand progress: every client gets an answer, and all replicas have applied the same."""
         loop, context = self.loop, self.context
         loop.note(0, "all faults end")
-        context.plan = self.plan.healed()
+        context.plan, context.healed = self.plan.healed(), True
         self.network.faults = context.plan.network
         self.network.heal()
         for node in self.nodes.values():
@@ -311,7 +327,7 @@ class Simulation:
         for client in self.clients:
             client.finish()
         begun = loop.now
-        before = {group: len(ledger.committed) for group, ledger in context.ledgers.items()}
+        before = {group: len(context.ledgers[group].committed) for group in self._watched}
         while loop.now < begun + self.plan.heal_us:
             for _ in range(64):
                 loop.step()
@@ -322,6 +338,11 @@ class Simulation:
         raise Violation(
             f"no progress within {self.plan.heal_us / SECOND:g} s after all faults ended: {self._what_lacks()}"
         )
+
+    @property
+    def _watched(self) -> Sequence[int]:
+        """The shared groups, if they have ledgers."""
+        return () if self.context.restored else self.context.shared_groups
 
     def _note_progress(self, begun: int, before: Mapping[int, int]) -> None:
         """Keep when all that was committed in each group `before` was left behind: by somebody, by all its members."""
@@ -352,11 +373,11 @@ class Simulation:
             return False
         if any(line.waiting for line in self.lines):
             return False
-        return all(self._agree(group, ledger) for group, ledger in self.context.ledgers.items())
+        return all(map(self._agree, self._watched)) and self.partitions.what_lacks() is None
 
-    def _agree(self, group: int, ledger: Ledger) -> bool:
+    def _agree(self, group: int) -> bool:
         """Whether all members are well and have applied everything."""
-        members = self.operator.members(group)
+        members, ledger = self.operator.members(group), self.context.ledgers[group]
         if members.joint or not members.voters:
             return False
         for number in members.all:
@@ -374,17 +395,20 @@ class Simulation:
         waiting = [client.number for client in self.clients if client.operation is not None]
         cores = [
             f"node {node}: {core.role.value} of term {core.term}, applied {core.applied_index} of {core.last_index}"
-            for cores in self.context.cores.values()
-            for node, core in cores.items()
+            for group in self.context.shared_groups
+            for node, core in self.context.cores[group].items()
         ]
-        return f"clients {waiting} wait; {'; '.join(cores)}"
+        return "; ".join(filter(None, [self.partitions.what_lacks(), f"clients {waiting} wait", *cores]))
 
     # -- what must hold at the end -----------------------------------------------------------------------------------
 
     def check(self) -> Report:
         """Replicas agree, nothing is there that nobody wrote, and one order explains all that the clients were told."""
-        for group in self.context.ledgers:
+        for group in self.context.shared_groups:
             self._check_replicas(group)
+        self.partitions.check_catalogs()
+        self.partitioned.check()
+        self.payments.check()
         for node in self.nodes.values():
             self.stock.look(node)
         for line in self.lines:
@@ -437,10 +461,6 @@ def _rows(view: Any) -> list[dict[str, int]]:
     return rows
 
 
-PLACED: Final = {PLACEMENT: simulate_placement, PAYMENTS: simulate_payments}
-"""Plans of clusters whose tables have partitions."""
-
-
 def simulate(plan: str | Plan, seed: int, steps: int = STEPS, *, nodes: int = 0) -> Report:
     """Play one history; see `Simulation.run`.
 
@@ -455,7 +475,5 @@ def simulate(plan: str | Plan, seed: int, steps: int = STEPS, *, nodes: int = 0)
     nodes
         How many voters, if not as many as the plan says.
     """
-    if isinstance(plan, str) and plan in PLACED:
-        return PLACED[plan](seed, steps)
     chosen = plan_for(plan, seed, nodes) if isinstance(plan, str) else plan
     return Simulation(chosen, seed).run(steps)

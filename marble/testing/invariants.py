@@ -15,6 +15,7 @@ from marble.model.machine import Result
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.cluster_clock import SLACK_US
+from marble.replica.driver import Driver
 from marble.testing.ledger import ExpectedLog, LastSeen, Ledger, Violation
 from marble.types import NO_NODE, HardState, Members, Role
 
@@ -135,6 +136,11 @@ def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:
     )
 
 
+def no_voter_leaves(group: int, raft: Raft) -> None:
+    """A node closes a partition's group only after it has lost its vote there. Until then the others may need it for a majority."""
+    hold(raft.id not in raft.voters, f"node {raft.id} leaves group {group}, in which it is a voter")
+
+
 def persisted_is_durable(ledger: Ledger, raft: Raft) -> None:
     """What a core takes for durable here is on this disk, and not what stood there before (the ABA case of asynchronous writes)."""
     index = raft.persisted_index
@@ -186,6 +192,12 @@ def log_time_follows_a_majority(ledger: Ledger, raft: Raft, times_us: Sequence[i
     reached = max(sorted(map(ledger.latest_us, group), reverse=True)[len(group) // 2] for group in groups)
     ahead_us = max(times_us) - reached - SLACK_US
     hold(ahead_us <= 0, f"leader {raft.id} writes entries {ahead_us / 1e6:.0f} s ahead of the clocks of a majority")
+
+
+def entries_are_not_dated_back(driver: Driver, now_us: int) -> None:
+    """While all clocks agree, a leader stamps its entries with that time. Rows and leases with an earlier one would expire too soon."""
+    if driver.raft.role is Role.LEADER and (behind_us := now_us - driver.time_us()):
+        raise Violation(f"node {driver.raft.id} dates entries of group {driver.group} {behind_us} µs back")
 
 
 def leader_completeness(ledger: Ledger, raft: Raft) -> None:

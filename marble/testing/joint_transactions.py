@@ -5,7 +5,6 @@ The steps are those of `marble.model.joint_changes`, which clients take. What mu
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -16,9 +15,9 @@ from marble.errors import MarbleError, NotLeaderError, UnavailableError
 from marble.lsm import payload
 from marble.model.joint_changes import CATALOG_GROUP, Answer, StepKind, Steps, carried_out
 from marble.model.requests import TableChange, TableCondition
-from marble.replica.futures import Committed
-from marble.testing.loop import SECOND, Loop
-from marble.testing.placed_node import PlacedProcess
+from marble.replica.futures import Committed, promise
+from marble.testing.loop import SECOND
+from marble.testing.partitions import PartitionView
 
 STALLS: Final = 0.12
 STALL_US: Final = 3 * SECOND
@@ -43,12 +42,12 @@ Running = Generator[Steps, Sequence[Answer], bool]
 
 
 class JointTransactions:
-    """See the head of this module. `leader` finds who takes the entries of a group."""
+    """See the head of this module."""
 
-    def __init__(self, loop: Loop, leader: Callable[[int], PlacedProcess | None], injected: Counter[str]) -> None:
-        self._loop = loop
-        self._leader = leader
-        self._injected = injected
+    def __init__(self, view: PartitionView) -> None:
+        self._view = view
+        self._loop = view.context.loop
+        self._injected = view.context.injected
 
     def begin(self, parts: Mapping[int, Part], done: Future[Committed]) -> None:
         """Have all groups do their `parts`. `done` tells what became of it, if anybody ever hears of that."""
@@ -114,11 +113,7 @@ class JointTransactions:
 
     def _order(self, group: int, proposal: Proposal, hear: Callable[[Answer], None], tries: int) -> None:
         """Have an entry proposed, again and again if it cannot be done now."""
-        process = self._leader(group)
         pause_us = self._loop.between(1, STEP_US)
-        if process is None:
-            self._loop.after(pause_us, self._again, group, proposal, hear, tries)
-            return
 
         def heard(answered: Future[Committed]) -> None:
             error = answered.exception()
@@ -130,11 +125,10 @@ class JointTransactions:
                 assert isinstance(error, MarbleError)
                 self._loop.after(pause_us, hear, error)
 
-        def act() -> None:
-            process.hosted.offer_to(group, proposal).add_done_callback(heard)
-            process.turn()
-
-        process.node.act(act)
+        done: Future[Committed] = promise()
+        done.add_done_callback(self._loop.guarded(heard))
+        if not self._view.propose(group, proposal, done):
+            self._loop.after(pause_us, self._again, group, proposal, hear, tries)
 
     def _again(self, group: int, proposal: Proposal, hear: Callable[[Answer], None], tries: int) -> None:
         if tries:

@@ -102,15 +102,9 @@ class LeaseTraffic:
         self._loop = context.loop
         self._nodes = nodes
         self._tokens: dict[tuple[int, str], int] = {}
-        self._later()
-
-    def _later(self) -> None:
-        rate = self._context.plan.load.leases
-        if rate > 0:
-            self._loop.after(1 + int(self._loop.random.expovariate(rate) * 1_000_000), self._ask)
+        context.repeat(context.plan.load.leases, self._ask)
 
     def _ask(self) -> None:
-        self._later()
         loop = self._loop
         group, name = loop.between(0, self._context.plan.groups - 1), loop.random.choice(NAMES)
         leaders = [core for core in self._context.cores[group].values() if core.role is Role.LEADER]

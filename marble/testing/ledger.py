@@ -31,6 +31,8 @@ class ExpectedLog:
     written: list[int] = field(default_factory=list)
     waiting: list[tuple[HardState | None, int, list[int]]] = field(default_factory=list)
     lent: list[tuple[int, list[int]]] = field(default_factory=list)
+    ended: bool = False
+    """The group's table was dropped, and the log may discard its entries."""
 
     def append(self, hard_state: HardState | None, first: int, terms: list[int]) -> None:
         """The log took this over."""

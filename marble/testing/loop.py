@@ -68,6 +68,23 @@ class Loop:
         self._order += 1
         heappush(self._heap, (self.now + delay_us, self._order, action, arguments))
 
+    def guarded[**P](self, callback: Callable[P, None]) -> Callable[P, None]:
+        """Wrap a future's callback so that its errors end the history. A future would only log them."""
+
+        def call(*arguments: P.args, **keywords: P.kwargs) -> None:
+            try:
+                callback(*arguments, **keywords)
+            except Exception as error:
+                self.after(0, _throw, error)
+
+        return call
+
+    def run_for(self, duration_us: int) -> None:
+        """Play events until so much time has passed."""
+        end = self.now + duration_us
+        while self.now < end:
+            self.step()
+
     def hasten(self, moments: Collection[int], actions: Sequence[Callable[..., None]]) -> None:
         """Let what was to happen of `actions` at one of these later `moments` happen now, in its order."""
         self._heap = [
@@ -111,6 +128,10 @@ class Loop:
     def digest(self) -> str:
         """Names the whole transcript of a loop that records."""
         return hashlib.sha256("\n".join(self.transcript()).encode()).hexdigest()
+
+
+def _throw(error: Exception) -> None:
+    raise error
 
 
 def _line(now: int, node: int, text: str, parts: tuple[Any, ...]) -> str:

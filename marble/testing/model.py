@@ -335,7 +335,7 @@ class Model:
         Raises CorruptionError if it cannot be read.
         """
         index = machine.applied_index - ahead if at_index is None else at_index
-        found = sorted(info.id for info in machine.tables())
+        found = sorted(info.id for info in machine.tables() if info.partitioning is None)
         if at_index is None and found != self.tables(index):
             raise Violation(f"{who} has the tables {found} after entry {index}, and {self.tables(index)} by the model")
         for id_ in self.tables(index):
@@ -345,7 +345,7 @@ class Model:
             rows = list(zip(*(_plain(column).to_pylist() for column in batch.columns), strict=True))
             expected = self.rows(id_, index)
             if rows != expected:
-                wrong = sorted(set(rows) ^ set(expected))[:5]
+                wrong = sorted(set(rows) ^ set(expected), key=repr)[:5]
                 raise Violation(
                     f"{who}, table {id_} after entry {index}: {wrong} are on one side only; model: {expected[:5]}…"
                 )

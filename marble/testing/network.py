@@ -42,7 +42,7 @@ class Network:
     def __init__(self, loop: Loop, faults: NetworkFaults, deliver: Deliver, tell: Tell, injected: Counter[str]) -> None:
         self.faults = faults
         self._loop = loop
-        self._deliver = deliver
+        self.deliver = deliver
         self._tell = tell
         self._injected = injected
         self._cuts: Counter[tuple[int, int]] = Counter()
@@ -60,6 +60,10 @@ class Network:
         else:
             self._carry(sender, to, envelopes)
         return True
+
+    def connects(self, one: int, other: int) -> bool:
+        """Whether no cut lies between two nodes, in either direction."""
+        return (one, other) not in self._cuts and (other, one) not in self._cuts
 
     def cut(self, nodes: Sequence[int], around: Sequence[int] = (), company: float = 0.0) -> None:
         """Cut some links of these nodes for a while, `around` some of them if any are given: wholly or partly, both ways or one.
@@ -158,7 +162,7 @@ class Network:
             self._injected["cut packets"] += 1
             self._break(sender, to)
             return
-        self._deliver(to, envelopes)
+        self.deliver(to, envelopes)
 
     def _break(self, sender: int, to: int) -> None:
         loop = self._loop

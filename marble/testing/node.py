@@ -12,7 +12,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble._core.raft import Proposal
-from marble.errors import CorruptionError, InvariantError
+from marble.errors import CorruptionError, InvariantError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.segment import DIRECTORY as LOG_DIRECTORY
@@ -26,7 +26,8 @@ from marble.testing.clocks import SimulatedClock
 from marble.testing.context import SimulationContext
 from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.testing.ledger import Violation
-from marble.testing.observed import GroupReplica, ObservedLog
+from marble.testing.loop import SECOND
+from marble.testing.observed import GroupReplica
 from marble.testing.process import SimulatedProcess
 from marble.testing.tables import NodeTables
 from marble.transport.wire.codec import Envelope
@@ -34,6 +35,9 @@ from marble.types import Members
 
 SEGMENT_BYTES_MAX: Final = 32 * 1024
 """Small, so that histories roll over many segments."""
+
+HANDOVER_US: Final = 3 * SECOND
+"""How long a planned stop waits for other nodes to take over."""
 
 HELD_UP: Final = 0.05
 """Chance that a call waits in its stream, perhaps until its repeat has passed it."""
@@ -55,11 +59,14 @@ class SimulatedNode:
         Why it cannot start any more: its disk is damaged. None: it can.
     """
 
-    def __init__(self, context: SimulationContext, number: int, voters: Sequence[int]) -> None:
+    def __init__(
+        self, context: SimulationContext, number: int, voters: Sequence[int], files: SimulatedFiles | None = None
+    ) -> None:
+        clocks = context.plan.clocks
         self.id = number
-        self.files = SimulatedFiles(context.loop.random)
+        self.files = files or SimulatedFiles(context.loop.random)
         self.tables = NodeTables(context, number, self.files)
-        self.clock = SimulatedClock(context.loop, context.plan.clocks.drift)
+        self.clock = context.clocks[number] = SimulatedClock(context.loop, clocks.drift, clocks.skew_us)
         self.life = 0
         self.broken: str | None = None
         self.damaged = False
@@ -76,6 +83,11 @@ class SimulatedNode:
     def alive(self) -> bool:
         """Whether its process runs."""
         return self._process is not None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it will never run again, or may not."""
+        return self.broken is not None or self.damaged
 
     def changes_at_commit(
         self, group: int, since: int, tables: Sequence[int]
@@ -95,7 +107,7 @@ class SimulatedNode:
         return self._process
 
     @property
-    def log(self) -> ObservedLog:
+    def log(self) -> Log:
         """That of its process."""
         return self.process.log
 
@@ -112,7 +124,9 @@ class SimulatedNode:
     def _start(self) -> None:
         self.files.make_directory("")
         # Every node here has one disk in all its lives, so its number may be its directory's.
-        genesis = Members(bind(self.files, "simulated", self.id, self._voters, SystemRandom(self.id)).voters)
+        genesis = Members(
+            bind(self.files, self._context.cluster_id, self.id, self._voters, SystemRandom(self.id)).voters
+        )
         try:
             log = Log.open(self.files, _LOG_OPTIONS)
         except CorruptionError as error:
@@ -126,19 +140,17 @@ class SimulatedNode:
                 raise Violation(f"node {self.id}: {log.report.lost_durable_bytes} bytes that were durable are gone")
             self._break(CorruptionError("the log's end is lost"))
             return
-        self._process = process = SimulatedProcess(
-            self._context, self.id, self.life, self.clock, self.files, self.tables, log, self._if_alive, self._kernel
-        )
         try:
-            for group, ledger in self._context.ledgers.items():
-                process.open_group(group, ledger, log, genesis)
+            self._process = process = SimulatedProcess(
+                self._context, self.id, self.life, self.files, self.tables, log, genesis, self._if_alive, self._kernel
+            )
         except CorruptionError as error:
             if not self.damaged:
                 raise
             self._end()
             self._break(error)
             return
-        self.checkpoints = Checkpoints(self.files, log, [replica.snapshots for replica in process.replicas.values()])
+        self.checkpoints = Checkpoints(self.files, log, process.hosted.stores)
         self._loop.after(self._tick_us(), self._tick, self.life)
         process.pump()
 
@@ -158,6 +170,18 @@ class SimulatedNode:
         self._loop.note(self.id, "is killed")
         self._end()
 
+    def stop(self) -> None:
+        """Stop as for an upgrade: hand over all leaderships, end, and start again."""
+        if self._process is not None:
+            self._loop.note(self.id, "is to stop")
+            self._loop.after(HANDOVER_US, self._if_alive, self.life, self._stopped)
+            self._when_awake(self._process.hand_over, self._stopped)
+
+    def _stopped(self) -> None:
+        self._loop.note(self.id, "has stopped")
+        self._end()
+        self._restart_later()
+
     def retire(self, why: str) -> None:
         """End for good."""
         self._loop.note(self.id, "ends for good: {}", why)
@@ -167,9 +191,10 @@ class SimulatedNode:
     def _end(self) -> None:
         self.life += 1
         self._process = None
-        for group, ledger in self._context.ledgers.items():
+        for ledger in self._context.ledgers.values():
             ledger.forget_life(self.id)
-            self._context.cores[group].pop(self.id, None)
+        for cores in self._context.cores.values():
+            cores.pop(self.id, None)
 
     def flip_a_bit(self) -> bool:
         """Let the medium lose one bit of the log, under the running node or for its next life. False if there is no log yet."""
@@ -252,6 +277,19 @@ class SimulatedNode:
         """Let an operator do something with the driver of `group`, if the node can hear."""
         if self._process is not None and self._paused_until <= self._loop.now:
             self._do(self._process.act, group, action)
+
+    def catch_up(self) -> None:
+        """See `SimulatedProcess.catch_up`."""
+        if self._process is not None:
+            self._when_awake(self._process.catch_up)
+
+    def run[T](self, action: Callable[[], T]) -> T:
+        """Run `action`, which uses the disk, as another thread of the process. Raises UnavailableError if the node fails by it."""
+        results: list[T] = []
+        self._do(lambda: results.append(action()))
+        if not results:
+            raise UnavailableError(f"node {self.id} has failed")
+        return results[0]
 
     def _when_awake(self, action: Callable[..., None], *arguments: Any) -> None:
         if self._paused_until > self._loop.now:

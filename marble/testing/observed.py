@@ -7,49 +7,44 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Protocol
+from typing import Any, Protocol
 
 import pyarrow as pa
 
-from marble._core.raft import Proposal, membership_changes, payload_at
+from marble._core.raft import membership_changes, payload_at
 from marble.config.members import decode_members
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
-from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import CompactionTask, IndexTask, StorePolicy
 from marble.model.machine import Result
+from marble.node.pending_requests import PendingRequests
 from marble.raft.core import Raft
-from marble.replica.driver import Driver
-from marble.replica.futures import Committed, PendingFutures
+from marble.replica.futures import Committed
 from marble.testing import invariants
-from marble.testing.ledger import Ledger
+from marble.testing.ledger import ExpectedLog, Ledger
 from marble.testing.model import Model
 from marble.types import INDEX_MAX, HardState, Role
 
 
 class ObservedLog:
-    """A `marble.replica.jobs.Log`."""
+    """A node's `Log`. Writes to groups that have a ledger are recorded there and checked."""
 
     def __init__(self, log: Log, node: int, ledgers: dict[int, Ledger], core: Callable[[int], Raft | None]) -> None:
         self._log = log
         self._node = node
         self._ledgers = ledgers
         self._core = core
-        self.read = log.read
-        self.first_index = log.first_index
-        self.purge = log.purge
-        self.room = log.room
 
-    @property
-    def purges_on(self) -> bool:
-        return self._log.purges_on
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._log, name)
 
     def append(self, group: int, hard_state: HardState | None, entries: pa.RecordBatch | None) -> None:
         """Observe and pass on."""
         self._log.append(group, hard_state, entries)
-        ledger = self._ledgers[group]
+        if (ledger := self._ledgers.get(group)) is None:
+            return
         expected_log = ledger.expected_logs[self._node]
         if entries is None:
             expected_log.append(hard_state, 0, [])
@@ -71,10 +66,9 @@ class ObservedLog:
         known = self._log.last_index(group)
         self._log.extend(group, entries)
         first = entries.column("index")[0].as_py()
-        if first <= known:
+        if first <= known or (ledger := self._ledgers.get(group)) is None:
             return
         terms = entries.column("term").to_pylist()
-        ledger = self._ledgers[group]
         expected_log = ledger.expected_logs[self._node]
         invariants.log_matching(ledger, expected_log, self._node, first, terms, entries.column("checksum").to_pylist())
         expected_log.extend(first, terms)
@@ -82,20 +76,43 @@ class ObservedLog:
     def reclaim(self, group: int, given: int, last: int = INDEX_MAX) -> None:
         """Observe and pass on."""
         self._log.reclaim(group, given, last)
-        self._ledgers[group].expected_logs[self._node].reclaim(given, last)
+        if (ledger := self._ledgers.get(group)) is not None:
+            ledger.expected_logs[self._node].reclaim(given, last)
 
     def start_after(self, group: int, index: int, term: int, hard_state: HardState | None = None) -> None:
         """Observe and pass on."""
         self._log.start_after(group, index, term, hard_state)
-        ledger = self._ledgers[group]
-        invariants.snapshot_is_committed(ledger, self._node, index, term)
-        ledger.expected_logs[self._node].start_after(hard_state, ledger.committed[:index])
+        if (ledger := self._ledgers.get(group)) is not None:
+            invariants.snapshot_is_committed(ledger, self._node, index, term)
+            ledger.expected_logs[self._node].start_after(hard_state, ledger.committed[:index])
+
+    def end_group(self, group: int) -> None:
+        """Observe and pass on."""
+        if (ledger := self._ledgers.get(group)) is not None:
+            ledger.expected_logs[self._node].ended = True
+        self._log.end_group(group)
 
     def sync(self) -> None:
         """Observe and pass on."""
         self._log.sync()
         for ledger in self._ledgers.values():
-            ledger.expected_logs[self._node].settle()
+            if (expected_log := ledger.expected_logs.get(self._node)) is not None:
+                expected_log.settle()
+
+    def check_recovered(self) -> None:
+        """Check that everything durable has survived, and record what the log holds now."""
+        for group, ledger in self._ledgers.items():
+            expected_log = ledger.expected_logs.get(self._node)
+            if expected_log is None or expected_log.ended:
+                continue
+            found = self._log.groups.get(group)
+            hard_state = found.hard_state if found else HardState()
+            terms: list[int] = []
+            if found:
+                behind = found.term_index.span(found.first_index, found.last_index + 1).terms()
+                terms = [*ledger.committed[: found.purged_index], *behind]
+            invariants.durable_survives(expected_log, self._node, hard_state, terms)
+            ledger.expected_logs[self._node] = ExpectedLog(hard_state, terms, list(terms))
 
 
 class EntryWitness(Protocol):
@@ -111,7 +128,7 @@ class ObservedMachine(TableMachine):
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: Ledger | None,
         node: int,
         model: Model | None = None,
         files: TableFiles | None = None,
@@ -141,7 +158,7 @@ class ObservedMachine(TableMachine):
 
     def _witness(self, entries: pa.RecordBatch, results: list[Result]) -> None:
         """The first of `entries` gave `results`."""
-        if not results:
+        if not results or self._ledger is None:
             return
         entries = entries.slice(0, len(results))
         first = entries.column("index")[0].as_py()
@@ -180,25 +197,24 @@ class ObservedMachine(TableMachine):
 
 
 class GroupReplica:
-    """One group at one node, in one life."""
+    """One group at one node, from when a process opens it until the process or the group ends."""
 
-    __slots__ = ("driver", "ledger", "machine", "offers", "pending", "raft", "snapshots")
+    __slots__ = ("driver", "group", "last_fill", "ledger", "machine", "pending", "raft", "requests", "snapshots")
 
-    def __init__(
-        self,
-        driver: Driver,
-        machine: ObservedMachine,
-        ledger: Ledger,
-        pending: PendingFutures,
-        snapshots: SnapshotStore,
-    ) -> None:
+    def __init__(self, requests: PendingRequests, ledger: Ledger | None) -> None:
+        driver = requests.driver
+        assert isinstance(driver.machine, ObservedMachine)
+        assert driver.snapshots is not None
+        self.group = driver.group
         self.driver = driver
         self.raft = driver.raft
-        self.machine = machine
+        self.machine = driver.machine
         self.ledger = ledger
-        self.pending = pending
-        self.snapshots = snapshots
-        self.offers: list[tuple[Proposal, Future[Committed]]] = []
+        self.requests = requests
+        self.pending = requests.pending
+        self.snapshots = driver.snapshots.store
+        self.last_fill: Future[Committed] | None = None
+        """Of the latest rows that a split has proposed here."""
 
     def path(self, name: str) -> str:
         """Where the file of a table is."""

@@ -11,11 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from marble.errors import NotLeaderError, UnavailableError, UsageError
-from marble.raft.core import Raft
+from marble.node.node import GROUP
 from marble.replica.driver import Driver
 from marble.testing.context import SimulationContext
 from marble.testing.node import SimulatedNode
-from marble.types import Change, ChangeKind, Members, Role, Transition
+from marble.testing.partitions import PartitionView
+from marble.testing.process import endpoint
+from marble.types import Change, ChangeKind, Members, Transition
 
 VOTERS_MAX: Final = 5
 NODES_MAX: Final = 12
@@ -31,10 +33,11 @@ class Operator:
         All nodes, by number. New ones are added here.
     """
 
-    def __init__(self, context: SimulationContext, nodes: dict[int, SimulatedNode]) -> None:
+    def __init__(self, context: SimulationContext, nodes: dict[int, SimulatedNode], partitions: PartitionView) -> None:
         self._context = context
         self._loop = context.loop
         self._nodes = nodes
+        self._partitions = partitions
 
     # -- what it looks at --------------------------------------------------------------------------------------------
 
@@ -60,79 +63,65 @@ class Operator:
                 return False
         return True
 
-    def broken(self, group: int) -> list[int]:
-        """Members that will never run again, or may not."""
-        return [number for number in self.members(group).all if self._is_broken(number)]
-
     def can_lose(self, node: SimulatedNode) -> bool:
         """Whether every group goes on without `node`, for good."""
-        if any(self._is_broken(number) for group in self._context.ledgers for number in self.members(group).all):
+        groups = [*self._context.shared_groups, *self._partitions.groups()]
+        if self._loop.now < self._context.creating_until_us:
             return False
-        # Whoever lacks a file may find it at this node alone.
-        others = (each for each in self._nodes.values() if each is not node and each.broken is None)
+        if any(self._nodes[number].is_lost for group in groups for number in self.members(group).all):
+            return False
+        # A node that lacks a file may find it at this node alone.
+        others = [each for each in self._nodes.values() if each is not node and each.broken is None]
         if any(each.tables.is_harmed(each.replicas) for each in others):
             return False
-        for group in self._context.ledgers:
-            if not self.settled(group) or self.members(group).voters in ((node.id,), ()):
+        if any(replica.driver.lacks_files for each in others for replica in each.replicas.values()):
+            return False
+        for group in groups:
+            members = self.members(group)
+            if not self.settled(group) or (node.id in members.voters and len(members.voters) < 3):
                 return False
-            voters = self.members(group).voters
-            if node.id in voters and (len(voters) - 1) * 2 <= len(voters):
+            # A partition with learners is moving, and changes its voters by itself.
+            if members.learners and group not in self._context.shared_groups:
                 return False
         return True
-
-    def _is_broken(self, number: int) -> bool:
-        node = self._nodes[number]
-        return node.broken is not None or node.damaged
-
-    def _leader(self, group: int) -> tuple[SimulatedNode, Raft] | None:
-        cores = self._context.cores[group]
-        leading = [core for _, core in sorted(cores.items()) if core.role is Role.LEADER]
-        return None if not leading else (self._nodes[leading[-1].id], leading[-1])
 
     # -- what it does ------------------------------------------------------------------------------------------------
 
     def change(self) -> None:
-        """Change the membership of some group in some way, or mend it."""
-        group = self._loop.between(0, len(self._context.ledgers) - 1)
-        found = self._leader(group)
-        if found is None:
-            return
-        node, core = found
-        members = core.members
-        if members.joint:
-            if not members.auto_leave:
-                self._propose(node, group, [], Transition.AUTO)
-            return
-        changes = self._repairs(group, members) or self._draw(members)
+        """Change the membership of some shared group in some way, or repair it."""
         transition = self._loop.random.choice((Transition.AUTO, Transition.AUTO, Transition.JOINT, Transition.EXPLICIT))
-        if changes:
-            self._propose(node, group, changes, transition)
+        self._change(self._loop.random.choice(self._context.shared_groups), self._draw, transition)
+
+    def join(self) -> None:
+        """Add a new node as a voter of group 0."""
+        self._change(GROUP, lambda members: [Change(ChangeKind.ADD_VOTER, new)] if (new := self._new_node()) else [])
+
+    def drain(self) -> None:
+        """Empty a node, as `marble members --drain` does, and remove it from the cluster when nothing is left there."""
+        self._change(GROUP, self._draining)
 
     def settle(self) -> None:
-        """The faults are over: leave joint groups, and replace what is broken, until that is done."""
-        for group in self._context.ledgers:
-            found = self._leader(group)
-            if found is None:
-                continue
-            node, core = found
-            if core.members.joint:
-                if not core.members.auto_leave:
-                    self._propose(node, group, [], Transition.AUTO)
-            elif changes := self._repairs(group, core.members):
-                self._propose(node, group, changes, Transition.AUTO)
+        """The faults are over: leave joint configurations and replace broken nodes, until that is done."""
+        for group in self._context.shared_groups:
+            self._change(group, lambda members: [])
         self._loop.after(500_000, self.settle)
 
     def transfer(self, group: int) -> None:
         """Hand the lead of `group` to another voter, or to nobody in particular."""
-        found = self._leader(group)
-        if found is None:
+        if (node := self._partitions.leader(group)) is None:
             return
-        node, core = found
-        voters = core.members.voters
-        target = voters[self._loop.between(0, len(voters) - 1)] if voters else core.id
+        voters = node.replicas[group].raft.members.voters
+        target = voters[self._loop.between(0, len(voters) - 1)] if voters else node.id
         self._context.injected["transfers"] += 1
         self._loop.note(node.id, "is to hand the lead of group {} to {}", group, target)
         self._ask(node, group, lambda driver: driver.raft.transfer_leadership(target))
+
+    def stop(self) -> None:
+        """Stop one node as planned, or all of them."""
+        self._context.injected["planned stops"] += 1
+        nodes = [*self._nodes.values()]
+        for node in nodes if self._loop.chance(0.1) else [self._loop.random.choice(nodes)]:
+            node.stop()
 
     def wipe(self, node: SimulatedNode) -> None:
         """Take a node's disk away, if the others can do without it."""
@@ -140,11 +129,34 @@ class Operator:
             self._context.injected["wiped disks"] += 1
             node.retire("its disk is gone")
 
+    def _change(
+        self, group: int, choose: Callable[[Members], list[Change]], transition: Transition = Transition.AUTO
+    ) -> None:
+        """Ask for what `choose` gives, unless a joint configuration is to be left or a broken member to be replaced first."""
+        if (node := self._partitions.leader(group)) is None:
+            return
+        members = node.replicas[group].raft.members
+        if members.joint:
+            if not members.auto_leave:
+                self._propose(node, group, [], Transition.AUTO)
+        elif changes := self._repairs(group, members) or choose(members):
+            self._propose(node, group, changes, transition)
+
+    def _draining(self, members: Members) -> list[Change]:
+        holders = {number for group in self._partitions.groups() for number in self.members(group).all or members.all}
+        if empty := [number for number in members.learners if number not in holders]:
+            self._context.injected["removed nodes"] += 1
+            return [Change(ChangeKind.REMOVE, empty[0])]
+        if len(members.voters) <= 3:
+            return []
+        self._context.injected["drained nodes"] += 1
+        return [Change(ChangeKind.ADD_LEARNER, self._loop.random.choice(members.voters))]
+
     def _repairs(self, group: int, members: Members) -> list[Change]:
         """Replace each broken member by a new node, in one step."""
         changes: list[Change] = []
         for number in members.all:
-            if self._is_broken(number):
+            if self._nodes[number].is_lost:
                 kind = ChangeKind.ADD_VOTER if number in members.voters else ChangeKind.ADD_LEARNER
                 changes.append(Change(ChangeKind.REMOVE, number))
                 if new := self._newcomer(group):
@@ -187,7 +199,7 @@ class Operator:
         idle = [
             number
             for number, node in self._nodes.items()
-            if number not in members.all and number not in changes and node.broken is None and not node.damaged
+            if number not in members.all and number not in changes and not node.is_lost
         ]
         if idle and self._loop.chance(0.6):
             return idle[self._loop.between(0, len(idle) - 1)]
@@ -197,7 +209,7 @@ class Operator:
         """A node for the place of a broken one: preferably one that runs and has nothing to do here."""
         members = self.members(group).all
         for number, node in self._nodes.items():
-            if number not in members and node.broken is None and not node.damaged and number > self._context.plan.nodes:
+            if number not in members and not node.is_lost and number > self._context.plan.nodes:
                 return number
         return self._new_node()
 
@@ -213,7 +225,7 @@ class Operator:
     def _propose(self, node: SimulatedNode, group: int, changes: list[Change], transition: Transition) -> None:
         self._context.injected["membership changes asked for"] += 1
         self._loop.note(node.id, "is asked for {} in group {}, {}", changes, group, transition)
-        endpoints = {change.node: f"node:{change.node}" for change in changes if change.kind is not ChangeKind.REMOVE}
+        endpoints = {change.node: endpoint(change.node) for change in changes if change.kind is not ChangeKind.REMOVE}
         self._ask(node, group, lambda driver: driver.propose_membership(changes, endpoints, transition))
 
     def _ask(self, node: SimulatedNode, group: int, action: Callable[[Driver], object]) -> None:

@@ -1,6 +1,6 @@
-"""Histories of payments between accounts that are in different partitions, while nodes come and go, crash and are cut off.
+"""A workload of payments between accounts that are in different partitions.
 
-What runs is what runs in `marble.testing.placement`. Whoever pays takes the steps that clients take, and may be gone after each of them.
+A payer takes the steps of the two-phase commit as a client does, and may disappear after each of them.
 
 Invariants, looked at while it goes on and at the end:
 - at each moment all accounts together have as much as at the beginning, and none has less than nothing;
@@ -28,24 +28,19 @@ from marble.lsm.view import TableView
 from marble.model.changes import DELETE_RANGE, OPERATION, WRITE, ChangesRequest
 from marble.model.conditions import ConditionKind
 from marble.model.joint_changes import Keys, holders
-from marble.model.partitioning import Partitioning
-from marble.model.placement import place
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.changes import LocalChanges
-from marble.node.node import GROUP
 from marble.replica.futures import Committed, promise
 from marble.testing.changes import Source
+from marble.testing.clients import SCHEMA, Workload
 from marble.testing.joint_transactions import JointTransactions
 from marble.testing.ledger import Violation
-from marble.testing.placed_node import PlacedProcess
-from marble.testing.placement import SCHEMA, PlacementSimulation, partition
-from marble.testing.report import Report
+from marble.testing.node import SimulatedNode
+from marble.testing.partitions import PartitionView, group_with, partitioning_of, rows_of
 from marble.types import EntryKind
 
-PAYMENTS: Final = "payments"
-"""The name of the plan."""
-
+TABLE: Final = "accounts"
 ACCOUNTS: Final = 8
 MONEY: Final = 10
 FIRST_NOTE: Final = 100
@@ -55,59 +50,43 @@ NOTES: Final = 6
 AHEAD_US: Final = 60_000
 """How far ahead the moment is at which somebody reads all accounts."""
 
+CREATIONS: Final = 1.0
+AUDITS: Final = 2.5
+"""Attempts to create the table, and reads of all accounts, a second."""
+
 WAIT_US: Final = 20_000
 CHANGES_US: Final = 100_000
 
 Look = Callable[[TableMachine], None]
 
 
-class PaymentSimulation(PlacementSimulation):
-    """One history. All chance is in `seed`."""
+class Payments:
+    """See the head of this module."""
 
-    plan = PAYMENTS
-
-    def __init__(self, seed: int) -> None:
+    def __init__(self, view: PartitionView, workload: Workload) -> None:
+        context, rate = view.context, view.context.plan.partitions.payments
+        self._view = view
+        self._loop = context.loop
+        self._injected = context.injected
+        self._workload = workload
+        self._transactions = JointTransactions(view)
         self._filled = False
         self._followed: dict[int, tuple[int | None, dict[int, int]]] = {}
         """By group: up to where its changes were read, and the rows that they have made."""
-        super().__init__(seed)
-        self._transactions = JointTransactions(self.loop, self.leader, self.injected)
-        self._again(400_000, self._look_at_all)
-        self._read_all_changes()
-        for _ in range(3):
-            self._again(100_000, self._read)
-
-    # -- the table -------------------------------------------------------------------------------------------------------
+        if rate > 0:
+            context.repeat(CREATIONS, self._create)
+            context.repeat(rate, self._write)
+            context.repeat(rate, self._read)
+            context.repeat(AUDITS, self._look_at_all)
+            self._read_all_changes()
 
     def _create(self) -> None:
-        if self._tables or self.leader(GROUP) is None:
-            return
-        self._created_at = self.loop.now
-        count, replicas, ranged = self.loop.between(2, 4), self.loop.between(1, 3), self.loop.chance(0.3)
-
-        def create(process: PlacedProcess) -> None:
-            voters = place("t1", count, replicas, process.hosted.core(GROUP).members.voters)
-            definition = payload.encode_create_table("t1", SCHEMA, ["k"])
-            body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters, replicas))
-            kind = EntryKind.CREATE_RANGED if ranged else EntryKind.CREATE_PARTITIONED
-            process.hosted.offer_to(GROUP, Proposal(kind, 0, body))
-
-        self._order(create)
-
-    def _drop(self) -> None:
-        """The accounts stay."""
-
-    def _alter(self) -> None:
-        """They have their columns for good."""
-
-    def _alter_jointly(self) -> None:
-        """The same."""
-
-    def _follow(self) -> None:
-        """Nobody follows them."""
+        loop = self._loop
+        if self._accounts() is None:
+            self._view.create(TABLE, loop.between(2, 4), loop.between(1, 3), ranged=loop.chance(0.3))
 
     def _accounts(self) -> TableInfo | None:
-        return next(iter(self._tables_now()), None)
+        return next((table for table in self._view.tables() if table.name == TABLE), None)
 
     # -- who pays --------------------------------------------------------------------------------------------------------
 
@@ -121,17 +100,19 @@ class PaymentSimulation(PlacementSimulation):
             changes = [_change(EntryKind.WRITE, table, key, MONEY) for key in accounts]
             conditions = [TableCondition(ConditionKind.ABSENT, table, _rows(key).select(["k"])) for key in accounts]
             done.add_done_callback(self._begun)
-        elif self.loop.chance(0.5):
-            giver, taker = self.loop.random.sample(range(ACCOUNTS), 2)
-            amount = self.loop.between(1, MONEY)
+        elif self._loop.chance(0.5):
+            giver, taker = self._loop.random.sample(range(ACCOUNTS), 2)
+            amount = self._loop.between(1, MONEY)
             changes = [_change(EntryKind.ADD, table, giver, -amount), _change(EntryKind.ADD, table, taker, amount)]
             conditions = [TableCondition(ConditionKind.AT_LEAST, table, _rows(giver, amount))]
             done.add_done_callback(self._paid)
         else:
-            keys = self.loop.random.sample(range(FIRST_NOTE, FIRST_NOTE + NOTES), self.loop.between(1, 3))
-            self._value += 1
-            changes, conditions = [_change(EntryKind.WRITE, table, key, self._value) for key in keys], []
-            number = self.history.upsert(f"writer {self._value}", dict.fromkeys(keys, self._value), self.loop.now)
+            keys = self._loop.random.sample(range(FIRST_NOTE, FIRST_NOTE + NOTES), self._loop.between(1, 3))
+            value = self._workload.next_value
+            self._workload.next_value += 1
+            changes, conditions = [_change(EntryKind.WRITE, table, key, value) for key in keys], []
+            rows = {(TABLE, key): value for key in keys}
+            number = self._workload.history.upsert(f"writer {value}", rows, self._loop.now)
             done.add_done_callback(lambda future: self._noted(number, future))
         self._carry_out(table, changes, conditions, done)
 
@@ -146,7 +127,7 @@ class PaymentSimulation(PlacementSimulation):
 
         def part_with(batch: pa.RecordBatch | None) -> tuple[list[TableChange], list[TableCondition]]:
             assert batch is not None
-            return parts.setdefault(table.group(partition(table, batch.column(0)[0].as_py())), ([], []))
+            return parts.setdefault(group_with(table, batch.column(0)[0].as_py()), ([], []))
 
         for change in changes:
             part_with(change.batch)[0].append(change)
@@ -159,53 +140,49 @@ class PaymentSimulation(PlacementSimulation):
 
     def _paid(self, done: Future[Committed]) -> None:
         if done.exception() is None:
-            self.answers += 1
-            self.injected["payments"] += 1
+            self._workload.acknowledged += 1
+            self._injected["payments"] += 1
         elif isinstance(done.exception(), ConditionError):
-            self.injected["refused payments"] += 1
+            self._injected["refused payments"] += 1
 
     def _noted(self, number: int, done: Future[Committed]) -> None:
         if done.exception() is None:
-            self.answers += 1
-            self.history.answer(number, at=self.loop.now)
+            self._workload.acknowledged += 1
+            self._workload.history.answer(number, at=self._loop.now)
         else:
-            self.lost += 1
+            self._workload.lost += 1
 
     # -- who reads -------------------------------------------------------------------------------------------------------
 
     def _read(self) -> None:
         """One of the keys that are written together, at its leader, as soon as nobody holds it."""
-        self._check_reads()
         table = self._accounts()
         if table is None:
             return
-        key = self.loop.between(FIRST_NOTE, FIRST_NOTE + NOTES - 1)
+        key = self._loop.between(FIRST_NOTE, FIRST_NOTE + NOTES - 1)
         wanted = _rows(key).select(["k"])
-        number = self.history.read("reader", key, self.loop.now)
+        number = self._workload.history.read("reader", (TABLE, key), self._loop.now)
 
         def look(machine: TableMachine) -> None:
             try:
-                [row] = machine.read("t1").get_many(wanted).to_pylist()
+                [row] = machine.read(TABLE).get_many(wanted).to_pylist()
             except MovedError:
                 return
-            self.injected["reads"] += 1
-            self.history.answer(number, row["v"] or 0, self.loop.now)
+            self._injected["reads of partitions"] += 1
+            self._workload.history.answer(number, row["v"], self._loop.now)
 
-        self._when_confirmed(table.group(partition(table, key)), encoded_keys(wanted, table), look)
+        self._when_confirmed(group_with(table, key), encoded_keys(wanted, table), look)
 
     def _when_confirmed(self, group: int, keys: Keys, look: Look) -> None:
         """Have `look` see what the leader of `group` has, once nobody holds `keys` any more who did when that was confirmed."""
-        process = self.leader(group)
-        if process is None:
-            return
 
         def answer(machine: TableMachine) -> None:
             if machine.tables():
                 held = holders(machine.joint.held.values(), machine.tables()[0].origin, keys)
                 # What follows may be another turn of the node.
-                self.loop.after(0, self._when_free, machine, held, look)
+                self._loop.after(0, self._when_free, machine, held, look)
 
-        self.confirm(process, group, answer)
+        self._view.read(group, answer)
 
     def _when_free(self, machine: TableMachine, held: Sequence[int], look: Look) -> None:
         """As `marble.node.held_reads.await_end`."""
@@ -213,24 +190,24 @@ class PaymentSimulation(PlacementSimulation):
             if not machine.damaged():  # Who has come back may lead before it has its files.
                 look(machine)
         else:
-            self.injected["reads that waited"] += 1
-            self.loop.after(WAIT_US, self._when_free, machine, held, look)
+            self._injected["reads that waited"] += 1
+            self._loop.after(WAIT_US, self._when_free, machine, held, look)
 
     def _look_at_all(self) -> None:
         """All accounts at one moment, which is still to come."""
         table = self._accounts()
-        if table is None or table.partitioning is None or table.partitioning.ranges is not None or not self._filled:
+        if table is None or partitioning_of(table).ranges is not None or not self._filled:
             return
-        time_us = next(iter(self.nodes.values())).wall_us() + AHEAD_US
+        time_us = next(iter(self._view.nodes.values())).clock.wall_us() + AHEAD_US
         found: dict[int, dict[int, int]] = {}
 
         def note(number: int, rows: dict[int, int]) -> None:
             found[number] = rows
-            if len(found) == table.partitioning.count:  # type: ignore[union-attr]
-                self.injected["looks at one moment"] += 1
+            if len(found) == partitioning_of(table).count:
+                self._injected["looks at one moment"] += 1
                 self._check_sum({key: value for rows in found.values() for key, value in rows.items()}, "at one moment")
 
-        for number in range(table.partitioning.count):
+        for number in range(partitioning_of(table).count):
             self._look_at(table.group(number), time_us, partial(note, number))
 
     def _look_at(self, group: int, time_us: int, note: Callable[[dict[int, int]], None]) -> None:
@@ -249,83 +226,70 @@ class PaymentSimulation(PlacementSimulation):
         self, group: int, machine: TableMachine, moment: Moment, note: Callable[[dict[int, int]], None]
     ) -> None:
         if not moment.state.done():
-            process = self.leader(group)
-            if process is not None and self.faulty:
-                later = Proposal(EntryKind.COMMAND, 0, payload.encode_command(b""))
-                process.hosted.offer_to(group, later)
-                process.node.act(process.turn)
-                self.loop.after(WAIT_US, self._when_reached, group, machine, moment, note)
+            later = Proposal(EntryKind.COMMAND, 0, payload.encode_command(b""))
+            if not self._view.context.healed and self._view.propose(group, later):
+                self._loop.after(WAIT_US, self._when_reached, group, machine, moment, note)
             return
         if moment.state.exception() is not None or machine.damaged():
             return
-        parts = machine.read_moment("t1", moment).info.held
+        parts = machine.read_moment(TABLE, moment).info.held
 
         def look(machine: TableMachine) -> None:
             try:
                 made = machine.joint.made_by(moment.time_us, parts)
             except UnavailableError:
                 return  # A snapshot of another leader has taken the place of the entries that ended them.
-            note(_rows_of(machine.read_moment("t1", moment, made)))
+            note(_values_of(machine.read_moment(TABLE, moment, made)))
 
         self._when_free(machine, [part.transaction for part in parts], look)
 
     def _read_all_changes(self) -> None:
         """Again and again, also when the faults have ended: callers who stood still go on then."""
-        self.loop.after(CHANGES_US, self._read_all_changes)
+        self._loop.after(CHANGES_US, self._read_all_changes)
         table = self._accounts()
-        if table is None or table.partitioning is None or table.partitioning.ranges is not None:
+        if table is None or partitioning_of(table).ranges is not None:
             return
-        for group in map(table.group, range(table.partitioning.count)):
-            if (process := self.leader(group)) is not None:
-                self._read_changes(group, process)
+        for group in map(table.group, range(partitioning_of(table).count)):
+            if (leader := self._view.leader(group)) is not None:
+                with leader.files.undisturbed():
+                    self._read_changes(group, leader)
 
-    def _read_changes(self, group: int, process: PlacedProcess) -> None:
-        machine = process.hosted.machines[group]
-        assert isinstance(machine, TableMachine)
+    def _read_changes(self, group: int, leader: SimulatedNode) -> None:
+        machine = leader.replicas[group].machine
         since, rows = self._followed.get(group, (None, {}))
         if not machine.tables() or machine.damaged() or (since or 0) > machine.applied_index:
             return
         request = ChangesRequest(tuple(machine.tables()), since, machine.applied_index, snapshot=True)
-        steps = LocalChanges(Source(process.log), group, machine, request, lambda: None)
+        steps = LocalChanges(Source(leader.log), group, machine, request, lambda: None)
         while (step := next(steps, None)) is not None:
             for change in (change for batch in step.batches.values() for change in batch.to_pylist()):
                 if change[OPERATION] == DELETE_RANGE:
                     rows.clear()
                 elif change[OPERATION] == WRITE:
                     rows[change["k"]] = change["v"]
-                    self.injected["changes of transactions"] += 1
+                    self._injected["changes of transactions"] += 1
         self._followed[group] = machine.applied_index, rows
-        if rows != (there := _rows_of(machine.read("t1"))):
+        if rows != (there := _values_of(machine.read(TABLE))):
             raise Violation(f"the changes of group {group} make {rows}, and it has {there}")
+        if min(rows.values(), default=0) < 0:
+            raise Violation(f"group {group} has an overdrawn account: {rows}")
 
     def _check_sum(self, rows: dict[int, int], when: str) -> None:
         accounts = [value for key, value in rows.items() if key < ACCOUNTS]
         if (accounts or self._filled) and (sum(accounts) != ACCOUNTS * MONEY or min(accounts) < 0):
-            self._wrong.append(f"{when} the accounts have {accounts}")
+            raise Violation(f"{when} the accounts have {accounts}")
 
     # -- the end ---------------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """All money is there, in each replica the same, and what was written last."""
-        table = self._accounts()
-        if table is not None and table.partitioning is not None:
-            rows: dict[int, int] = {}
-            for number, voters in enumerate(table.partitioning.voters):
-                copies = [_rows_of(self._machine(node, table.group(number)).read("t1")) for node in voters]
-                if any(copy != copies[0] for copy in copies):
-                    raise Violation(f"partition {number}: its replicas differ")
-                rows |= copies[0]
-            self._check_sum(rows, "in the end")
-            for key in range(FIRST_NOTE, FIRST_NOTE + NOTES):
-                self.history.answer(self.history.read("the end", key, self.loop.now), rows.get(key, 0), self.loop.now)
-        self._check_reads()
-
-    def _machine(self, node: int, group: int) -> TableMachine:
-        process = self.nodes[node].process
-        assert process is not None
-        machine = process.hosted.machines[group]
-        assert isinstance(machine, TableMachine)
-        return machine
+        """All money is there. Adds a read of each other key to the history."""
+        if (table := self._accounts()) is None:
+            return
+        history, now = self._workload.history, self._loop.now
+        values = {key: row["v"] for key, row in self._view.rows(table).items()}
+        self._check_sum(values, "in the end")
+        for key in range(FIRST_NOTE, FIRST_NOTE + NOTES):
+            history.answer(history.read("the end", (TABLE, key), now), values.get(key), now)
 
 
 def _rows(key: int, value: int = 0) -> pa.RecordBatch:
@@ -336,12 +300,5 @@ def _change(kind: EntryKind, table: TableInfo, key: int, value: int) -> TableCha
     return TableChange(kind, table, _rows(key, value))
 
 
-def _rows_of(view: TableView) -> dict[int, int]:
-    if view.info.span is not None and view.info.span.closed:
-        return {}
-    return {row["k"]: row["v"] for row in view.scan().read_all().to_pylist()}
-
-
-def simulate_payments(seed: int, steps: int) -> Report:
-    """Play one history; see `PlacementSimulation.run`."""
-    return PaymentSimulation(seed).run(steps)
+def _values_of(view: TableView) -> dict[int, int]:
+    return {key: row["v"] for key, row in rows_of(view).items()}

@@ -15,6 +15,7 @@ from typing import Any, Final
 from marble.errors import UsageError
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.replica.catch_up import TURN_COST_MAX
+from marble.replica.cluster_clock import SLACK_US
 
 MILLISECOND: Final = 1000
 
@@ -67,6 +68,8 @@ class ClockFaults:
 
     drift: float = 0.01
     """The rate of a node's monotonic clock is wrong by up to this."""
+    skew_us: int = 1_000 * MILLISECOND
+    """A wall clock starts up to this much early or late."""
     jumps: float = 0.02
     """Wall clocks jump by up to an hour, in either direction."""
     astray: float = 0.0
@@ -98,6 +101,12 @@ class Operations:
     transfers: float = 0.03
     wipes: float = 0.0
     """Disks that are lost with all that is on them, where the others can do without."""
+    joins: float = 0.0
+    """A new node becomes a voter of group 0, and so gets partitions."""
+    drains: float = 0.0
+    """A node loses its vote in group 0, or is removed once it holds no partition any more."""
+    stops: float = 0.0
+    """Planned stops, of one node or of all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,10 +170,31 @@ class TableFiles:
 
 
 @dataclass(frozen=True, slots=True)
+class Partitions:
+    """Workloads on partitioned tables. Every simulated node can host partitions; all rates are 0 unless a plan sets them."""
+
+    creations: float = 0.0
+    """Of up to three tables, by hash or by range, or co-located with another; see `marble.testing.partitioned_tables`."""
+    ranged: float = 0.5
+    """Chance that a table is partitioned by range."""
+    writes: float = 0.0
+    reads: float = 0.0
+    alterations: float = 0.0
+    """Columns are added, dropped and renamed; twice as often an integer column becomes a float column."""
+    drops: float = 0.0
+    hints: float = 0.0
+    """Nodes ask to lead partitions, and as often report other loads."""
+    backups: float = 0.0
+    """Backups of the whole cluster, each restored into a new one; see `marble.testing.cluster_backups`."""
+    payments: float = 0.0
+    """Transactions over the partitions of a further table; see `marble.testing.payments`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """One mix of faults, load and configuration.
 
-    - ``nodes`` is how many voters a history begins with, ``groups`` how many Raft groups they share.
+    - ``nodes`` is how many voters a history begins with (0: `plan_for` draws 1 to 5), ``groups`` how many Raft groups they share.
     - ``seconds_max`` bounds the faulty part of a history in simulated time; ``heal_us`` is how long the healed cluster may take until
       all that was asked of it is done.
     """
@@ -180,24 +210,26 @@ class Plan:
     load: Load = field(default_factory=Load)
     tables: TableFiles | None = None
     """None: tables are in memory, and in snapshots."""
+    partitions: Partitions = field(default_factory=Partitions)
     tick_us: int = 100 * MILLISECOND
     apply_us: int = MILLISECOND
     election_ticks: int = 10
     heartbeat_ticks: int = 2
-    election_spread_ticks: int = 0
-    """0: the core's own. Most histories have that: who waits for different times does more that differs."""
     snapshot_distance: int = 40
     """Tiny, so that snapshots are taken, sent and purged behind all the time."""
     snapshot_tail: int = 15
     catch_up_cost_max: int = TURN_COST_MAX
+    memory_bytes_max: int = 4096
+    """Of a node's memtables. Some dozens of writes, so that committed entries often wait for a flush."""
     lease_reads: bool = False
-    clock_drift_allowed: float = 0.01
     quiesce_ticks: int = 0
     priorities: bool = False
     pre_vote: bool = True
     check_quorum: bool = True
     one_by_one: float = 0.3
     """Chance that a node sends entries one to a message, so that a message may carry old terms only (Raft figure 8)."""
+    late_turns: float = 0.3
+    """Chance that a node handles an input only together with what arrives next."""
     lending: float = 0.7
     """Chance that a group of a node lends its log to the native kernel while its leader is steady."""
     follower_reads: bool = False
@@ -205,8 +237,6 @@ class Plan:
     it: planted bugs and former faults need the others' histories as they are."""
     row_reads: bool = False
     """A read at such a leader waits only until the writes of its row are applied. Few plans have it, for the same reason."""
-    clock_beats: bool = False
-    """All nodes tell each other their clocks, and not only followers their leaders. One has it."""
     all_calls: bool = False
     """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. Few have it."""
     sessions: SessionLimits | None = None
@@ -215,6 +245,8 @@ class Plan:
     """Chance that a fault hits one that takes itself for a leader, rather than anybody: that is where most of a history is made."""
     company: float = 0.0
     """Chance that such a one is cut off together with another node."""
+    in_swarm: bool = True
+    """Whether a swarm may draw from this plan, if its tables are in memory."""
     heal_us: int = 60_000 * MILLISECOND
     back_timeouts: int = 0
     """Within so many election timeouts of the end of all faults each group commits something anew, and all its members apply it.
@@ -226,6 +258,13 @@ class Plan:
         """Between the numbers in a session. Kernels count on how far apart those are that it still knows, also where it keeps few."""
         return 1 if self.sessions is None else SESSION_ANSWERS_MAX // self.sessions.answers
 
+    @property
+    def clocks_agree(self) -> bool:
+        """Whether all wall clocks show the same time, and no message is late enough to hide that."""
+        clocks, network = self.clocks, self.network
+        faults = clocks.drift, clocks.skew_us, clocks.jumps, clocks.astray, clocks.pauses, network.slow, network.lags
+        return not any(faults) and self.sessions is None and network.delay_us < SLACK_US
+
     def healed(self) -> Plan:
         """The same cluster and clients without any fault."""
         return replace(
@@ -234,9 +273,10 @@ class Plan:
                 delay_us=self.network.delay_us, slow=0, loss=0, duplication=0, split=0, cuts=0, lags=0, breaks=0
             ),
             disk=DiskFaults(sync_us=self.disk.sync_us, slow=0),
-            clocks=ClockFaults(drift=self.clocks.drift, jumps=0, pauses=0),
+            clocks=ClockFaults(self.clocks.drift, self.clocks.skew_us, jumps=0, pauses=0),
             process=ProcessFaults(crashes=0, kills=0, blackouts=0, elections=0),
             operations=Operations(transfers=0),
+            partitions=Partitions(),
             load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, lines=0),
             tables=None if self.tables is None else replace(self.tables, load=0, flips=0, losses=0, read_errors=0),
         )
@@ -256,7 +296,32 @@ _CALLS: Final = replace(
     lending=0.9,
     row_reads=True,
     all_calls=True,
+    in_swarm=False,
 )
+
+_TABLES: Final = Partitions(creations=0.5, writes=40.0, reads=5.0, alterations=0.25, drops=0.025, hints=0.2)
+
+_PLACEMENT: Final = replace(
+    _CALM,
+    name="placement",
+    nodes=0,
+    network=NetworkFaults(3000, slow=0, duplication=0, cuts=0.15, cut_us=5_000_000, lags=0, ways="both", partial=0),
+    clocks=ClockFaults(drift=0, skew_us=0, jumps=0, pauses=0),
+    process=ProcessFaults(0.08, kills=0, blackouts=0, elections=0),
+    operations=Operations(transfers=0, wipes=0.02, joins=0.12, drains=0.15, stops=0.15),
+    load=Load(clients=0, timeout_us=10_000_000, leases=0.0),
+    tables=TableFiles(load=0),
+    partitions=_TABLES,
+    snapshot_tail=10,
+    memory_bytes_max=8192,
+    lending=0.5,
+    all_calls=True,
+    at_leaders=0.2,
+    heal_us=120_000 * MILLISECOND,
+)
+
+_STEADY: Final = replace(_PLACEMENT, nodes=3, operations=Operations(transfers=0.3))
+"""Three nodes that stay, so that more of a history goes to the workload."""
 
 PLANS: Final[dict[str, Plan]] = {
     plan.name: plan
@@ -345,6 +410,7 @@ PLANS: Final[dict[str, Plan]] = {
             at_leaders=0.6,
             company=0.8,
             follower_reads=True,
+            in_swarm=False,
         ),
         # Reads come while writes are answered and not applied yet, of their rows and of others.
         replace(
@@ -358,6 +424,7 @@ PLANS: Final[dict[str, Plan]] = {
             apply_us=30 * MILLISECOND,
             lending=0.9,
             row_reads=True,
+            in_swarm=False,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.
         replace(
@@ -399,6 +466,13 @@ PLANS: Final[dict[str, Plan]] = {
             name="merges",
             load=Load(clients=2, leases=0.0),
             tables=TableFiles(load=40.0, keys=20, retention=8, meters=True),
+        ),
+        # Clients retry before their first attempt is applied.
+        replace(
+            _CALLS,
+            name="retries",
+            load=Load(6, 30_000, 40_000, keys=2, reads=0.1, conditions=0.5, leases=0.0, exact=1.0),
+            tables=TableFiles(load=0),
         ),
         # Writes come in lines, which are refused or lost in their middle and go on elsewhere.
         replace(_CALLS, name="lines", load=Load(2, 30_000, 500_000, stray=0.1, lines=3), tables=None),
@@ -450,13 +524,51 @@ PLANS: Final[dict[str, Plan]] = {
             snapshot_distance=20,
             groups=2,
         ),
+        # Partitions move and split while nodes join, are drained, stop, crash and lose their disks.
+        _PLACEMENT,
+        # The same faults, with transactions over partitions whose clients stall or disappear.
+        replace(_PLACEMENT, name="payments", partitions=Partitions(hints=0.2, payments=40.0)),
+        # And with backups of the whole cluster, from which new clusters start.
+        replace(_PLACEMENT, name="cluster-backups", partitions=replace(_TABLES, backups=0.3)),
+        # Ranges split while their keys are written and read all the time.
+        replace(_STEADY, name="splits", partitions=Partitions(creations=1.0, ranged=1.0, writes=80.0, reads=120.0)),
+        # Partitions follow one schema change after the other while their leaders change.
+        replace(
+            _STEADY,
+            name="alterations",
+            operations=Operations(transfers=1.5),
+            partitions=Partitions(creations=1.0, ranged=0.0, writes=25.0, reads=2.0, alterations=1.5),
+        ),
+        # The membership changes as fast as it can, on a slow network, while leaders are cut off and replaced.
+        replace(
+            _CALM,
+            name="reconfigurations",
+            network=NetworkFaults(40_000, cuts=0.4, cut_us=4_000_000, ways="both", partial=0.1, flap=0.0),
+            process=ProcessFaults(0, 0, blackouts=0, elections=0.2),
+            operations=Operations(changes=4.0, transfers=0.1),
+            load=Load(clients=6, think_us=100_000, timeout_us=700_000, keys=1, reads=0.6, leases=0.0, stray=0.6),
+            check_quorum=False,
+            lending=0.9,
+            at_leaders=0.8,
+            company=0.8,
+            in_swarm=False,
+        ),
+        # Nodes restart so quickly that answers to their last run are still in flight.
+        replace(
+            _CALM,
+            name="restarts",
+            network=NetworkFaults(5_000, 0.3, 600_000, cuts=0.1, cut_us=2_000_000),
+            process=ProcessFaults(0.5, 0.5, 50_000, elections=0.1),
+            load=Load(clients=8, think_us=50_000, timeout_us=500_000, keys=2, reads=0.5, leases=0.0, stray=0.6),
+            at_leaders=0.0,
+            in_swarm=False,
+        ),
     )
 }
 """The mixes that have a name. ``swarm`` and ``swarm-files`` are not among them: see `plan_for`."""
 
-_ONE: Final = replace(_CALM, back_timeouts=2, election_spread_ticks=5)
-"""Of one kind of fault, with the election timeouts of real nodes: an election that begins when the fault ends takes at most one and a
-half, if no vote is split."""
+_ONE: Final = replace(_CALM, back_timeouts=2)
+"""Of one kind of fault. An election that begins when the fault ends takes at most one and a half timeouts, if no vote is split."""
 
 _CUT: Final = NetworkFaults(loss=0, duplication=0, cuts=0.4, ways="both", partial=0.0, flap=0.0, lags=0)
 _BARE: Final = replace(_CUT, cuts=0, slow=0, breaks=0)
@@ -479,7 +591,7 @@ SCENARIOS: Final[dict[str, Plan]] = {
         replace(_ONE, name="stopped", clocks=ClockFaults(jumps=0, pauses=0.15, pause_us=6_000 * MILLISECOND)),
         replace(_ONE, name="silent-peer", clocks=ClockFaults(jumps=0, pauses=0.15, pause_us=60_000 * MILLISECOND)),
         replace(_ONE, name="slow-disk", disk=DiskFaults(slow=0.5, slow_us=1_000 * MILLISECOND)),
-        replace(_ONE, name="wrong-clock", clocks=ClockFaults(jumps=0, astray=0.5, pauses=0), clock_beats=True),
+        replace(_ONE, name="wrong-clock", clocks=ClockFaults(jumps=0, astray=0.5, pauses=0)),
         # A real node waits while its disk is full. Here nothing can wait: the node ends, and somebody starts it again when there is room.
         replace(_ONE, name="full-disk", disk=DiskFaults(slow=0, full=0.1)),
     )
@@ -489,9 +601,7 @@ SCENARIOS: Final[dict[str, Plan]] = {
 
 SWARM: Final = "swarm"
 SWARM_FILES: Final = "swarm-files"
-_IN_MEMORY: Final = [
-    name for name, plan in PLANS.items() if plan.tables is None and not (plan.follower_reads or plan.row_reads)
-]
+_IN_MEMORY: Final = [name for name, plan in PLANS.items() if plan.tables is None and plan.in_swarm]
 
 
 def plan_for(name: str, seed: int, nodes: int = 0) -> Plan:
@@ -514,7 +624,7 @@ def plan_for(name: str, seed: int, nodes: int = 0) -> Plan:
     else:
         known = ", ".join((SWARM, SWARM_FILES, *PLANS, *SCENARIOS))
         raise UsageError(f"there is no plan {name!r}: choose one of {known}")
-    return replace(plan, nodes=nodes) if nodes else plan
+    return replace(plan, nodes=nodes or plan.nodes or Random(f"nodes {seed}").randint(1, 5))
 
 
 def _drawn(random: Random) -> Plan:

@@ -1,43 +1,44 @@
-"""One life of a simulated node's process: all that a crash takes. The production core, driver and log, run by events.
+"""One run of a simulated node's process: production's `HostedGroups` and `PartitionGroups`, driven by events in place of the engine.
 
-Rule 1: a sync and an apply job are events of their own, as they are threads of their own in `marble.node.node`: the core goes
-        on meanwhile, and a crash may come between any two.
+A sync, an apply job and a file job are separate events, as they have separate threads in `marble.node.engine`. The cores go on
+meanwhile, and a crash may come between any two events.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final, cast
 
 import pyarrow as pa
 
 from marble._core.plain import checked_table, plain_keys, plain_table
-from marble._core.raft import Proposal, slots_of_change
-from marble.errors import NotLeaderError, UnavailableError
+from marble._core.raft import Proposal, entry_heads, payload_at, slots_of_change
 from marble.logstore.log import Log
-from marble.logstore.replay import GroupState
-from marble.logstore.snapshots import SnapshotStore
 from marble.lsm import payload
 from marble.model.features import LEVEL_OF
-from marble.model.machine import FeatureMachine
+from marble.model.machine import StateMachine
 from marble.model.schema import TableInfo
+from marble.node.handover import Handover
+from marble.node.hosted_groups import HostedGroups
+from marble.node.node import GROUP
+from marble.node.options import NodeOptions
+from marble.node.partition_groups import CROWD, PartitionGroups, ended
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
-from marble.replica.futures import Committed, PendingFutures, promise
+from marble.replica.futures import Committed, Offer, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import CompactJob, FileJob, MachineJob, RebuildJob, RestoreJob, WriteJob
 from marble.replica.lending import Lending
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
-from marble.replica.recovery import recover
-from marble.replica.snapshot_policy import SnapshotPolicy
+from marble.runtime.metrics import Metrics
 from marble.runtime.settling import EngineFuture
 from marble.testing import invariants
-from marble.testing.clocks import SimulatedClock
 from marble.testing.context import SimulationContext
 from marble.testing.disk import SimulatedFiles
 from marble.testing.fast_path import SimulatedReplicator, cannot_fail, refuse_word
@@ -47,10 +48,15 @@ from marble.testing.network import LOST_US
 from marble.testing.observed import GroupReplica, ObservedLog
 from marble.testing.tables import NodeTables
 from marble.transport.wire.codec import Envelope
-from marble.types import EntryKind, HardState, Members
+from marble.types import INDEX_MAX, EntryKind, Members
 
 PIECE_BYTES_MAX: Final = 512
 """Small, so that a snapshot travels in many pieces."""
+
+APPEND_BYTES_MAX: Final = 4096
+
+RANGE_BYTES_MAX: Final = 200
+"""A range splits when it has more than about a dozen rows."""
 
 CALLED: Final = frozenset({EntryKind.TRANSACTION, EntryKind.CONDITIONAL, EntryKind.LEASE})
 """What clients' streams of calls bring without Python (``marble/_core/net/replication/called_changes.hpp``)."""
@@ -61,19 +67,34 @@ ALL_CALLED: Final = CALLED | {EntryKind.WRITE, EntryKind.DELETE, EntryKind.ADJUS
 LOG_BYTES_MAX: Final = 96 * 1024
 """Three segments: a group that seldom writes has to let go of the log."""
 
-MEMORY_BYTES_MAX: Final = 4096
-"""Some dozens of writes: what is committed often waits for files."""
+
+def endpoint(node: int) -> str:
+    """The address of a simulated node."""
+    return f"node-{node}:1"
+
+
+class _ObservedGroups(HostedGroups):
+    """Reports each group that it opens, with its initial members."""
+
+    opened: Callable[[int, Members], None]
+
+    def add(self, group: int, machine: StateMachine, genesis: Members, *arguments: Any, **keywords: Any) -> Driver:
+        driver = super().add(group, machine, genesis, *arguments, **keywords)
+        self.opened(group, genesis)
+        return driver
 
 
 class SimulatedProcess:
-    """A process that has just opened its log.
+    """A process that has opened its log and recovered the groups that all nodes share.
 
     Parameters
     ----------
-    context, number, life, clock, files, tables, log
-        The simulation; the node, which life of it this is, and what it finds.
+    context, number, life, files, tables, log
+        The simulation; the node, which run of it this is, and what it finds.
+    genesis
+        The initial members; none for a node that joins.
     if_alive
-        Lets an action of a life happen when the process is awake, if that life still lasts.
+        Runs an action of one run when the process is awake, unless that run has ended.
     kernel
         The same for what the kernel does while the process is paused.
 
@@ -88,27 +109,34 @@ class SimulatedProcess:
         context: SimulationContext,
         number: int,
         life: int,
-        clock: SimulatedClock,
         files: SimulatedFiles,
         tables: NodeTables,
         log: Log,
+        genesis: Members,
         if_alive: Callable[..., None],
         kernel: Callable[..., None],
     ) -> None:
         self.id = number
-        self.clock = clock
-        self.files = files
+        self.clock = clock = context.clocks[number]
         self.tables = tables
         self.replicas: dict[int, GroupReplica] = {}
         self._life = life
+        self._files = files
         self._context = context
         self._loop = context.loop
-        self.log = self._log = ObservedLog(log, number, context.ledgers, lambda group: context.cores[group].get(number))
         self._if_alive = if_alive
         self._kernel = kernel
         self._borrowers: dict[int, SimulatedReplicator] = {}
-        plan = context.plan
-        self._clocks = NodeClocks(number, clock.wall_us, clock.monotonic_us)
+        self._offering: set[int] = set()
+        self._unsynced: list[Write] = []
+        self._purge = self._purging = self._syncing = self._pumping = self._offered = False
+        self._ticks = 0
+        self._clocks_agree = context.plan.clocks_agree and not context.healed
+        self._stopping: tuple[Handover, Callable[[], None]] | None = None
+        observed = ObservedLog(log, number, context.ledgers, lambda group: context.cores[group].get(number))
+        observed.check_recovered()
+        self.log = self._log = cast(Log, observed)
+        plan, options = context.plan, self._options(genesis)
         self._groups = Groups(
             number,
             self._send,
@@ -116,101 +144,131 @@ class SimulatedProcess:
             plan.election_ticks,
             life + 1,
             LogLength(log, LOG_BYTES_MAX),
-            MemtableMemory(MEMORY_BYTES_MAX),
-            self._clocks if plan.clock_beats else None,
+            MemtableMemory(plan.memory_bytes_max),
+            NodeClocks(number, clock.wall_us, clock.monotonic_us),
             CatchUpBudget(log, plan.catch_up_cost_max),
         )
-        self._unsynced: list[Write] = []
-        self._purge = False
-        self._purging = False
-        self._syncing = False
-        self._pumping = False
-
-    def open_group(self, group: int, ledger: Ledger, log: Log, genesis: Members) -> None:
-        """Recover a group as a node does at its start, and hold what is found to what the witness knows."""
-        plan = self._context.plan
-        found = log.groups.get(group)
-        self._check_survived(ledger, found)
-        machine = self.tables.machine(ledger)
-        store = SnapshotStore(self.files, group)
-        recovered = recover(group, found, store, genesis, machine)
-        raft = Raft(self._context.core_config(self.id), recovered.state)
-        borrower = None
-        if self._loop.chance(plan.lending):
-            borrower = SimulatedReplicator(
-                group,
-                self.id,
-                self._log,
-                lambda envelope: self._post(envelope),
-                lambda written: self._loop.after(self._loop.between(20, 3000), self._if_alive, self._life, written),
-                lambda missed: self._loop.after(LOST_US, self._if_alive, self._life, missed),
-                lambda: self._look(group),
-                lambda: self._look(group),
-                self._loop.chance,
-                lambda: self._loop.chance(self._context.plan.network.breaks),
-                ledger.certain.add,
-                self._life << 32,
-                plan.follower_reads,
-            )
-        driver = Driver(
-            group,
-            raft,
+        self.hosted = _ObservedGroups(
+            options,
+            files,
             self._log,
-            machine,
-            self._groups.post,
-            store=store,
-            policy=SnapshotPolicy(
-                distance=plan.snapshot_distance,
-                tail=plan.snapshot_tail,
-                piece_bytes_max=PIECE_BYTES_MAX,
-                patience_ticks=plan.election_ticks,
-            ),
-            replicated=recovered.endpoints,
-            clocks=self._clocks,
-            pace=None if plan.tables is None else lambda nbytes: self.tables.meanwhile(self.replicas[group]),
-            lending=None
-            if borrower is None
-            else Lending(
-                group, raft, self._log, borrower, 4096, partial(self._accepts, group), partial(self._take_over, group)
-            ),
+            self._groups,
+            clock,
+            self._loop.random,
+            Metrics(),
+            pace=lambda nbytes: tables.meanwhile(self.replicas),
+            offer=self._take_offer,
+            release=lambda nbytes: None,
+            left=self._closed,
+            lender=self._lender,
         )
-        self._groups.add(driver)
-        self.replicas[group] = replica = GroupReplica(driver, machine, ledger, self._promises(ledger, raft), store)
-        if borrower is not None:
-            self._borrowers[group] = borrower
-        self._context.cores[group][self.id] = raft
-        invariants.after_input(ledger, raft, self._context.cores[group])
+        self.hosted.opened = self._opened
+        for group in context.shared_groups:
+            self.hosted.add(group, tables.machine(group), genesis)
+        self.catalog = self.replicas[GROUP].machine
+        crowd = CROWD if number % 2 else 0  # Some nodes behave as if they had many partitions.
+        # Moves rely on the quorum check to notice silent members. No configuration can turn it off.
+        options = replace(options, check_quorum=True)
+        self.partitions = PartitionGroups(
+            self.hosted, self.catalog, tables.machine, options, files, log.groups, crowd, self.misses
+        )
+
+    def _options(self, genesis: Members) -> NodeOptions:
+        plan = self._context.plan
+        return NodeOptions(
+            cluster_id=self._context.cluster_id,
+            node_id=self.id,
+            endpoints={node: endpoint(node) for node in (*genesis.voters, self.id)},
+            tick_ms=plan.tick_us / 1000,
+            election_ticks=plan.election_ticks,
+            heartbeat_ticks=plan.heartbeat_ticks,
+            pre_vote=plan.pre_vote,
+            check_quorum=plan.check_quorum,
+            append_bytes_max=1 if self._loop.chance(plan.one_by_one) else APPEND_BYTES_MAX,
+            propose_timeout_s=plan.load.timeout_us / SECOND,
+            read_timeout_s=plan.load.timeout_us / SECOND,
+            snapshot_distance=plan.snapshot_distance,
+            purge_tail=plan.snapshot_tail,
+            snapshot_piece_bytes=PIECE_BYTES_MAX,
+            scrub_interval_s=0,
+            priority=self.id % 3 if plan.priorities else 0,
+            lease_reads=plan.lease_reads,
+            quiesce_ticks=plan.quiesce_ticks,
+            range_bytes_max=RANGE_BYTES_MAX,
+            join=not genesis.voters,
+        )
+
+    def misses(self, other: int) -> bool:
+        """See `marble.node.node.Node.misses`."""
+        return other != self.id and not self._context.reaches(self.id, other)
+
+    # -- groups come and go ------------------------------------------------------------------------------------------
+
+    def _lender(self, group: int) -> Callable[[Raft], Lending] | None:
+        context, loop = self._context, self._loop
+        if not loop.chance(context.plan.lending):
+            return None
+        ledger = context.ledger(group)
+        borrower = self._borrowers[group] = SimulatedReplicator(
+            group,
+            self.id,
+            self._log,
+            self._post,
+            lambda written: self.after(loop.between(20, 3000), written),
+            partial(self.after, LOST_US),
+            partial(self._look, group),
+            partial(self._look, group),
+            loop.chance,
+            lambda: loop.chance(context.plan.network.breaks),
+            (lambda entry: None) if ledger is None else ledger.certain.add,
+            self._life << 32,
+            context.plan.follower_reads,
+        )
+        accepts, take_over = partial(self._accepts, group), partial(self._take_over, group)
+        return lambda raft: Lending(group, raft, self._log, borrower, APPEND_BYTES_MAX, accepts, take_over)
+
+    def _opened(self, group: int, genesis: Members) -> None:
+        ledger = self._context.ledger(group)
+        self.replicas[group] = replica = GroupReplica(self.hosted.requests[group], ledger)
+        replica.machine.clock = None  # Rows expire by the log's time alone, which the model knows.
+        self._context.cores[group][self.id] = replica.raft
+        if ledger is not None:
+            ledger.expected_logs.setdefault(self.id, ExpectedLog())
+            ledger.founders = ledger.founders if ledger.founders.voters else genesis
+            replica.pending._ask = partial(self._ask_read, ledger, replica.pending._ask)
+        self._check(replica)
         self.tables.check_start(replica)
 
-    def _check_survived(self, ledger: Ledger, found: GroupState | None) -> None:
-        """Compare what the log found with what the witness knows to be there, and note it as what is there now."""
-        hard_state = found.hard_state if found else HardState()
-        terms: list[int] = []
-        if found:
-            behind = found.term_index.span(found.first_index, found.last_index + 1).terms()
-            terms = [*ledger.committed[: found.purged_index], *behind]
-        expected_log = ledger.expected_logs.get(self.id)
-        if expected_log is not None:
-            invariants.durable_survives(expected_log, self.id, hard_state, terms)
-        ledger.expected_logs[self.id] = ExpectedLog(hard_state, terms, list(terms))
+    def _ask_read(self, ledger: Ledger, ask: Callable[[int, bool], None], request: int, lease: bool) -> None:
+        ledger.reads[self.id, request] = len(ledger.committed)
+        ask(request, lease)
 
-    def _promises(self, ledger: Ledger, raft: Raft) -> PendingFutures:
-        def ask(request: int, lease: bool) -> None:
-            ledger.reads[self.id, request] = len(ledger.committed)
-            raft.read_index(request, self.clock.monotonic_us(), lease)
+    def _closed(self, group: int) -> None:
+        replica = self.replicas.pop(group)
+        if replica.requests.refusal is None:  # Else its table was dropped.
+            invariants.no_voter_leaves(group, replica.raft)
+        self._borrowers.pop(group, None)
+        self._offering.discard(group)
+        del self._context.cores[group][self.id]
+        if replica.ledger is not None:
+            replica.ledger.forget_life(self.id)
 
-        timeout_s = self._context.plan.load.timeout_us / SECOND
-        return PendingFutures(timeout_s, timeout_s, ask, ask_again_ticks=self._context.plan.heartbeat_ticks)
+    def hand_over(self, then: Callable[[], None]) -> None:
+        """Prepare a planned stop: transfer the leadership of all groups, `then` report that it is done."""
+        handover = Handover(self.hosted, lambda: self.replicas, partial(self._context.reaches, self.id))
+        self._stopping = self._stopping or (handover, then)
+        self.pump()
+
+    # -- what comes in -----------------------------------------------------------------------------------------------
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
         """Take a packet from the network."""
         for envelope in envelopes:
-            self._loop.note(self.id, "takes {}", envelope.message)
-            replica = self.replicas[envelope.group]
+            self._loop.note(self.id, "takes in group {}: {}", envelope.group, envelope.message)
             borrower = self._borrowers.get(envelope.group)
             if borrower is None and refuse_word(envelope, self._post):
                 continue
-            refused = partial(self._refused, envelope)
+            refused = partial(self.receive, [envelope])
             self._groups.settle()
             taken = borrower is not None and borrower.take_in(envelope.message, envelope.batch, refused)
             self._context.injected["messages taken by borrowers"] += taken
@@ -220,40 +278,75 @@ class SimulatedProcess:
                 self._groups.use(envelope.group)
             else:
                 self._groups.receive(envelope)
-            self._check(replica)
+            if envelope.group in self.replicas:
+                self._check(self.replicas[envelope.group])
         self._pump_soon()
 
     def _look(self, group: int) -> None:
-        self._groups.use(group)
-        self._groups.settle()
-        self._check(self.replicas[group])
+        if group in self.replicas:  # It may have ended since.
+            self._groups.use(group)
+            self._groups.settle()
+            self._check(self.replicas[group])
 
-    def _refused(self, envelope: Envelope) -> None:
-        self.receive([envelope])
+    def catch_up(self) -> None:
+        """Let all cores learn what the native replicators have done."""
+        for group in self.replicas:
+            self._look(group)
+        self.pump()
 
     def _post(self, envelope: Envelope) -> None:
         self._send(envelope.message.to, [envelope])
 
     def propose(self, group: int, proposal: Proposal, future: Future[Committed], first: bool = True) -> None:
         """Take a client's write. `first`: no other attempt under its stamp was sent before this one."""
-        borrower = self._borrowers.get(group)
-        all_calls = self._context.plan.all_calls
+        if not (group in self._borrowers and self._loop.chance(0.5) and self._lend(group, proposal, future, first)):
+            self.offer(group, [(proposal, future)])
+
+    def _lend(self, group: int, proposal: Proposal, future: Future[Committed], first: bool) -> bool:
+        """Give a write to the native replicator. False if it does not take such a write now."""
+        context, machine = self._context, self.replicas[group].machine
+        all_calls = context.plan.all_calls
         plain = proposal.kind is EntryKind.WRITE and not proposal.session
-        called = proposal.kind in (ALL_CALLED if all_calls else CALLED) and self._knows(group, proposal.kind)
-        if borrower is not None and (plain or called) and self._loop.chance(0.5):
-            self._groups.settle()
-            certain = self._is_certain(group, proposal, first) if all_calls else plain
-            if borrower.write(proposal, future, until_applied=not certain, slots=self._slots(group, proposal)):
-                self._context.injected["writes taken by borrowers"] += 1
-                if all_calls:
-                    self._context.injected[f"{'certain ' if certain else ''}calls of kind {proposal.kind.name}"] += 1
-                return
-        self.offer(group, [(proposal, future)])
+        called = proposal.kind in (ALL_CALLED if all_calls else CALLED)
+        if not (plain or (called and machine.feature_level >= LEVEL_OF.get(proposal.kind, 0))):
+            return False
+        self._groups.settle()
+        certain = (plain or all_calls) and self._is_certain(group, proposal, first)
+        shared = group in context.shared_groups
+        if not (certain or shared):
+            return False  # It may have to wait for a distributed transaction.
+        # An entry that is not applied yet may have locked keys of a partition, or moved them away.
+        known_at = INDEX_MAX if shared else machine.applied_index
+        slots = self._slots(group, proposal)
+        if not self._borrowers[group].write(proposal, future, known_at, until_applied=not certain, slots=slots):
+            return False
+        context.injected["writes taken by borrowers"] += 1
+        if all_calls:
+            context.injected[f"{'certain ' if certain else ''}calls of kind {proposal.kind.name}"] += 1
+        return True
 
     def offer(self, group: int, offers: Sequence[tuple[Proposal, Future[Committed]]]) -> None:
         """Take writes for the core, which is given them together."""
-        self.replicas[group].offers.extend(offers)
+        for proposal, future in offers:
+            self._take_offer(group, Offer(proposal, future, None))
         self._pump_soon()
+
+    def _take_offer(self, group: int, offer: Offer) -> None:
+        if group in self.replicas:
+            self._check_split(self.replicas[group], offer)
+            self.replicas[group].requests.offer(offer)
+            self._offering.add(group)
+            self._offered = True
+        else:
+            offer.future.set_exception(ended())
+
+    def _check_split(self, replica: GroupReplica, offer: Offer) -> None:
+        """A partition takes over a range only after the rows that were sent to it have arrived."""
+        if offer.proposal.kind is EntryKind.FILL_SPAN:
+            replica.last_fill = offer.future
+        elif offer.proposal.kind is EntryKind.SET_SPAN and replica.last_fill is not None:
+            text = f"node {self.id} opens the range of group {replica.group} while its rows are in flight"
+            invariants.hold(replica.last_fill.done(), text)
 
     def take_in_line(self, group: int, proposal: Proposal, future: Future[Committed]) -> bool:
         """Have a borrower take a write of a line, if it can be answered when it is committed."""
@@ -262,7 +355,7 @@ class SimulatedProcess:
             return False
         return self._borrowers[group].write(proposal, future, slots=self._slots(group, proposal))
 
-    def after(self, delay_us: int, action: Callable[[], None]) -> None:
+    def after(self, delay_us: int, action: Callable[[], object]) -> None:
         """Let `action` happen then, if this process still runs."""
         self._loop.after(delay_us, self._if_alive, self._life, action)
 
@@ -270,6 +363,8 @@ class SimulatedProcess:
         """As `PendingRequests.accepts_writes`: too few entries wait to be applied to use up the room that sessions have."""
         limits, replica = self._context.plan.sessions, self.replicas[group]
         waiting = replica.raft.last_index - replica.raft.applied_index
+        if replica.requests.refusal is not None:
+            return False
         return limits is None or (replica.machine.sessions_are_roomy and waiting <= limits.sessions // 2)
 
     def _is_certain(self, group: int, proposal: Proposal, first: bool | None) -> bool:
@@ -310,11 +405,6 @@ class SimulatedProcess:
         applied = self.replicas[group].machine.applied_index
         return None if borrower is None else borrower.changes(since, tables, applied)
 
-    def _knows(self, group: int, kind: EntryKind) -> bool:
-        """Whether the log of `group` has had entries of the level of `kind`. Until then the real server proposes them through Python."""
-        machine = self.replicas[group].driver.machine
-        return isinstance(machine, FeatureMachine) and machine.feature_level >= LEVEL_OF.get(kind, 0)
-
     def _take_over(self, group: int, indexes: Sequence[int], term: int) -> None:
         now = self.clock.monotonic()
         for index in indexes:
@@ -322,16 +412,20 @@ class SimulatedProcess:
 
     def act(self, group: int, action: Callable[[Driver], object]) -> None:
         """Let an operator do something with the driver of `group`."""
-        action(self._groups.use(group))
-        self._check(self.replicas[group])
-        self._pump_soon()
+        if group in self.replicas:
+            action(self._groups.use(group))
+            self._check(self.replicas[group])
+            self._pump_soon()
 
     def read_index(self, group: int, future: Future[int], lease: bool, slots: Sequence[int] = ()) -> None:
         """Take a client's read. With `slots` it waits only for the writes that share one."""
-        borrower = self._borrowers.get(group)
-        if borrower is not None and self._loop.chance(0.5):
+        if group not in self.replicas:
+            future.set_exception(ended())
+            return
+        borrower, ledger = self._borrowers.get(group), self.replicas[group].ledger
+        if borrower is not None and ledger is not None and self._loop.chance(0.5):
             self._groups.settle()
-            confirmed: Future[int] = promise(_Confirmation(self.replicas[group].ledger, self.id))
+            confirmed: Future[int] = promise(_Confirmation(ledger, self.id))
             confirmed.add_done_callback(partial(self._confirmed, group, future, slots))
             if borrower.read(confirmed):
                 self._context.injected["reads taken by borrowers"] += 1
@@ -348,31 +442,48 @@ class SimulatedProcess:
             return
         applied = self.replicas[group].machine.applied_index
         if slots and self._borrowers[group].last_write(confirmed.result(), slots) <= applied:
-            self._context.injected["reads that passed writes"] += applied < confirmed.result()
+            if applied < confirmed.result():
+                self._loop.guarded(self._check_passed)(group, applied, confirmed.result(), slots)
             future.set_result(confirmed.result())
             return
         self.replicas[group].pending.add_applied(future, confirmed.result(), self.clock.monotonic())
-        self._loop.after(0, self._if_alive, self._life, self._pump_soon)
+        self.after(0, partial(self.act, group, lambda driver: None))
+
+    def _check_passed(self, group: int, applied: int, index: int, slots: Sequence[int]) -> None:
+        """A read may pass the committed entries after `applied` up to `index` only if they write other rows."""
+        self._context.injected["reads that passed writes"] += 1
+        with self._files.undisturbed():
+            entries = self._log.read(group, applied + 1, index + 1)
+        for row, (at, kind, _, _, _, table) in enumerate(entry_heads(entries)):
+            if kind == EntryKind.WRITE:
+                written = self._slots(group, Proposal(kind, table, payload_at(entries, row)))
+                invariants.hold({*written}.isdisjoint(slots), f"a read at node {self.id} passes entry {at} of its row")
 
     def tick(self) -> None:
         """A tick of the engine's clock has passed."""
+        plan, now = self._context.plan, self.clock.monotonic()
         self._groups.tick(self.clock.monotonic_us())
-        now = self.clock.monotonic()
-        for replica in self.replicas.values():
+        self._ticks += 1
+        for group, replica in self.replicas.items():
             self._check(replica)
             # A leader whose files are damaged begins the next transfer in the tick that ends the last.
-            if self._context.plan.tables is None:
-                invariants.a_transfer_ends(replica.ledger, replica.raft, self._context.plan.election_ticks)
-            replica.pending.expire(now)
-        if self._context.plan.tables is not None and self._log.room.rests(now):
+            if replica.ledger is not None and replica.machine.store is None:
+                invariants.a_transfer_ends(replica.ledger, replica.raft, plan.election_ticks)
+            if replica.requests.tick(now):
+                self._groups.use_alone(group)
+        if plan.tables is not None and self._log.room.rests(now):
             self._context.injected["logs at rest"] += 1
             self._purge = True
+        # A group that has ended lets go of the log without a driver.
+        self._purge |= self._groups.log_is_long and self._ticks % plan.election_ticks == 0
+        self.partitions.tick()
         self._pump_soon()
 
     # -- what it does ------------------------------------------------------------------------------------------------
 
     def _check(self, replica: GroupReplica) -> None:
-        invariants.after_input(replica.ledger, replica.raft, self._context.cores[replica.ledger.group])
+        if replica.ledger is not None:
+            invariants.after_input(replica.ledger, replica.raft, self._context.cores[replica.group])
 
     def _pump_soon(self) -> None:
         """Do what there is to do, now or together with what comes in next."""
@@ -380,75 +491,67 @@ class SimulatedProcess:
         for replica in self.replicas.values():
             # The core may have heard of more than what came in.
             self._check(replica)
-        if self._pumping:
-            return
-        if self._loop.random.random() < 0.3:
-            self._pumping = True
-            self._loop.after(self._loop.between(50, 3000), self._if_alive, self._life, self._pump_late)
+        if self._pumping or self._loop.chance(self._context.plan.late_turns):
+            self._pump_after(self._loop.between(50, 3000))
         else:
             self.pump()
+
+    def _pump_after(self, delay_us: int) -> None:
+        if not self._pumping:
+            self._pumping = True
+            self.after(delay_us, self._pump_late)
 
     def _pump_late(self) -> None:
         self._pumping = False
         self.pump()
 
     def pump(self) -> None:
-        """Do what there is to do now."""
-        groups = self._groups
-        for group, replica in self.replicas.items():
-            if replica.offers:
-                self._offer(group, replica)
+        """Run one turn of the engine, and schedule another if this one has left work."""
+        if self._stopping is not None and self._stopping[0].step():
+            self.after(0, self._stopping[1])
+            self._stopping = None
+        self._turn()
+        opened = self.partitions.look()
+        self._groups.settle()
+        if opened or self._offered or any(self.replicas[group].requests.may_propose for group in self._offering):
+            self._pump_after(50)
+
+    def _turn(self) -> None:
+        groups, self._offered = self._groups, False
+        for group in sorted(self._offering):
+            groups.use_alone(group)
+            if not self.replicas[group].requests.propose(self.clock.monotonic()):
+                self._offering.discard(group)
+            self._check(self.replicas[group])
         begun = True
         while begun:
             begun, writes = groups.begin()
             self._unsynced.extend(writes)
             self._purge |= groups.take_purged()
             for job in groups.take_applies():
-                takes_us = self._loop.between(20, self._context.plan.apply_us)
-                self._loop.after(takes_us, self._if_alive, self._life, self._applied, job)
+                self.after(self._loop.between(20, self._context.plan.apply_us), partial(self._applied, job))
             for file_job in groups.take_snapshots():
-                self._loop.after(self._loop.between(100, 200_000), self._if_alive, self._life, self._filed, file_job)
+                self.after(self._loop.between(100, 200_000), partial(self._filed, file_job))
             for compact_job in groups.take_compactions():
                 if self._loop.chance(0.5):
                     self.replicas[compact_job.group].machine.prepare()
-                self._loop.after(self._loop.between(100, 200_000), self._if_alive, self._life, self._filed, compact_job)
+                self.after(self._loop.between(100, 200_000), partial(self._filed, compact_job))
         for driver in groups.end_turn():
             self._publish(self.replicas[driver.group])
         if (self._unsynced or self._purge) and not self._syncing:
             self._begin_sync()
 
-    def _offer(self, group: int, replica: GroupReplica) -> None:
-        driver = self._groups.use(group)
-        offers, replica.offers = replica.offers, []
-        if not offers:
-            return
-        try:
-            first = driver.propose([proposal for proposal, _ in offers])
-        except (NotLeaderError, UnavailableError) as error:
-            for _, future in offers:
-                future.set_exception(error)
-            return
-        self._check(replica)
-        futures = [future for _, future in offers]
-        replica.pending.add_writes(first.index, first.term, futures, self.clock.monotonic())
-
     def _publish(self, replica: GroupReplica) -> None:
-        outcome = replica.driver.take_outcome()
-        for applied in outcome.applied:
-            replica.pending.applied(applied.first, applied.terms, applied.results)
-        for answer in outcome.reads:
-            began = replica.ledger.reads.pop((self.id, answer.request), None)
-            invariants.read_is_current(replica.ledger, self.id, began, answer.index)
-        replica.pending.answered(outcome.reads, replica.raft.applied_index)
+        outcome = replica.requests.publish()
+        if replica.ledger is not None:
+            for answer in outcome.reads:
+                began = replica.ledger.reads.pop((self.id, answer.request), None)
+                invariants.read_is_current(replica.ledger, self.id, began, answer.index)
+        if self._clocks_agree:
+            invariants.entries_are_not_dated_back(replica.driver, self.clock.wall_us())
         for event in outcome.events:
-            self._loop.note(
-                self.id,
-                "group {} is {} of term {}, leader {}",
-                replica.ledger.group,
-                event.role.value,
-                event.term,
-                event.leader,
-            )
+            text = "group {} is {} of term {}, leader {}"
+            self._loop.note(self.id, text, replica.group, event.role.value, event.term, event.leader)
 
     def _begin_sync(self) -> None:
         disk, loop = self._context.plan.disk, self._loop
@@ -484,7 +587,8 @@ class SimulatedProcess:
         self._purge |= self._log.purges_on
         self._groups.persisted(writes)
         for write in writes:
-            self._check(self.replicas[write.driver.group])
+            if write.driver.group in self.replicas:
+                self._check(self.replicas[write.driver.group])
         self.pump()
 
     def _applied(self, job: MachineJob) -> None:
@@ -515,7 +619,7 @@ class SimulatedProcess:
     def _send(self, to: int, envelopes: list[Envelope]) -> bool:
         for envelope in envelopes:
             replica = self.replicas.get(envelope.group)
-            if replica is not None:
+            if replica is not None and replica.ledger is not None:
                 invariants.message_is_true(
                     replica.ledger, replica.raft, envelope.message, self._context.cores[envelope.group]
                 )

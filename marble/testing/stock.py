@@ -43,15 +43,9 @@ class StockTraffic:
         self._nodes = nodes
         self._table: TableInfo | None = None
         self._filled = False
-        self._later()
-
-    def _later(self) -> None:
-        rate = self._context.plan.load.purchases
-        if rate > 0:
-            self._loop.after(1 + int(self._loop.random.expovariate(rate) * 1_000_000), self._act)
+        context.repeat(context.plan.load.purchases, self._act)
 
     def _act(self) -> None:
-        self._later()
         self.look(self._loop.random.choice(list(self._nodes.values())))
         leaders = [core.id for core in self._context.cores[0].values() if core.role is Role.LEADER]
         if not leaders:

@@ -30,7 +30,7 @@ from marble.replica.jobs import (
 )
 from marble.testing.context import SimulationContext
 from marble.testing.disk import SimulatedFiles
-from marble.testing.ledger import Ledger, Violation
+from marble.testing.ledger import Violation
 from marble.testing.observed import GroupReplica, ObservedMachine
 
 MEANWHILE: Final = 0.2
@@ -77,14 +77,17 @@ class NodeTables:
         self._known: dict[str, bytearray] = {}
         """Files that were found sound, and the very bytes that were."""
 
-    def machine(self, ledger: Ledger) -> ObservedMachine:
-        """A new machine for a new life."""
-        tables = self._context.plan.tables
+    def machine(self, group: int) -> ObservedMachine:
+        """An empty machine for `group`."""
+        context = self._context
+        ledger, tables = context.ledger(group), context.plan.tables
+        if group not in context.shared_groups:
+            return ObservedMachine(ledger, self._node, files=TableFiles(self._files, group, settled=True))
+        witnesses = context.witnesses.get(group, ())
         if tables is None:
-            return ObservedMachine(ledger, self._node, witnesses=self._context.witnesses[ledger.group])
+            return ObservedMachine(ledger, self._node, witnesses=witnesses)
         policy = StorePolicy(_COMPACTION, tables.inline_bytes, 4 * max(0, tables.inline_bytes))
-        model, files = self._context.models[ledger.group], TableFiles(self._files, ledger.group, block_rows_max=5)
-        witnesses = self._context.witnesses[ledger.group]
+        model, files = context.models.get(group), TableFiles(self._files, group, block_rows_max=5)
         machine = ObservedMachine(ledger, self._node, model, files, policy, tables.retention, witnesses)
         machine.outcomes.durable = True
         return machine
@@ -92,7 +95,8 @@ class NodeTables:
     # -- faults ------------------------------------------------------------------------------------------------------
 
     def harm(self, replicas: dict[int, GroupReplica], lose: bool) -> bool:
-        """Damage or remove one file that is needed. False if there is none."""
+        """Damage or remove one needed file of a table that has a model. False if there is none."""
+        replicas = {group: replica for group, replica in replicas.items() if replica.machine.model is not None}
         with self._files.undisturbed():
             paths = sorted({replica.path(name) for replica in replicas.values() for name in _needed(replica)})
         paths = [path for path in paths if self._files.exists(path) and path not in self.harmed]
@@ -160,17 +164,21 @@ class NodeTables:
         finally:
             self._running = None
 
-    def meanwhile(self, replica: GroupReplica) -> None:
+    def meanwhile(self, replicas: dict[int, GroupReplica]) -> None:
         """One job on files has synced a part: let the thread that it shares the files with do something, wholly, before it goes on."""
-        running, snapshots = self._running, replica.driver.snapshots
-        assert snapshots is not None
+        running = self._running
         if running is None or not self._loop.chance(MEANWHILE):
             return
+        replica = replicas[running.group]
+        snapshots = replica.driver.snapshots
+        assert snapshots is not None
+        if replica.machine.store is None:
+            return
         if isinstance(running, WriteJob):
-            CompactJob(replica.ledger.group, replica.machine, None).run()
+            CompactJob(replica.group, replica.machine, None).run()
             self._context.injected["compactions during a flush"] += 1
         elif isinstance(running, CompactJob) and snapshots.transfer.receiving is None and not snapshots.installing:
-            CollectJob(replica.ledger.group, replica.snapshots, replica.machine).run()
+            CollectJob(replica.group, replica.snapshots, replica.machine).run()
             self._context.injected["removals during a compaction"] += 1
 
     # -- what must hold ----------------------------------------------------------------------------------------------
@@ -267,7 +275,7 @@ class NodeTables:
         snapshots = replica.driver.snapshots
         if snapshots is None or snapshots.expects_files:
             return
-        mark = f"{DIRECTORY}/{replica.ledger.group:08x}-"
+        mark = f"{DIRECTORY}/{replica.group:08x}-"
         there = {f"{DIRECTORY}/{name}" for name in self._files.list(DIRECTORY) if name.endswith(".arrow")}
         spare = {path for path in there if path.startswith(mark)} - {replica.path(name) for name in _needed(replica)}
         others = {path: count for path, count in self._spare.items() if not path.startswith(mark)}

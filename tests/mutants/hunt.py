@@ -51,7 +51,7 @@ def compiled(mutant: dict[str, Any], folder: Path) -> Path:
 
     header, built = header_of(mutant, folder), folder / "mutant.so"
     core, source = header.parents[1], folder / "mutant.cpp"
-    shutil.copytree(ROOT / "marble" / "_core", core)
+    shutil.copytree(ROOT / "marble" / "_core", core, ignore=shutil.ignore_patterns("*.so"))
     header.write_text(planted(mutant, header))
     cython = [sys.executable, "-m", "cython", "--cplus", "-3", "--module-name", mutant["module"]]
     subprocess.run([*cython, header_of(mutant).parent.with_suffix(".pyx"), "-o", source], check=True, cwd=ROOT)
@@ -94,7 +94,7 @@ def play(mutant: dict[str, Any], seed: int) -> None:
     """One history of the kind that is to show this bug."""
     from marble.testing.cluster import simulate
 
-    simulate(mutant.get("plan", "swarm"), seed, STEPS, nodes=mutant.get("nodes", 0))
+    simulate(mutant.get("plan", "swarm"), seed, mutant.get("steps", STEPS), nodes=mutant.get("nodes", 0))
 
 
 def hunt(mutant: dict[str, Any]) -> int:

@@ -10,9 +10,8 @@ from typing import Any, cast
 
 import pyarrow as pa
 import pytest
+from calm_cluster import Calm
 
-from marble._core.raft import Proposal
-from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.placement import place
@@ -28,8 +27,7 @@ from marble.node.partition_groups import (
 )
 from marble.testing.disk import SimulatedFiles
 from marble.testing.loop import SECOND
-from marble.testing.placement import PlacementSimulation
-from marble.types import NO_NODE, EntryKind, Members, Role
+from marble.types import NO_NODE, Members, Role
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])
 VOTERS = place("t", 5 * BEGIN_MAX, 3, (1, 2, 3))
@@ -174,21 +172,13 @@ def test_the_first_of_its_nodes_stands_first(host: Host, groups: PartitionGroups
 
 def test_the_first_leaders_of_a_new_table_are_those_of_its_plan() -> None:
     """The leader of group 0 knows of the table before the others."""
-    calm = [each for each in map(PlacementSimulation, range(20)) if len(each.nodes) >= 3]
-    assert len(calm) > 5
-    for cluster in calm:
-        cluster.faulty = False
-        while cluster.loop.now < 10 * SECOND + cluster.seed * 17_000:
-            cluster.loop.step()
+    for cluster in map(Calm, range(12)):
+        cluster.loop.run_for(10 * SECOND + cluster.seed * 17_000)
+        assert cluster.partitions.create("t", 6, 3)
+        cluster.loop.run_for(3 * SECOND)
         voters = place("t", 6, 3, [*cluster.nodes])
-        definition = payload.encode_create_table("t", SCHEMA, ["k"])
-        body = payload.encode_partitioned(definition, Partitioning(("k",), voters, voters, 3))
-        proposal = Proposal(EntryKind.CREATE_PARTITIONED, 0, body)
-        cluster._order(lambda process, proposal=proposal: process.hosted.offer_to(0, proposal))
-        while cluster.loop.now < 13 * SECOND:
-            cluster.loop.step()
         leaders = [cluster.leader(group_of(1, number)) for number in range(len(voters))]
-        assert [each and each.node.id for each in leaders] == [each[0] for each in voters], cluster.seed
+        assert [each and each.id for each in leaders] == [each[0] for each in voters], cluster.seed
 
 
 def test_those_who_stand_for_the_lead_give_one_another_ever_more_time() -> None:

@@ -23,23 +23,23 @@ GAP_US = SECOND // 10
 def test_a_rolling_restart_leaves_no_group_without_a_leader(seed: int) -> None:
     calm = cluster(seed)
     calm.begin_watch()
-    for lives, node in enumerate(calm.nodes.values(), len(calm.nodes) + 1):
+    for node in calm.nodes.values():
         node.stop()
-        calm.until(f"node {node.id} is back", lives)
-    assert all(node.life == 2 for node in calm.nodes.values())
+        while node.alive:
+            calm.step()
+        calm.until(f"node {node.id} is back")
     assert 0 < calm.longest_us <= GAP_US
 
 
 def test_who_has_no_majority_stops_at_once() -> None:
     calm = cluster(1)
-    last, *others = sorted(calm.nodes.values(), key=lambda node: node.process is not calm.leader(GROUP))
+    last, *others = sorted(calm.nodes.values(), key=lambda node: node is not calm.leader(GROUP))
     for node in others:
-        node.process = None
-    assert last.process is not None
+        node.kill()
     assert last.process.hosted.core(GROUP).role is Role.LEADER
     before = calm.loop.now
     last.stop()
-    while last.process is not None:
+    while last.alive:
         calm.loop.step()
     assert calm.loop.now == before
 
@@ -47,13 +47,12 @@ def test_who_has_no_majority_stops_at_once() -> None:
 def test_all_may_stop_at_once() -> None:
     calm = cluster(2)
     before = calm.loop.now
-    processes = [node.process for node in calm.nodes.values()]
     for node in calm.nodes.values():
         node.stop()
-    while any(node.process is process for node, process in zip(calm.nodes.values(), processes, strict=True)):
+    while any(node.life == 1 for node in calm.nodes.values()):
         calm.loop.step()
     assert calm.loop.now - before < SECOND
-    calm.until("all are back", 2 * len(calm.nodes))
+    calm.until("all are back")
 
 
 @pytest.mark.parametrize("planned_is", ["slow", "stuck"])
@@ -62,7 +61,7 @@ def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_if_
     process = next(iter(calm.nodes.values())).process
     group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
     planned, other = place.voters[:2]
-    deliver, end = calm._deliver, calm.loop.now + 20 * SECOND
+    deliver, end = calm.network.deliver, calm.loop.now + 20 * SECOND
 
     def hinder(to: int, envelopes: list[Envelope]) -> None:
         if to == planned and planned_is == "stuck":  # As with a disk that hangs: it answers heartbeats.
@@ -71,20 +70,20 @@ def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_if_
 
     def trickle() -> None:
         if (leader := calm.leader(group)) is not None:
-            leader.write(group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+            leader.propose(group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
         calm.loop.after(25_000 if planned_is == "slow" else 2 * SECOND, trickle)  # Its lag stays small.
 
-    calm._deliver = hinder
-    calm.loop.after(0, lambda: calm.leader(group).hosted.use(group).transfer_leadership(other))
+    calm.network.deliver = hinder
+    calm.leader(group).act(group, lambda driver: driver.raft.transfer_leadership(other))
     calm.loop.after(500_000, trickle)
     states = set()
     while calm.loop.now < end:
         calm.loop.step()
         if (leader := calm.leader(group)) is not None:
-            states.add((leader.node.id, leader.hosted.core(group).transferee))
+            states.add((leader.id, leader.replicas[group].raft.transferee))
     assert (other, NO_NODE) in states
     assert ((other, planned) in states) == (planned_is == "slow"), "writes wait for it"
-    assert calm.leader(group).node.id == (planned if planned_is == "slow" else other)
+    assert calm.leader(group).id == (planned if planned_is == "slow" else other)
 
 
 def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read() -> None:
@@ -92,8 +91,8 @@ def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read()
     process = next(iter(calm.nodes.values())).process
     group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
     planned, other = place.voters[:2]
-    deliver, leader = calm._deliver, calm.nodes[other].process
-    raft = leader.hosted.core(group)
+    deliver, leader = calm.network.deliver, calm.nodes[other]
+    raft = leader.process.hosted.core(group)
     raft.limit_catch_up(lambda first, end, idle: first + idle)
 
     def hinder(to: int, envelopes: list[Envelope]) -> None:
@@ -103,10 +102,10 @@ def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read()
             passing = [each for each in envelopes if each.group != group or each.batch is None or calm.loop.now > back]
             calm.loop.after(50_000, deliver, to, passing)
 
-    back, calm._deliver = calm.loop.now + 10 * SECOND, hinder
-    calm.loop.after(0, calm.leader(group).hosted.use(group).transfer_leadership, other)
+    back, calm.network.deliver = calm.loop.now + 10 * SECOND, hinder
+    calm.leader(group).act(group, lambda driver: driver.raft.transfer_leadership(other))
     for _ in range(25):
-        calm.loop.after(SECOND, leader.write, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+        calm.loop.after(SECOND, leader.propose, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
     while raft.transferee != planned:
         assert calm.loop.now < back + 10 * SECOND
         calm.loop.step()
@@ -120,20 +119,20 @@ def test_no_call_waits_for_a_planned_leader_whose_entries_have_yet_to_be_applied
     process = next(iter(calm.nodes.values())).process
     group, place = next((group, place) for group, place in process.partitions._places.items() if len(place.voters) > 2)
     planned, other, third = place.voters
-    driver, leader = calm.nodes[planned].process.groups.use(group), calm.nodes[other].process
+    driver, leader = calm.nodes[planned].replicas[group].driver, calm.nodes[other]
 
     def leaders_within(seconds: int) -> list[int]:
         end, seen = calm.loop.now + seconds * SECOND, {}
         while calm.loop.now < end:
             calm.loop.step()
             if (now := calm.leader(group)) is not None:
-                seen[now.node.id] = None
+                seen[now.id] = None
         return [*seen]
 
     driver.take_apply = lambda: None
-    calm.loop.after(0, calm.leader(group).hosted.use(group).transfer_leadership, other)
+    calm.leader(group).act(group, lambda driver: driver.raft.transfer_leadership(other))
     for _ in range(BACKLOG_MIN):
-        calm.loop.after(SECOND, leader.write, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
+        calm.loop.after(SECOND, leader.propose, group, Proposal(EntryKind.COMMAND, 0, encode_command(b"")), promise())
     leaders_within(1)
     assert leaders_within(20) == [other]
     if then == "it applies them":

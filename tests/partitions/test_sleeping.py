@@ -35,22 +35,16 @@ def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
     seen = set()
     for seed in range(1, 4):
         calm = cluster(seed)
-
-        def wait(seconds: float, loop=calm.loop) -> None:
-            end = loop.now + seconds * SECOND
-            while loop.now < end:
-                loop.step()
-
-        wait(10)
+        calm.loop.run_for(10 * SECOND)
         for _ in range(100):
-            calm._write()
-        wait(0.1)
+            calm.partitioned.write()
+        calm.loop.run_for(SECOND // 10)
         nodes = {node.id: node.process.hosted for node in calm.nodes.values()}
         woken = [(id_, group) for id_, node in nodes.items() for group in node.awake if group and node.leads(group)]
         cores = [nodes[id_].core(group) for id_, group in woken]
         # None sleeps while a follower lacks entries.
         level = [raft for raft in cores if all(each.match_index == raft.last_index for each in raft.progress.values())]
-        wait(1)
+        calm.loop.run_for(SECOND)
         seen |= {(raft.id % 2 == 0, raft.quiesced) for raft in level}
     assert seen == {(True, True), (False, False)}
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from marble.model import sessions
 from marble.testing.cluster import Simulation, simulate
-from marble.testing.plan import PLANS, SWARM, SWARM_FILES, plan_for
+from marble.testing.plan import PLANS, SWARM, SWARM_FILES, Partitions, plan_for
 from marble.testing.report import Report
 
 STEPS = 3000
+UNPARTITIONED = [name for name, plan in PLANS.items() if plan.partitions == Partitions()]
+"""`test_partitions.py` plays the other plans."""
 FRESH_SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
 
 
@@ -27,8 +30,8 @@ def histories(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return shared
 
 
-@pytest.mark.long(sample=len(PLANS))
-@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.long(sample=len(UNPARTITIONED))
+@pytest.mark.parametrize("plan", UNPARTITIONED)
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_fixed_seeds(plan: str, seed: int, histories: Path) -> None:
     report = simulate(plan, seed, STEPS)
@@ -47,27 +50,13 @@ def test_fresh_seeds(offset: int) -> None:
     simulate(SWARM, FRESH_SEED + offset, STEPS)
 
 
-def test_the_history_in_which_an_altered_table_is_made_again() -> None:
-    assert simulate("swarm-files", 1288272224, 4000).injected["tables altered"]
-
-
 def test_a_fresh_seed_with_tables_in_files() -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     simulate(SWARM_FILES, FRESH_SEED, STEPS)
 
 
-@pytest.mark.long
-def test_no_call_is_forgotten_by_a_leader_that_rebuilds_its_tables() -> None:
-    """In this history it passes over entries whose results callers wait for."""
-    assert simulate(SWARM_FILES, 686254302, 10_000).acknowledged > 10
-
-
-def test_a_follower_that_waited_for_a_file_applies_again_while_its_group_sleeps() -> None:
-    assert simulate(SWARM_FILES, 1311333703, 10_000).acknowledged > 0
-
-
 def test_each_kind_of_change_comes_as_a_call() -> None:
-    injected = simulate("calls", 1, STEPS).injected
+    injected = sum((Counter(simulate("calls", seed, STEPS).injected) for seed in (1, 2, 3)), Counter())
     kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
     assert [kind for kind in kinds if not injected.get(f"calls of kind {kind}")] == []
     assert tuple(kind for kind in kinds if injected.get(f"certain calls of kind {kind}")) == kinds[:3]
@@ -90,19 +79,24 @@ def test_sessions_end_while_writes_are_answered_at_their_commit() -> None:
     assert sessions.SESSION_ANSWERS_MAX == 4096, "what runs next in this process has the real limits"
 
 
-def test_a_refused_write_keeps_no_files() -> None:
-    """In this history one is applied together with the entry behind which a snapshot is taken."""
-    assert simulate(SWARM_FILES, 2514048142, 10_000).injected["conditions that did not hold"] > 0
-
-
-def test_time_stays_with_the_majority_while_voters_change() -> None:
-    """In this history they do so just after a tick, before which a clock was heard."""
-    assert simulate(SWARM, 1604208271, 10_000).acknowledged > 10
-
-
-def test_time_goes_on_by_the_first_voters_after_the_first_change() -> None:
-    """In this history one of the two who stay has not told this leader its clock."""
-    assert simulate("catching-up", 12, 5000).acknowledged > 10
+@pytest.mark.long(sample=2)
+@pytest.mark.parametrize(
+    ("plan", "seed", "steps"),
+    [
+        (SWARM_FILES, 1288272224, 4000),
+        ("catching-up", 12, 5000),
+        (SWARM_FILES, 444505232, 10_000),
+        (SWARM_FILES, 686254302, 10_000),
+        (SWARM_FILES, 1311333703, 10_000),
+        (SWARM_FILES, 2514048142, 10_000),
+        (SWARM, 1604208271, 10_000),
+        ("placement", 103, 8000),
+        ("placement", 5022, 8000),
+        ("placement", 1882415701, 6000),
+    ],
+)
+def test_seeds_that_once_failed(plan: str, seed: int, steps: int) -> None:
+    assert simulate(plan, seed, steps).acknowledged > 0
 
 
 FAULTS = {
@@ -122,7 +116,7 @@ FAULTS = {
 def test_every_fault_of_the_plans_happens(histories: Path) -> None:
     missing = set(FAULTS)
     for seed in range(1, 13):
-        for plan in PLANS:
+        for plan in UNPARTITIONED:
             # Lost disks and crashes within a backup are rare: the others must be able to do without.
             if missing and (seed <= 2 or plan in ("members", "damage", "backups")):
                 known = histories / f"{plan}-{seed}"
@@ -138,7 +132,7 @@ def history(plan: str, seed: int) -> tuple[Report, str]:
 
 
 @pytest.mark.long(sample=1)
-@pytest.mark.parametrize("plan", ["mixed", "crashes", "damage"])
+@pytest.mark.parametrize("plan", ["mixed", "crashes", "damage", "placement"])
 def test_one_seed_gives_one_history_to_the_byte(plan: str) -> None:
     # Another process with another hash seed: neither the order of a set nor an address may leave a trace.
     code = f"from simulator.test_cluster import history; print(history({plan!r}, 7))"

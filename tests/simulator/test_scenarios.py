@@ -6,6 +6,7 @@ import pytest
 
 from marble.testing.cluster import Simulation, simulate
 from marble.testing.ledger import Violation
+from marble.testing.loop import SECOND
 from marble.testing.plan import SCENARIOS
 
 FAULT = {
@@ -54,9 +55,10 @@ def test_the_cluster_goes_on_and_comes_back(name: str) -> None:
 
 
 def test_a_cluster_that_does_not_come_back_soon_is_a_violation() -> None:
-    """Here because a node that stood still goes on to do so: what was to wake it was lost with the fault's end."""
-    simulation = Simulation(SCENARIOS["silent-peer"], 18)
+    """Here because all nodes stay paused when the faults end."""
+    simulation = Simulation(SCENARIOS["delay"], 1)
     for node in simulation.nodes.values():
+        simulation.loop.after(SECOND, node.pause, 3600 * SECOND)
         node.resume = lambda: None  # type: ignore[method-assign]
     with pytest.raises(Violation, match="was committed within 2 election timeouts"):
         simulation.run(1200)
