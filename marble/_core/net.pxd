@@ -136,7 +136,9 @@ cdef extern from "net/replication/group_turns.hpp" namespace "marble" nogil:
         void Applied(const vector[COutcome]& outcomes)
         cbool SendOwn()
         cbool Sync()
-        void Accept(cbool accepts, uint64_t time_us)
+        void Accept(cbool accepts, uint64_t time_us, int64_t read_at_us)
+        @staticmethod
+        int64_t SteadyUs()
         void Rest(cbool asleep)
         void EndClients()
         void Watch(int by)

@@ -1,7 +1,7 @@
 """Flight transports and limits, user messages, replication to peers, and request streams at the node."""
 
 import weakref
-from collections.abc import Buffer, Iterable, Sequence
+from collections.abc import Buffer, Callable, Iterable, Sequence
 from typing import Any, Final, Literal, Self, final
 
 import pyarrow as pa
@@ -336,8 +336,8 @@ class Replicator:
     def take_heard(self) -> bool:
         """Whether the leader was heard since this was last asked. Any thread."""
 
-    def accept(self, accepts: bool, time_us: int) -> None:
-        """Whether clients' writes may be taken without Python for now, and what time it is for them. For who holds the state."""
+    def accept(self, accepts: bool, clock: Callable[[], int]) -> None:
+        """Set whether clients' writes are taken without Python, and set their timestamps by `clock`, in microseconds. Hold the state."""
 
     def rest(self, asleep: bool) -> None:
         """Whether the group sleeps: no tick looks then, so the engine is to hear of the next entry at once. For who holds the state."""

@@ -251,8 +251,8 @@ class SimulatedReplicator:
         matches = kernel.matches if isinstance(kernel, FastPathLeader) else {}
         return kernel.take_new(), kernel.persisted_index, kernel.commit_index, matches, lost, heard, False
 
-    def accept(self, accepts: bool, time_us: int) -> None:
-        self._accepts, self._time_us = accepts, time_us
+    def accept(self, accepts: bool, clock: Callable[[], int]) -> None:
+        self._accepts, self._time_us = accepts, clock()
 
     def rest(self, asleep: bool) -> None:
         self._asleep = asleep

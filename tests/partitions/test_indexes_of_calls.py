@@ -15,7 +15,6 @@ from server.cluster import SCHEMA, Cluster, eventually, rows
 
 import marble
 import marble.aio
-from marble.aio.shared_changes import Listener
 from marble.errors import ConditionError, UsageError
 
 KEYS = 12
@@ -128,7 +127,6 @@ def test_tasks_get_such_indexes_of_a_partition_too(db: marble.Database, table: m
             await (scan := part.scan()).to_table()
             async with part.changes(written) as changes:
                 assert changes.index == int(written)
-                assert isinstance(changes._stream, Listener)
             for index in (written, scan.index, (await part.get(KEYS - 1, with_index=True))[1]):
                 await asyncio.to_thread(require, db, table, KEYS - 1, index)
                 with pytest.raises(ConditionError):

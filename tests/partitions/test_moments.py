@@ -26,6 +26,7 @@ from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
+from marble.replica.cluster_clock import NodeClocks
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
@@ -220,3 +221,29 @@ def test_a_moment_needs_no_node_that_the_client_was_given(make_cluster: Callable
         table.write(some_rows([1, 2, 3], 0))
         cluster.stop_node(given)
         assert table.scan(at="now").to_table().num_rows == 3
+
+
+def test_a_pause_of_the_engine_does_not_skew_timestamps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Partitions of one node with skewed clocks would show writes out of order."""
+    read, caller, armed, resumed = NodeClocks.time_us, threading.current_thread(), threading.Event(), threading.Event()
+
+    def pausing(clocks: NodeClocks, voters: list[int]) -> int | None:
+        time_us = read(clocks, voters)
+        if armed.is_set() and threading.current_thread() is not caller:
+            armed.clear()
+            threading.Event().wait(0.05)
+            resumed.set()
+        return time_us
+
+    monkeypatch.setattr(NodeClocks, "time_us", pausing)
+    with marble.open(tmp_path) as db:
+        schema = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us"))])
+        table = db.create_table("t", schema, ["id"], ttl=3600, ttl_column="at", ttl_stamped=True)
+        for key in range(8):
+            resumed.clear()
+            armed.set()
+            assert resumed.wait(WAIT_S)
+            before_us = time_ns() // 1000
+            table.write({"id": key})
+            stamp_us = table.get_many([key])["at"][0].value
+            assert before_us - 1000 <= stamp_us <= time_ns() // 1000 + 1000

@@ -100,7 +100,7 @@ log.appender.wait_for_space(True)
 replicator = Replicator(0, 1, log.appender, Owner())
 replicator.hold()
 replicator.lead(1, 0, 0, 1, 1 << 20)
-replicator.accept(True, 5)
+replicator.accept(True, lambda: 5)
 replicator.release()
 """
 

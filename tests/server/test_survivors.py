@@ -151,11 +151,16 @@ def test_nodes_that_have_begun_anew_are_no_survivors(
         cluster.stop_node(node)
         shutil.rmtree(cluster.directory / str(node))
     eventually(lambda: _leaderless(cluster), "the survivor to know that nobody leads")
-    cluster.config = dataclasses.replace(cluster.config, cluster_id=name)
+    # With node 1 among them, they would wait for it to confirm that it is empty.
+    whole = cluster.config
+    cluster.config = dataclasses.replace(
+        whole, cluster_id=name, node_endpoints={node: whole.endpoints[node] for node in (2, 3)}
+    )
     for node in (2, 3):
         cluster.start_node(node)
     cluster.servers[2].wait_for_leader(WAIT_S)
-    _, remains = back_up_survivors(url_of(cluster, *named), tmp_path / "saved")
+    url = "grpc://" + ",".join(whole.endpoints[node] for node in named)
+    _, remains = back_up_survivors(url, tmp_path / "saved")
     assert [each.survivors for each in remains] == [{1}] * (1 + PARTITIONS)
     assert not any(each.is_whole for each in remains)
     # The survivor has never heard of one that joins them.
@@ -163,7 +168,7 @@ def test_nodes_that_have_begun_anew_are_no_survivors(
     assert main(["members", url_of(cluster, 2), "--learner", f"4={cluster.joined[4]}"]) == 0
     eventually(lambda: len(cluster.servers[4].get_cluster_status()["incarnations"]) > 1, "node 4 to meet them")
     with pytest.raises(UsageError, match="are not of one cluster: name only"):
-        back_up_survivors(url_of(cluster), tmp_path / "mixed")
+        back_up_survivors("grpc://" + ",".join(whole.endpoints.values()), tmp_path / "mixed")
 
 
 def test_a_node_without_whom_there_would_be_no_majority_must_answer(make_cluster: MakeCluster) -> None:

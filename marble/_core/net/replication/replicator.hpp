@@ -148,11 +148,22 @@ class Replicator final : public GroupEnd {
     }
   }
   // Whether clients' writes may be taken without Python for now, and what time it is for them.
-  void Accept(bool accepts, uint64_t time_us) {
+  // `read_at_us` is what `SteadyUs` said when `time_us` was read.
+  void Accept(bool accepts, uint64_t time_us, int64_t read_at_us = SteadyUs()) {
     accepts_ = accepts;
     // Sessions may have to make room meanwhile, which no kind of entry tells: clients are to look at theirs anew.
     if (!accepts && leader_) held_ = leader_->last();
-    ahead_us_ = static_cast<int64_t>(time_us) - SteadyUs();
+    ahead_us_ = static_cast<int64_t>(time_us) - read_at_us;
+  }
+  // Also counts the time that the machine is suspended: a group that sleeps is not told the time when that ends.
+  static int64_t SteadyUs() {
+    timespec now;
+#ifdef CLOCK_BOOTTIME
+    clock_gettime(CLOCK_BOOTTIME, &now);
+#else
+    clock_gettime(CLOCK_MONOTONIC, &now);
+#endif
+    return int64_t{now.tv_sec} * 1'000'000 + now.tv_nsec / 1000;
   }
   // Whether the group sleeps. Then no tick looks, so the engine is to hear of the next entry; and of thousands of groups none may keep any.
   void Rest(bool asleep) {
@@ -731,16 +742,6 @@ class Replicator final : public GroupEnd {
   // Who follows is away between two calls.
   static constexpr int64_t kFollowedUs = 10'000'000;
 
-  // Also counts the time that the machine is suspended: a group that sleeps is not told the time when that ends.
-  static int64_t SteadyUs() {
-    timespec now;
-#ifdef CLOCK_BOOTTIME
-    clock_gettime(CLOCK_BOOTTIME, &now);
-#else
-    clock_gettime(CLOCK_MONOTONIC, &now);
-#endif
-    return int64_t{now.tv_sec} * 1'000'000 + now.tv_nsec / 1000;
-  }
   // The time of the log, as the engine last told it: no clock of this node's alone.
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }
 

@@ -19,6 +19,10 @@ cdef extern from "net/replication/table_writes.hpp" namespace "marble" nogil:
                      CChunk* next)
 
 
+cdef int64_t CLOCK_READING_US_MAX = 100
+cdef int CLOCK_READINGS_MAX = 8
+
+
 def join_packets(packets):
     """One message of several packets, as peers are sent them."""
     cdef vector[shared_ptr[CBuffer]] values
@@ -256,8 +260,16 @@ cdef class Replicator:
     def take_heard(self):
         return self.core.get().TakeHeard()
 
-    def accept(self, cbool accepts, uint64_t time_us):
-        self.core.get().Accept(accepts, time_us)
+    def accept(self, cbool accepts, clock):
+        # A pause between the two readings would skew this group's clock against those of the node's other groups.
+        cdef int64_t read_at_us = 0
+        cdef uint64_t time_us = 0
+        for _ in range(CLOCK_READINGS_MAX):
+            read_at_us = CReplicator.SteadyUs()
+            time_us = clock()
+            if CReplicator.SteadyUs() - read_at_us <= CLOCK_READING_US_MAX:
+                break
+        self.core.get().Accept(accepts, time_us, read_at_us)
 
     def rest(self, cbool asleep):
         self.core.get().Rest(asleep)
