@@ -54,13 +54,13 @@ foreach(library arrow arrow_python arrow_flight arrow_python_flight)
 endforeach()
 # Cython's generated helpers trip the two warnings that are off.
 target_compile_options(marble PRIVATE -Wall -Wextra -Wno-unused-function -Wno-missing-field-initializers ${MARBLE_WERROR})
-# With link-time optimization, a header's functions are compiled once, however many modules include it.
-target_compile_options(marble PRIVATE -flto=auto)
-target_link_options(marble PRIVATE -flto=auto)
-# GCC would otherwise spend a tenth of its time on collecting its own garbage.
-set(KEEP_GARBAGE $<$<CXX_COMPILER_ID:GNU>:--param=ggc-min-heapsize=1000000>)
-target_compile_options(marble PRIVATE ${KEEP_GARBAGE})
-target_link_options(marble PRIVATE ${KEEP_GARBAGE})
+# With link-time optimization, a header's functions are compiled once, however many modules include it. The parameter
+# saves the tenth of its time that GCC spends on its own garbage. Clang's LTO would need a linker plugin.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  set(BUILD_FASTER -flto=auto --param=ggc-min-heapsize=1000000)
+  target_compile_options(marble PRIVATE ${BUILD_FASTER})
+  target_link_options(marble PRIVATE ${BUILD_FASTER})
+endif()
 install(TARGETS marble LIBRARY DESTINATION marble/_core)
 
 file(CONFIGURE OUTPUT empty.cpp CONTENT "")
