@@ -11,14 +11,19 @@ set(CMAKE_VISIBILITY_INLINES_HIDDEN ON)
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
 
 set(MARBLE_SANITIZE "" CACHE STRING "Sanitizers to build with, as -fsanitize= takes them (docs/design/testing.md)")
-# Off for users, because another compiler or Python may warn about correct code.
-option(MARBLE_STRICT "Treat warnings as errors" OFF)
+# Off for users: warnings take a seventh of the compile time, and another compiler or Python may warn about correct code.
+option(MARBLE_STRICT "Enable warnings, as errors" OFF)
 if(MARBLE_SANITIZE)
   # Instrumented code causes false warnings, so MARBLE_STRICT does not apply.
   add_compile_options(-O1 -g -fno-omit-frame-pointer -D_GLIBCXX_ASSERTIONS "-fsanitize=${MARBLE_SANITIZE}")
   add_link_options("-fsanitize=${MARBLE_SANITIZE}")
 elseif(MARBLE_STRICT)
-  set(MARBLE_WERROR -Werror)
+  set(CYTHON_WARNINGS -Wextra -Werror)
+  # Cython's generated helpers trip the two that are off.
+  add_compile_options(-Wall -Wextra -Werror -Wno-unused-function -Wno-missing-field-initializers)
+else()
+  add_compile_options(-w)
+  add_link_options(-w)
 endif()
 
 find_package(Python 3.15 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
@@ -52,8 +57,6 @@ foreach(library arrow arrow_python arrow_flight arrow_python_flight)
   find_file(${library}_file "lib${library}.so.${ARROW_SO_VERSION}" PATHS ${ARROW_LIBRARY_DIRS} NO_DEFAULT_PATH NO_CACHE REQUIRED)
   target_link_libraries(marble PRIVATE "${${library}_file}")
 endforeach()
-# Cython's generated helpers trip the two warnings that are off.
-target_compile_options(marble PRIVATE -Wall -Wextra -Wno-unused-function -Wno-missing-field-initializers ${MARBLE_WERROR})
 # With link-time optimization, a header's functions are compiled once, however many modules include it. The parameter
 # saves the tenth of its time that GCC spends on its own garbage. Clang's LTO would need a linker plugin.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
@@ -70,7 +73,7 @@ foreach(source ${modules})
   set(generated "${CMAKE_CURRENT_BINARY_DIR}/${name}.cpp")
   add_custom_command(
     OUTPUT "${generated}"
-    COMMAND "${Python_EXECUTABLE}" -m cython --cplus -3 -Wextra ${MARBLE_WERROR} --depfile
+    COMMAND "${Python_EXECUTABLE}" -m cython --cplus -3 ${CYTHON_WARNINGS} --depfile
       -X auto_pickle=False,autotestdict=False,freethreading_compatible=False
       --module-name "marble._core.${name}" "${source}" -o "${generated}"
     WORKING_DIRECTORY "${CMAKE_CURRENT_SOURCE_DIR}"
