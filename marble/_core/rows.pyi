@@ -231,7 +231,7 @@ def mended(batch: pa.RecordBatch) -> pa.RecordBatch:
     """
 
 def copied(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """`batch`, `mended`, in memory of its own: the caller may reuse the original's. It need not be valid."""
+    """`batch`, `mended`, with a copy of all memory that the caller could reuse. It need not be valid."""
 
 def fault_of(batch: pa.RecordBatch, full: bool = True) -> str:
     """What is wrong with `batch`, in Arrow's words; empty if nothing is.

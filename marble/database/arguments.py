@@ -52,10 +52,11 @@ def one_batch(data: object) -> pa.RecordBatch:
 
 def own_rows(table: TableInfo, plain: PlainTable, data: object) -> pa.RecordBatch:
     """All rows of `data`, in memory that the caller cannot change while they wait to be written."""
-    if isinstance(data, Mapping | list | tuple):
+    if isinstance(data, pa.RecordBatch):
+        return copied(data)
+    if isinstance(data, (dict, list, tuple, Mapping)):
         return rows_for(table, data, plain)
-    rows = data if type(data) is pa.RecordBatch else rows_for(table, data)
-    return copied(rows) if isinstance(rows, pa.RecordBatch) else copied(one_batch(rows))
+    return copied(one_batch(rows_for(table, data)))
 
 
 def rows_for(table: TableInfo, data: object, plain: PlainTable | None = None) -> object:

@@ -495,7 +495,7 @@ class Table:
         Parameters
         ----------
         data
-            As for `write`; several batches are joined into one. The rows are copied, so their memory may be reused at once.
+            As for `write`; several batches are joined into one. Borrowed memory is copied, so it may be reused at once.
 
         Returns
         -------

@@ -9,6 +9,7 @@ import sys
 from collections import namedtuple
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +90,23 @@ def test_an_array_may_be_reused_at_once(db: marble.Database, create: Create, fra
     stream = (batch for n in range(12, 20) for batch in pa.table(filled(n)).to_batches())
     table.write(pa.RecordBatchReader.from_batches(table.schema, stream))
     assert rows_of(table) == [{"id": id_, "n": id_ // 1000} for id_ in range(20_000) if id_ != 5]
+
+
+@pytest.mark.parametrize(
+    "allocate",
+    [pa.allocate_buffer, partial(pa.allocate_buffer, resizable=True), lambda size: pa.py_buffer(bytearray(size))],
+    ids=["arrow", "resizable", "bytearray"],
+)
+def test_a_buffer_may_be_reused_at_once(db: marble.Database, create: Create, allocate: Callable[[int], Any]) -> None:
+    table = create({"id": INT, "n": INT})
+    values = np.frombuffer(buffer := allocate(8), np.int64)
+    column = pa.Array.from_buffers(INT, 1, [None, buffer])
+    del buffer
+    with db.transaction() as t:
+        for key in range(3):
+            values[0] = key
+            t.write(table, pa.record_batch({"id": [key], "n": column}))
+    assert rows_of(table) == [{"id": key, "n": key} for key in range(3)]
 
 
 def test_a_table_means_the_columns_of_its_own_schema_version(db: marble.Database, create: Create) -> None:

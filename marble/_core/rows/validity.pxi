@@ -15,7 +15,7 @@ cdef extern from "rows/narrowed_columns.hpp" namespace "marble":
 
 
 cdef extern from "rows/copied_buffers.hpp" namespace "marble":
-    CResult[shared_ptr[CRecordBatch]] CopyBuffers(const CRecordBatch& rows)
+    CResult[shared_ptr[CRecordBatch]] CopyBorrowed(const shared_ptr[CRecordBatch]& rows)
 
 
 def mended(batch):
@@ -27,11 +27,11 @@ def mended(batch):
 
 
 def copied(batch):
-    cdef shared_ptr[CRecordBatch] rows
-    batch_of(mended(batch), &rows)
-    cdef CResult[shared_ptr[CRecordBatch]] copy = CopyBuffers(rows.get()[0])
+    batch = mended(batch)
+    cdef shared_ptr[CRecordBatch] rows = unwrap_batch(batch).ValueOrDie()
+    cdef CResult[shared_ptr[CRecordBatch]] copy = CopyBorrowed(rows)
     raise_status(copy.status())
-    return wrap_batch(copy.ValueOrDie())
+    return batch if copy.ValueOrDie() == rows else wrap_batch(copy.ValueOrDie())
 
 
 def fault_of(batch, bint full=True):
