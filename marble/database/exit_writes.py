@@ -11,7 +11,6 @@ import logging
 import os
 import sys
 import weakref
-from collections import deque
 from concurrent.futures import Future
 from typing import Final
 
@@ -21,7 +20,7 @@ KEPT_MIN: Final = 1024
 """Finished writes are forgotten once there are this many, or twice as many as were pending last time."""
 
 # Weak references: a backend holds its pending futures, and finished ones may hold a database through their callbacks.
-_writes: deque[weakref.ref[Future[int]]] = deque()
+_writes: list[weakref.ref[Future[int]]] = []
 _prune_at = KEPT_MIN
 os.register_at_fork(after_in_child=_writes.clear)
 
@@ -39,11 +38,8 @@ def note_pending(write: Future[int]) -> None:
     if len(_writes) > _prune_at:
         _prune_at = sys.maxsize  # Keeps other threads from pruning too.
         try:
-            for _ in range(len(_writes)):
-                if (future := _writes[0]()) is not None and not future.done():
-                    _writes.rotate(-1)
-                else:
-                    _writes.popleft()
+            noted = _writes.copy()  # Other threads may append meanwhile.
+            _writes[: len(noted)] = [each for each in noted if (future := each()) is not None and not future.done()]
         finally:
             _prune_at = max(KEPT_MIN, 2 * len(_writes))
 
