@@ -82,16 +82,32 @@ def test_a_repository_is_restored(stored: Path) -> None:
         check(db, stored, "cluster")
 
 
-def test_a_cluster_starts_and_takes_writes(stored: Path) -> None:
-    config = marble.RaftClusterConfig("kept", free_endpoints(3))
+@contextlib.contextmanager
+def running_cluster(config: marble.RaftClusterConfig, folder: Path) -> Iterator[marble.Database]:
     with contextlib.ExitStack() as running:
         for node, endpoint in config.endpoints.items():
             transport = marble.create_arrow_flight_transport(endpoint)
-            server = marble.create_raft_server(transport, data_dir=stored / "cluster" / f"node-{node}")
+            server = marble.create_raft_server(transport, data_dir=folder / f"node-{node}")
             server.initialize(config)
             server.start()
             running.callback(server.stop)
         with marble.connect("grpc://" + ",".join(config.endpoints.values()), timeout_s=WAIT_S) as db:
-            check(db, stored, "cluster")
-            total = write_more(db)
-            assert db.table("totals").get("k0")["total"] == total
+            yield db
+
+
+def test_a_cluster_starts_and_takes_writes(stored: Path) -> None:
+    with running_cluster(marble.RaftClusterConfig("kept", free_endpoints(3)), stored / "cluster") as db:
+        check(db, stored, "cluster")
+        total = write_more(db)
+        assert db.table("totals").get("k0")["total"] == total
+
+
+@pytest.mark.parametrize("stored", ["3cd575c6-entries"], indirect=True)
+def test_a_log_with_the_rarer_entry_kinds_is_replayed(stored: Path) -> None:
+    """Two nodes were killed after conditional writes, of which four were refused, alterations of partitions, splits and moves."""
+    config = marble.RaftClusterConfig("entries", free_endpoints(2), range_bytes_max=4096)
+    with running_cluster(config, stored) as db:
+        assert sorted(table.name for table in db.tables()) == ["hashed", "ranged", "stock"]
+        for table in db.tables():
+            expected = pa.ipc.open_file(stored / "expected" / f"{table.name}.arrow").read_all()
+            assert db.table(table.name).scan().to_table().equals(expected), table.name
