@@ -51,27 +51,27 @@ def _samples(config: pytest.Config) -> bool:
 
 
 def pytest_report_header(config: pytest.Config) -> str | None:
-    return f"a sample of the long tests; {_ALL}=1 runs all" if _samples(config) else None
+    return f"a sample of the slow and long tests; {_ALL}=1 runs all" if _samples(config) else None
 
 
 def _has_turn(item: pytest.Item) -> bool:
-    """Whether this long test is among the one in so many that the seed chooses: as many seeds in a row choose each test once."""
+    """Whether CI runs this test: every slow one, and the long ones that the seed chooses. Consecutive seeds choose each once."""
     if not (turns := int(os.environ.get(_ONE_IN) or 0)):
         return False
+    if item.nodeid.startswith(_IN_EVERY_TURN) or not item.get_closest_marker("long"):
+        return True
     seed = int(os.environ.get("MARBLE_TEST_SEED") or 0)
-    return item.nodeid.startswith(_IN_EVERY_TURN) or (zlib.crc32(item.nodeid.encode()) + seed) % turns == 0
+    return (zlib.crc32(item.nodeid.encode()) + seed) % turns == 0
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is long (`pytest.mark.long`), but for the `sample` that a mark names: the first so many of its tests; and for those
-    that have their turn.
-    """
+    """Leave out slow and long tests, except the first `sample` cases of each mark and those that CI runs."""
     if not _samples(config):
         return
     seen: Counter[int] = Counter()
     taken, left = [], []
     for item in items:
-        mark = item.get_closest_marker("long")
+        mark = item.get_closest_marker("long") or item.get_closest_marker("slow")
         seen[id(mark)] += 1
         runs = mark is None or seen[id(mark)] <= mark.kwargs.get("sample", 0) or _has_turn(item)
         (taken if runs else left).append(item)

@@ -83,6 +83,7 @@ def test_what_is_free_between_blocks_that_live_is_given_back() -> None:
     assert run(1 << 20)["given_back"] > 2 * KEPT_BYTES_MAX
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     "environment",
     [

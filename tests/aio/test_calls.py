@@ -186,6 +186,7 @@ def test_deletes_from_afar_need_no_thread_and_share_entries(cluster: Cluster, di
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("division", DIVISIONS)
 def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect, division: str) -> None:
     async def main() -> None:
@@ -493,6 +494,7 @@ def test_an_engine_that_hangs_leaves_the_outcome_open(monkeypatch: pytest.Monkey
     run(main)
 
 
+@pytest.mark.slow
 def test_it_is_imported_when_it_is_asked_for() -> None:
     program = "import sys, marble; assert 'marble.aio' not in sys.modules; marble.aio.open; assert 'marble.aio' in sys.modules"
     subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=60)

@@ -57,6 +57,7 @@ async def read(db: marble.aio.Database, table: marble.aio.Table, first: int) -> 
             await db.status()
 
 
+@pytest.mark.slow(sample=5)
 @pytest.mark.parametrize("work", [write, write_alone, write_if_absent, transact, read], ids=lambda work: work.__name__)
 def test_a_call_is_cancelled_wherever_it_waits(connect: Connect, work: Work) -> None:
     async def main() -> None:
@@ -110,6 +111,7 @@ def test_a_stream_whose_write_is_cancelled_ends_there(connect: Connect, if_absen
     run(main)
 
 
+@pytest.mark.slow
 def test_a_large_frame_or_many_keys_whose_call_is_cancelled_end_there(tmp_path: Path) -> None:
     async def main() -> None:
         async with marble.aio.open(tmp_path / "db", max_entry_size=1 << 16) as db:

@@ -45,6 +45,7 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return found
 
 
+@pytest.mark.slow(sample=1)
 def test_who_waits_has_no_thread(connect: Connect, joined: Counter[str]) -> None:
     async def main() -> None:
         async with connect() as db:

@@ -19,6 +19,7 @@ from marble.database.window import nothing_done
 SCHEMA = pa.schema([("id", pa.int64()), ("number", pa.int64()), ("text", pa.string())])
 
 
+@pytest.mark.slow(sample=4)
 @pytest.mark.parametrize("partitions", [None, 3])
 @pytest.mark.parametrize("first", ["alone", "large"])
 def test_the_later_write_stays(

@@ -55,6 +55,7 @@ def following_threads() -> int:
     return sum(thread.name in names for thread in threading.enumerate())
 
 
+@pytest.mark.slow(sample=1)
 def test_a_table_has_no_thread_for_those_who_share_its_stream(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:
@@ -71,6 +72,7 @@ def test_a_table_has_no_thread_for_those_who_share_its_stream(connect: Connect) 
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_who_waits_has_no_thread_and_misses_nothing(connect: Connect, kind: str) -> None:
     options, follow = KINDS[kind]
@@ -93,6 +95,7 @@ def test_who_waits_has_no_thread_and_misses_nothing(connect: Connect, kind: str)
     run(main)
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("partitions", [None, 3])
 def test_the_end_of_its_time_wakes_who_waits(connect: Connect, partitions: int | None) -> None:
     async def main() -> None:
@@ -141,6 +144,7 @@ def test_who_waits_hears_of_an_outage_and_goes_on_after_it(kind: str, monkeypatc
     run(main)
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("kind", ["timeout", "before", "tables"])
 def test_it_gives_what_a_thread_gets_up_to_the_drop(connect: Connect, kind: str) -> None:
     options, follow = KINDS[kind]

@@ -88,6 +88,7 @@ CALLS: dict[str, Callable[[marble.aio.Database, marble.aio.Table], Awaitable[obj
 }
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 2])
 def test_all_calls_end_when_the_cluster_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partitions: int | None

@@ -81,6 +81,7 @@ def waits(stream: RemoteChanges) -> bool:
     return waiting is not None and waiting.begins(0)
 
 
+@pytest.mark.slow
 def test_what_becomes_of_other_tables_is_no_news(cluster: Cluster, begun: Begun) -> None:
     def change_others(db: marble.Database) -> None:
         other = db.create_table("other", SCHEMA, ["id"], keep_before=True)
@@ -109,6 +110,7 @@ def test_what_becomes_of_other_tables_is_no_news(cluster: Cluster, begun: Begun)
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["transfer", "stop"])
 def test_they_go_on_at_the_next_leader_a_few_at_a_time(
     cluster: Cluster, begun: Begun, monkeypatch: pytest.MonkeyPatch, event: str
@@ -138,6 +140,7 @@ def test_they_go_on_at_the_next_leader_a_few_at_a_time(
     run(main)
 
 
+@pytest.mark.slow
 def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster, begun: Begun) -> None:
     timeout_s = 2.0
 

@@ -39,6 +39,7 @@ async def take(changes: marble.aio.Changes, count: int) -> list[int]:
     return found
 
 
+@pytest.mark.slow(sample=2)
 def test_a_thousand_listeners_share_a_stream(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with connect() as db:
@@ -70,6 +71,7 @@ def test_a_thousand_listeners_share_a_stream(connect: Connect, monkeypatch: pyte
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 def test_each_gets_all_after_his_position_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever is still kept, and whoever is slow, cancelled, or comes with a state."""
     monkeypatch.setattr(shared_changes, "KEPT_STEPS_MAX", 5)

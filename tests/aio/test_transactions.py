@@ -156,6 +156,7 @@ def test_a_condition_that_fails_is_told_to_its_task_alone(connect: Connect, name
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("lost", ["answers", "calls"])
 def test_what_is_lost_with_a_connection_takes_effect_once(
     cluster: Cluster, relay: Relay, name: str, partitions: int | None, lost: str
@@ -218,6 +219,7 @@ def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(
     cluster: Cluster, relay: Relay, name: str, partitions: int | None
 ) -> None:
@@ -241,6 +243,7 @@ def test_a_session_that_has_ended_costs_no_error(cluster: Cluster, name: str, pa
     run(main)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("way", ["client", "node"])
 def test_each_takes_effect_once_while_the_lead_goes_round(tmp_path: Path, way: str) -> None:
     cluster = Cluster(tmp_path, 3, election_timeout_ms=3000)

@@ -69,6 +69,7 @@ class Stall:
         monkeypatch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
 
 
+@pytest.mark.slow
 def test_streams_that_never_begin_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with marble.connect(url, timeout_s=2) as db, ThreadPoolExecutor() as threads, closing(Stall(monkeypatch, 1000)):
         for call in [threads.submit(read, db.table("t")) for read in STREAMS.values()]:
@@ -76,6 +77,7 @@ def test_streams_that_never_begin_end(url: str, monkeypatch: pytest.MonkeyPatch)
                 call.result(WAIT_S / 3)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("stream", STREAMS)
 def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
     url: str, monkeypatch: pytest.MonkeyPatch, stream: str
@@ -93,6 +95,7 @@ def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
         assert stall.begun.is_set()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("node", ["silent", "slow"])
 def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytest.MonkeyPatch, node: str) -> None:
     asked: list[tuple[str, float]] = []

@@ -23,6 +23,7 @@ with marble.connect(sys.argv[1]) as db:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["stream", "futures"])
 def test_batches_of_numpy_that_nobody_keeps_are_written(tmp_path: Path, way: str) -> None:
     cluster = Cluster(tmp_path, 1)

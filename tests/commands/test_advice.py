@@ -67,6 +67,7 @@ def test_commands_and_their_options_are_there() -> None:
     assert {"doctor", "members"} <= named
 
 
+@pytest.mark.slow
 def test_extras_and_what_python_has_are_there() -> None:
     extras = set(importlib.metadata.metadata("marbledb").get_all("Provides-Extra") or ())
     wrong, arguments = [], set()

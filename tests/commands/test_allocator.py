@@ -45,6 +45,7 @@ def test_it_is_the_same_process_with_the_same_arguments(program: Path) -> None:
     assert (own, arguments, safe) == (pid, ["serve", "--config", "a b"], True)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(("own", "kept_ms"), [({}, 10_000), ({JEMALLOC_VARIABLE: "dirty_decay_ms:7"}, 7)])
 def test_jemalloc_keeps_freed_pages(program: Path, own: dict[str, str], kept_ms: int) -> None:
     program.write_text(PROGRAM.replace("sys.flags.safe_path", f"os.environ['{JEMALLOC_VARIABLE}']"))

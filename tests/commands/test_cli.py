@@ -162,6 +162,7 @@ def write_config(tmp_path: Path, node: int, endpoints: list[str]) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_node_says_where_its_page_is(tmp_path: Path) -> None:
     endpoint, page = (f"127.0.0.1:{port}" for port in find_free_ports(2))
     config = write_config(tmp_path, 1, [endpoint])
@@ -200,6 +201,7 @@ sys.exit(main(["serve", "--config", sys.argv[1]]))
 """A node that ends when it has looked after its memory."""
 
 
+@pytest.mark.slow
 def test_a_node_keeps_freed_memory_and_looks_after_it(tmp_path: Path) -> None:
     config = write_config(tmp_path, 1, [f"127.0.0.1:{find_free_ports(1)[0]}"])
     command = [sys.executable, "-P", "-c", HOUSEKEEPING, str(config)]
@@ -209,6 +211,7 @@ def test_a_node_keeps_freed_memory_and_looks_after_it(tmp_path: Path) -> None:
     assert listens.startswith("marble: node 1 listens on ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_serves_says_so_answers_and_ends_in_order(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, number: signal.Signals
@@ -237,6 +240,7 @@ def test_a_node_serves_says_so_answers_and_ends_in_order(
     assert all("error" not in line for line in lines)
 
 
+@pytest.mark.slow
 def test_strangers_write_nothing_into_the_log_of_a_node(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,6 +271,7 @@ def test_strangers_write_nothing_into_the_log_of_a_node(
         assert json.loads(line)["component"].startswith("marble.")
 
 
+@pytest.mark.slow
 def test_a_node_whose_port_is_taken_is_status_1_with_the_reason(tmp_path: Path) -> None:
     endpoint = f"127.0.0.1:{find_free_ports(1)[0]}"
     first, second = (tmp_path / name for name in ("one", "two"))
@@ -354,6 +359,7 @@ def test_a_transition_that_ends_by_itself_is_waited_for(
     assert [line.split()[:2] for line in out.splitlines()[2:]] == [["1", "voter"], ["2", "voter"]]
 
 
+@pytest.mark.slow
 def test_all_members_are_replaced_in_one_step(capsys: pytest.CaptureFixture[str], started: tuple[str, str]) -> None:
     status, out, _ = run(capsys, "members", f"grpc://{started[0]}", "--add", f"2={started[1]}", "--remove", "1")
     assert (status, out.split()[-4:]) == (0, ["endpoint", "2", "voter", started[1]])
@@ -393,6 +399,7 @@ def test_no_command_imports_pandas() -> None:
     assert ended.stdout.splitlines()[-1] == "False"
 
 
+@pytest.mark.slow
 def test_libraries_of_single_features_are_imported_on_first_use() -> None:
     script = "import sys, marble, marble.server, marble.client, marble.commands.cli; print(*sys.modules)"
     ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=60, check=True)
@@ -409,6 +416,7 @@ def test_libraries_of_single_features_are_imported_on_first_use() -> None:
     assert later & set(ended.stdout.split()) == set()
 
 
+@pytest.mark.slow
 def test_marble_is_imported_without_pandas() -> None:
     script = "import sys, marble, marble.server, marble.client; print('pandas' in sys.modules)"
     ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=60, check=True)

@@ -63,6 +63,7 @@ def test_rows_of_an_open_directory_become_private_when_it_is_opened(tmp_path: Pa
     assert mode(tmp_path) == 0o755, "it may hold other files of the user"
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("before", [None, 0o600, 0o640, 0o666])
 @pytest.mark.parametrize(
     "words",

@@ -38,6 +38,7 @@ def test_files_of_all_kinds_make_one_table(capfd: pytest.CaptureFixture[str], tm
     assert rows(tmp_path / "db") == [{"id": n, "price": p} for n, p in ((1, 1.5), (2, 2.25), (3, 4.0), (4, 5.5))]
 
 
+@pytest.mark.slow
 def test_a_load_that_ended_halfway_is_run_again(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     lines = ["id,n", *(f"{number},{number}" for number in range(100_000))]
     path = tmp_path / "a.csv"

@@ -41,6 +41,7 @@ def table_of(data: bytes, hints: Hints = NO_HINTS) -> list[dict[str, object]]:
     return read_rows("f", lambda: io.BytesIO(data), hints).to_table().to_pylist()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("compressed", [False, True])
 @pytest.mark.parametrize(
     ("start", "filler", "line"),

@@ -32,6 +32,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("directory.csv").mkdir()
 
 
+@pytest.mark.slow(sample=8)
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

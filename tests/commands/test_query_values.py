@@ -30,6 +30,7 @@ def data(tmp_path: Path) -> Path:
     return tmp_path / "db"
 
 
+@pytest.mark.slow(sample=6)
 @pytest.mark.parametrize(
     ("statement", "values", "expected"),
     [

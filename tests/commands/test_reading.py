@@ -66,6 +66,7 @@ def test_the_clean_file(tmp_path: Path) -> None:
     assert table["count"].to_pylist() == [1000, None, 2500000]
 
 
+@pytest.mark.slow(sample=6)
 @pytest.mark.parametrize(
     "data",
     [
@@ -289,6 +290,7 @@ def test_quotes_that_a_backslash_marks(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("block_chars", [3, 1 << 20])
 def test_a_file_with_doubled_quotes_keeps_its_backslashes_wherever_they_stand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block_chars: int
@@ -345,6 +347,7 @@ def test_a_decimal_comma_among_commas_is_told(tmp_path: Path) -> None:
         read(tmp_path, "name,price\nfoo,1,5\nbar,2,7\n")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("data", [b"k,v\n1,a\n", b"k,v\n1,\xff\x81\n"])
 def test_each_codec_of_python_gives_rows_or_a_message(tmp_path: Path, data: bytes) -> None:
     refused = set()

@@ -24,6 +24,7 @@ def run(url: str, until: Callable[[], bool]) -> None:
     assert telling_of_silence(command)(argparse.Namespace(url=url)) == 7
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", ["refused", "unknown", "hangs"])
 def test_who_waits_hears_that_nobody_answers(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []

@@ -373,6 +373,7 @@ def test_a_real_cluster_has_rates_and_lags(shared: Cluster) -> None:
         backend.close()
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_a_screen(shared: Cluster, tmp_path: Path) -> None:
     command = [
         sys.executable,

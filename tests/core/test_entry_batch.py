@@ -393,6 +393,7 @@ def test_no_damaged_payload_crashes() -> None:
     assert {"valid", "refused", "invalid"} <= outcomes
 
 
+@pytest.mark.slow
 def test_small_payloads_are_read_and_written_as_arrow_does() -> None:
     random = Random(3)
     types = [pa.int64(), pa.int32(), pa.uint8(), pa.float64(), pa.string(), pa.bool_(), pa.decimal128(30, 2)]

@@ -14,7 +14,7 @@ from machine import machine_lacks
 CORE = Path(__file__).resolve().parents[2] / "marble" / "_core"
 
 
-@pytest.mark.long(sample=1)
+@pytest.mark.slow
 def test_all_headers_compile_together() -> None:
     compiler = shutil.which("g++") or machine_lacks("there is no g++")
     source = "".join(f'#include "{header}"\n' for header in ["Python.h", *sorted(CORE.rglob("*.hpp"))])

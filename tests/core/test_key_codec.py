@@ -71,6 +71,7 @@ def column_of(values: list[object], type_: pa.DataType) -> pa.Array:
     return pa.array(values, type_)
 
 
+@pytest.mark.slow(sample=7)
 @pytest.mark.parametrize("type_", TYPES, ids=str)
 def test_bytes_are_the_twins_and_sort_as_the_values(type_: pa.DataType) -> None:
     @settings(max_examples=30, deadline=None)

@@ -25,6 +25,7 @@ def grown(name: str, seed: int, steps: int = 90) -> Tree:
     return tree
 
 
+@pytest.mark.slow(sample=6)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", TABLES)
 def test_any_tree_reads_as_the_dict_does(name: str, seed: int) -> None:
@@ -218,6 +219,7 @@ def test_bounds_spare_blocks_and_files() -> None:
     assert cache.misses == 3
 
 
+@pytest.mark.slow
 def test_a_scan_of_wide_rows_holds_few_blocks() -> None:
     """A scan gives its batches long before it has read all."""
     cache = BlockCache(0)

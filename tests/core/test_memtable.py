@@ -66,6 +66,7 @@ TABLES: dict[str, tuple[pa.Schema, list[str], MakeRow]] = {
 }
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", TABLES)
 def test_any_history_reads_as_the_dict_does(name: str, seed: int) -> None:

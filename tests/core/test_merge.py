@@ -59,6 +59,7 @@ def check_scans(reader: Memtable | Reader, twin: Twin, chance: random.Random) ->
         ]
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("name", KEYS)
 def test_runs_of_any_sizes_merge_as_the_dict_does(name: str, seed: int) -> None:

@@ -81,6 +81,7 @@ def test_any_value_is_what_pyarrow_makes_of_it(type_: pa.DataType, values: list[
 ZONES = [None, "UTC", "Europe/Rome", "Pacific/Kiritimati", "-09:30", "Nowhere/Else"]
 
 
+@pytest.mark.slow(sample=4)
 @pytest.mark.parametrize(
     "type_", [pa.date32(), *(pa.timestamp(unit, zone) for unit in ("s", "ms", "us") for zone in ZONES)], ids=str
 )

@@ -28,6 +28,7 @@ def is_applied(rows: pa.RecordBatch, table: TableInfo) -> bool:
     return passes(payload.decode_rows, payload.encode_rows(rows), table)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("depth", [0, 1, 2, 3])
 def test_both_find_the_same_nulls(depth: int) -> None:
     rng, verdicts = random.Random(depth), []

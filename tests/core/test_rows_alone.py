@@ -215,6 +215,7 @@ def test_keys_of_every_type_are_found_alone(type_: pa.DataType, values: Any) -> 
         assert Reader([], [[table]]).get_many(absent.slice(n, 1))[1].to_pylist() == [False]
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_is_found_or_not_needed() -> None:
     data = a_file(40, block_rows_max=20)
     there, chance, refused, first = model(40), random.Random(5), 0, Parts(data).seal["header_bytes"]

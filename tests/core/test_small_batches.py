@@ -93,6 +93,7 @@ FURTHER = [
 ]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(("type_", "values"), FURTHER, ids=[str(type_) for type_, _ in FURTHER])
 @settings(max_examples=300)
 @given(data=st.data())

@@ -216,6 +216,7 @@ def test_keys_that_do_not_ascend_are_found_wherever_they_begin_to_differ() -> No
     assert 50 < found < 350
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("compression", [None, "lz4", "zstd"])
 def test_random_bytes_under_right_checksums_do_no_harm(compression: str | None) -> None:
     data = small(compression)

@@ -177,6 +177,7 @@ def test_the_cache_charges_what_a_block_holds() -> None:
     assert 1_000_000 < charged["lz4"] < 1_500_000
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("compression", [None, "zstd"])
 def test_threads_share_files_and_a_small_cache(compression: str | None) -> None:
     data, _ = write([ints(range(3000))], block_rows_max=100, compression=compression)

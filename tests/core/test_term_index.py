@@ -184,6 +184,7 @@ def operations(draw: st.DrawFn) -> list[tuple[str, int, list[int], list[int]]]:
     return steps
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(operations(), st.data())
 def test_index_agrees_with_its_twin(steps: list[tuple[str, int, list[int], list[int]]], data: st.DataObject) -> None:

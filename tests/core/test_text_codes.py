@@ -86,6 +86,7 @@ def test_a_later_read_leaves_the_texts_alone() -> None:
     assert texts_of(read(reader)) == before == ["Oslo", "Rome"] * 1000
 
 
+@pytest.mark.slow
 def test_it_has_a_limit_and_goes_with_its_file() -> None:
     texts = [f"town {number % 50}" for number in range(20_000)]
     cache = BlockCache(1 << 20)

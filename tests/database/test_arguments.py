@@ -41,6 +41,7 @@ def outcome(make: Any, *arguments: Any, **named: Any) -> object:
     return [(each.kind, [(f.name, f.type) for f in each.batch.schema], str(each.batch.to_pylist())) for each in parts]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_conditions_and_additions_are_the_same_either_way(seed: int) -> None:
     rng, plain = random.Random(seed), plain_table(TABLE)

@@ -68,6 +68,7 @@ def predicates() -> Iterator[pl.Expr]:
     yield pl.col("id").map_elements(lambda number: math.comb(number, 2) > 3, pl.Boolean) & (pl.col("n") > 0)
 
 
+@pytest.mark.slow(sample=1)
 def test_polars(table: marble.Table) -> None:
     ours, memory = table.dataset().to_polars(), pl.LazyFrame(ROWS)
     for predicate in predicates():
@@ -107,6 +108,7 @@ def conditions() -> Iterator[str]:
     )
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("dictionaries", [[], ["name"]])
 def test_datafusion(table: marble.Table, dictionaries: list[str]) -> None:
     context = datafusion.SessionContext()

@@ -150,6 +150,7 @@ def test_texts_may_come_as_dictionaries(counted: Counted, ask: Query) -> None:
         counted.table.dataset(dictionary_columns=["town"])
 
 
+@pytest.mark.slow
 def test_sums_by_dictionaries_are_those_by_texts(tmp_path: Path) -> None:
     """In files and in memory, with nulls, changed and deleted rows, past states and other columns; second answers are of what was kept."""
     chance = random.Random(8)

@@ -36,6 +36,7 @@ def db(tmp_path: Path) -> Iterator[marble.Database]:
         yield opened
 
 
+@pytest.mark.slow(sample=1)
 @each_layout
 def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database, layout: dict[str, Any]) -> None:
     table = db.create_table("t", SCHEMA, ["id"], **layout)
@@ -52,6 +53,7 @@ def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database
         assert time.monotonic() < deadline
 
 
+@pytest.mark.slow
 @each_layout
 def test_writes_that_leave_the_disk_to_others_are_in_the_log(
     tmp_path: Path, layout: dict[str, Any], monkeypatch: pytest.MonkeyPatch
@@ -93,6 +95,7 @@ def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.
         assert db.table("t").scan().to_table()["n"].to_pylist() == [1] * 40
 
 
+@pytest.mark.slow
 def test_a_checkpoint_at_the_end_of_the_program_needs_no_thread(tmp_path: Path) -> None:
     program = """
 import atexit, sys, threading, marble
@@ -113,6 +116,7 @@ def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: 
     assert db.checkpoint(tmp_path / "copy") > 0
 
 
+@pytest.mark.slow(sample=1)
 @each_layout
 def test_two_who_close_both_wait_for_the_writes(db: marble.Database, layout: dict[str, Any]) -> None:
     table = db.create_table("t", SCHEMA, ["id"], merge={"n": "sum"}, **layout)

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
+import pytest
 
 import marble
 
 
+@pytest.mark.slow
 def test_the_rows_of_one_entry_get_a_default_of_more_than_2_gib_in_all(tmp_path: Path) -> None:
     count, note = 8_600_000, "x" * 252
     rows = pa.record_batch({"id": np.arange(count, dtype=np.int32)})

@@ -31,6 +31,7 @@ def kept(value: object, type_: pa.DataType) -> object:
         return None
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("type_", TYPES, ids=str)
 @settings(max_examples=300, derandomize=True, deadline=None, database=None)
 @given(NUMBERS)

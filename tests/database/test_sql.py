@@ -194,6 +194,7 @@ def test_a_closed_database_is_forgotten(tmp_path: Path) -> None:
     assert left() is None
 
 
+@pytest.mark.slow(sample=12)
 @pytest.mark.parametrize(
     ("statement", "says"),
     [
@@ -291,6 +292,7 @@ def test_half_floats(db: marble.Database) -> None:
     assert db.sql("select count(*) as n from halves").to_pylist() == [{"n": 3}]
 
 
+@pytest.mark.slow
 def test_days_do_not_depend_on_the_machine(tmp_path: Path) -> None:
     text = "select timestamptz '2024-01-01 20:00+00'::date::text as day, current_setting('timezone') as zone"
     program = f"import marble, sys\nwith marble.open(sys.argv[1]) as db: print(db.sql({text!r}).to_pylist()[0])"

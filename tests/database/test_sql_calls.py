@@ -50,6 +50,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "says"),
     [(DAEMON, ""), (ENDLESS_DAEMON, ""), (INTERRUPTED, "[{'k': 999}]\n")],
@@ -60,6 +61,7 @@ def test_a_program_ends_while_it_queries(tmp_path: Path, program: str, says: str
     assert (done.returncode, done.stdout, done.stderr) == (0, says, "")
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_command(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-P", "-c", OPEN, tmp_path / "db"], check=True)
     begun = (

@@ -171,6 +171,7 @@ def test_returning(db: marble.Database) -> None:
     assert db.sql("delete from orders returning id").num_rows == db.table("orders").count_rows() + 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

@@ -154,6 +154,7 @@ def test_parameters_are_numbered_as_duckdb_does(db: marble.Database, text: str, 
     assert rows(db)[0] == ("ink", 99, "a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, 3])
 def test_inserts_do_what_they_do_in_duckdb(partitions: int | None) -> None:
     chance, outcomes = random.Random(16), set()

@@ -59,6 +59,7 @@ def counts(table: marble.Table) -> dict[object, int]:
     return {row[table.key[0]]: row["n"] for row in table.scan().to_table().to_pylist()}
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize(("type_", "keys", "values"), KEYS, ids=[str(each[0]) for each in KEYS])
 def test_a_change_is_for_the_rows_that_a_query_finds(
     db: marble.Database, type_: pa.DataType, keys: list[object], values: list[object]

@@ -43,6 +43,7 @@ def table_of(db: marble.Database, type_: pa.DataType, value: object = None) -> m
     return table
 
 
+@pytest.mark.slow(sample=9)
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize(
     ("type_", "text", "parameters", "expected"),
@@ -212,6 +213,7 @@ def test_zeros_behind_a_decimal_make_no_float_of_it(db: marble.Database) -> None
     assert table.get(1)["v"] == Decimal("1.123456789012345678")
 
 
+@pytest.mark.slow(sample=6)
 @pytest.mark.parametrize("ending", ["", " on conflict do update set v = excluded.v"])
 @pytest.mark.parametrize(
     ("type_", "cells", "parameters", "expected"),

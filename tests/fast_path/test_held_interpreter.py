@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from server.cluster import SCHEMA, eventually, free_endpoints, rows
 
 import marble
@@ -30,6 +31,7 @@ with marble.serve(marble.RaftClusterConfig("c", [sys.argv[1]]), sys.argv[2]) as 
 """
 
 
+@pytest.mark.slow
 def test_they_go_on_while_it_is_held(tmp_path: Path) -> None:
     [endpoint] = free_endpoints(1)
     command = [sys.executable, "-P", "-c", WORKER, endpoint, str(tmp_path)]

@@ -122,6 +122,7 @@ def test_two_writers_share_a_log_that_is_found_whole(tmp_path: Path, seed: int) 
     again.close()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_commit_indexes_are_durable_among_entries_that_go_on(tmp_path: Path, seed: int) -> None:
     rng, log = random.Random(seed), open_log(tmp_path, 24 * 1024)

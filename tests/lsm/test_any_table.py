@@ -434,6 +434,7 @@ def test_any_table(offset: int) -> None:
     life.check_files()
 
 
+@pytest.mark.slow
 def test_the_lives_are_full_of_what_they_are_for() -> None:
     """Of one that is always the same, so that nothing is tested of which nothing ever happens."""
     life, deepest, refused = Life(1), 0, 0

@@ -73,6 +73,7 @@ def test_every_kind_of_value_is_tried() -> None:
     assert all(any(accepts(each.type) for each in EXTREMES) for accepts in _LEAVES)
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("values", EXTREMES, ids=lambda each: str(each.type))
 def test_just_those_merges_are_certain_that_no_values_make_fail(values: pa.Array) -> None:
     tables = {}

@@ -163,6 +163,7 @@ class Life:
             self.used += view.keys_for(view.info, asked, None, None) is not None
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("stored", [True, False], ids=["files", "memory"])
 @pytest.mark.parametrize("seed", [1, 2, 3, pytest.param(FRESH_SEED, id="fresh")])
 def test_scans_give_the_same_with_and_without_indexes(seed: int, stored: bool) -> None:

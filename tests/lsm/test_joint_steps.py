@@ -83,6 +83,7 @@ def test_operations_are_the_same_only_if_python_finds_them_so(rng: random.Random
     assert 100 < same < 2000
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", ["plain", "merged and stamped", "altered"])
 def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Random) -> None:
     machine, options = TableMachine(), OPTIONS.get(kind, OPTIONS["plain"])

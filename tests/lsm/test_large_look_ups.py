@@ -39,6 +39,7 @@ def keys_of(view: TableView, keys: list[int]) -> pa.RecordBatch:
     return pa.record_batch([keys], view.info.key_schema)
 
 
+@pytest.mark.slow
 @anywhere
 @pytest.mark.parametrize("expired_until", [None, 0])
 def test_they_are_refused(in_file: bool, expired_until: int | None) -> None:

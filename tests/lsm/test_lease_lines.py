@@ -97,6 +97,7 @@ def test_whose_time_is_up_while_nobody_has_it_may_ask(place: Place) -> None:
     assert place.told.get_nowait() == ("last", True)
 
 
+@pytest.mark.slow
 def test_many_who_have_gone_do_not_get_a_head_start_each(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_lines, "HEAD_START_S", 0.05)
     for _ in range(5000):

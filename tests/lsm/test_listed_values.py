@@ -47,6 +47,7 @@ def ranges_for(view: TableView, filter_: pc.Expression) -> list[KeyRange]:
     return [] if listed is None else listed.ranges()
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("first", VALUES, ids=str)
 def test_any_filter_with_a_list_gives_what_arrow_gives(first: pa.DataType, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(f"{SEED} {first}")

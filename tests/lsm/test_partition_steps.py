@@ -48,6 +48,7 @@ def some_change(machine: TableMachine, chance: random.Random) -> Proposal:
     return Proposal(EntryKind.CREATE_TOGETHER, 0, payload.encode_create_together(definition, ["k"], table.home))
 
 
+@pytest.mark.slow(sample=6)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_group_has_the_tables_of_the_catalog_in_the_end(seed: int) -> None:
     chance = random.Random(seed)

@@ -195,6 +195,7 @@ timed_steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(timed_steps, st.integers(0, 10_000_000)), max_size=25))
 def test_any_times_with_files_and_without(history: list[tuple[Any, int]]) -> None:

@@ -224,6 +224,7 @@ def bits(rows: pa.RecordBatch) -> list[list[object]]:
     return [column.view(numbers.get(column.type, column.type)).to_pylist() for column in rows.columns]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("stored", [False, True])
 @pytest.mark.parametrize(("seed", "kind"), HISTORIES)
 def test_changes_do_the_same_whoever_makes_them(
@@ -324,6 +325,7 @@ def with_leases(seed: int, together: bool) -> tuple[list[Result], object]:
     return results, str(tables.read(1).scan().read_all().to_pylist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_leases_are_held_for_the_same_entries_whoever_judges_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     taken = []
@@ -361,6 +363,7 @@ def with_damaged_parts(seed: int) -> tuple[list[Result], str]:
     return results, str([tables.read(id_).scan().read_all().to_pylist() for id_ in (1, 2)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_garbled_parts_do_the_same_whoever_reads_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     taken: list[int] = []

@@ -50,6 +50,7 @@ def by_python(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("stored", [False, True])
 @pytest.mark.parametrize("kind", ["plain", "indexed", "expiring", "keeping", "merged and stamped"])
 def test_they_do_the_same_whoever_deletes_them(

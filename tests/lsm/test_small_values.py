@@ -121,6 +121,7 @@ def by_kernels(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[int]]:
     return compare
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize(("operator", "type_"), MERGES, ids=str)
 def test_each_value_meets_each_other(operator: str, type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
     rng, schema, values = random.Random(1), schema_of(type_), [None, *VALUES[type_]]
@@ -146,6 +147,7 @@ def keys_of(schema: pa.Schema, *keys: float) -> pa.Buffer:
     return payload.encode_rows(pa.record_batch([keys], schema=pa.schema([schema.field(1)])))
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("type_", VALUES, ids=str)
 def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
     """An error names the condition, the key and the values, and has the row, be that in memory or in a file."""
@@ -166,6 +168,7 @@ def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: 
     assert sum(taken) > (sum(map(len, turns)) - 3 if exact else 1)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("key", [pa.float32(), pa.float64()], ids=str)
 @pytest.mark.parametrize(
     "options", [TableOptions(), TableOptions(keep_before=True), TableOptions(merge=(("value", "sum"),))], ids=str
@@ -235,6 +238,7 @@ def test_a_run_holds_few_large_rows(by_kernels: Callable[..., list[int]]) -> Non
     assert max(by_kernels(schema, TableOptions(merge=(("value", "last"),)), turns)) == 3
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("stamped", [False, True])
 @pytest.mark.parametrize(
     ("type_", "unit_us"),

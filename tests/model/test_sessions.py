@@ -414,6 +414,7 @@ RUN = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.lists(RUN, min_size=1, max_size=20))
 def test_writes_that_are_remembered_together_leave_what_each_alone_would(

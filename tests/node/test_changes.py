@@ -33,6 +33,7 @@ def operations(table: Table, since: int = 0) -> list[tuple[object, ...]]:
     return [(row[OPERATION], row[INDEX], row["id"]) for batch in batches for row in batch.to_pylist()]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_changes_done_again_make_the_tables_whatever_happened(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

@@ -75,6 +75,7 @@ def disturb(db: Database, random: Random) -> None:
             repeat(db, table, some(name, random))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_each_change_has_what_the_one_before_left(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replaced_store, "PART_BYTES", [300, 5000, 2**20][seed % 3])

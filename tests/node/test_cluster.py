@@ -182,6 +182,7 @@ def test_a_node_that_was_away_past_the_purge_comes_back_by_a_snapshot(cluster: C
     eventually(lambda: keys(node) == list(range(300)), "all rows after the restart")
 
 
+@pytest.mark.slow
 def test_a_leader_whose_disk_hangs_steps_down_and_goes_on_when_it_is_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,6 +320,7 @@ def test_the_leadership_is_handed_over(cluster: Cluster) -> None:
     assert cluster.nodes[2].transfer_leadership(2).result(DEADLINE_S) is None
 
 
+@pytest.mark.slow(sample=1)
 def test_a_handover_to_a_node_that_is_down_ends_and_writing_goes_on(cluster: Cluster) -> None:
     leader = cluster.lead(1)
     leader.propose(create()).result(DEADLINE_S)

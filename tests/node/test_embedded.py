@@ -135,6 +135,7 @@ def test_a_log_without_identity_is_refused(tmp_path: Path) -> None:
         marble.open(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_log_with_a_limit_is_purged_behind_snapshots(tmp_path: Path) -> None:
     limit = 400_000
     with marble.open(tmp_path, max_log_size=limit) as db:

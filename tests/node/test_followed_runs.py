@@ -40,6 +40,7 @@ def one_by_one(entries: pa.RecordBatch, _: object, refused: frozenset[int]) -> l
     return [row for row, index in enumerate(entries["index"].to_pylist()) if index not in refused]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("before", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_both_ways_give_the_same(seed: int, before: bool) -> None:

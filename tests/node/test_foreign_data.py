@@ -134,6 +134,7 @@ with marble.open(sys.argv[1]):
 """
 
 
+@pytest.mark.slow
 def test_an_open_waits_for_who_has_the_directory_and_names_it(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-P", "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

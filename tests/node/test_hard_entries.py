@@ -164,6 +164,7 @@ def peak_mib(directory: Path, statements: str) -> int:
     return int(done.stdout)
 
 
+@pytest.mark.slow
 def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path) -> None:
     statements = """
         table.delete(pa.table({"k": np.arange(500_000)}))
@@ -171,6 +172,7 @@ def test_many_wide_rows_are_deleted_and_followed_in_little_memory(tmp_path: Path
     assert peak_mib(tmp_path, statements) < 600  # The nulls are 2,930.
 
 
+@pytest.mark.slow
 def test_a_transaction_deletes_many_wide_rows_in_little_memory(tmp_path: Path) -> None:
     statements = """
         with db.transaction() as t:
@@ -179,6 +181,7 @@ def test_a_transaction_deletes_many_wide_rows_in_little_memory(tmp_path: Path) -
     assert peak_mib(tmp_path, statements) < 900  # The nulls are 1,170.
 
 
+@pytest.mark.slow
 def test_a_checkpoint_that_nobody_closes_ends_in_silence(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
         db.create_table("t", pa.schema([("k", pa.int64())]), ["k"]).write({"k": 1})

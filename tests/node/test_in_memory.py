@@ -87,6 +87,7 @@ def test_connect_takes_what_a_service_is_told(tmp_path: Path, monkeypatch: pytes
         marble.connect("localhost:5001")
 
 
+@pytest.mark.slow
 def test_the_fixture_for_other_projects(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import pytest\n"

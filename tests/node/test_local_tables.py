@@ -75,6 +75,7 @@ def test_past_states_are_kept_for_both(tmp_path: Path) -> None:
             assert table.get(0) == {"id": 0, "name": "new0"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [True, False])
 def test_a_group_that_rests_does_not_hold_the_log(tmp_path: Path, busy: bool) -> None:
     limit = 300_000

@@ -205,6 +205,7 @@ def test_a_flood_of_writes_arrives_whole(db: Database) -> None:
     assert table.scan().to_table()["v"].to_pylist() == list(range(20_000))
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("seed", range(3))
 @both_groups
 def test_what_a_thread_does_takes_effect_in_its_order_whatever_it_calls(
@@ -460,6 +461,7 @@ def found_in_callback(written: Table, read: Callable[[], object]) -> object:
     return found_in_callback(written, read) if found.result(WAIT_S) is found else found.result()
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("quick", [True, False], ids=["by the engine", "by another thread"])
 @pytest.mark.parametrize(("read", "written"), [*itertools.product(PLACES, repeat=2)])
 def test_a_callback_reads_what_was_answered_and_is_not_applied_yet(

@@ -141,6 +141,7 @@ def test_large_numbers_become_floats_where_those_of_all_partitions_fit(db: marbl
     assert orders.scan(["most"]).to_table()["most"].to_pylist() == [float(most)] * 19 + [5.0, 0.5]
 
 
+@pytest.mark.slow
 def test_no_number_slips_in_while_partitions_agree(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("t", pa.schema([("k", pa.int64()), ("n", pa.int64())]), ["k"], partitions=PARTITIONS)
@@ -233,6 +234,7 @@ def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep
     )
 
 
+@pytest.mark.slow(sample=1)
 def test_programs_that_make_floats_of_several_columns_at_once_all_get_them(db: marble.Database) -> None:
     name = f"widened{len(db.tables())}"
     db.create_table(name, pa.schema([(each, pa.int64()) for each in "kabc"]), ["k"], partitions=4)
@@ -280,6 +282,7 @@ def test_a_partition_that_is_new_follows_all_changes(db: marble.Database) -> Non
     db.drop_table("fresh")
 
 
+@pytest.mark.slow
 def test_who_was_away_follows_when_it_is_back(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ PARTITIONS = 24
 WAIT_S = 60.0
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("wanted", ["a partition", "the catalog"])
 def test_what_somebody_waits_for_is_applied_first(
     wanted: str, make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch

@@ -111,6 +111,7 @@ def test_other_nodes_get_tables_that_lie_together(
             assert len({info.partitioning.voters for info in db.tables() if info.partitioning is not None}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
 def test_transactions_over_partitions_are_in_it_as_a_whole_or_not_at_all(
     make_cluster: Make, tmp_path: Path, into: str
@@ -145,6 +146,7 @@ def before_checkpoints(monkeypatch: pytest.MonkeyPatch, action: Callable[[], obj
     monkeypatch.setattr(cluster_backup._Attempt, "begin", act_and_begin)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
 def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
     make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, into: str
@@ -177,6 +179,7 @@ def test_snapshots_and_drops_while_it_is_made_do_not_tear_a_backup(
     assert not list(tmp_path.glob("**/checkpoints/*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
 def test_a_backup_whose_checkpoints_are_lost_begins_anew(make_cluster: Make, tmp_path: Path, into: str) -> None:
     cluster = make_cluster()
@@ -199,6 +202,7 @@ def test_a_backup_whose_checkpoints_are_lost_begins_anew(make_cluster: Make, tmp
         assert db.table("t").scan().to_table().to_pylist() == rows(0, 60, "new").to_pylist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["{}/backup", "file://{}/backup"])
 def test_a_backup_fails_when_snapshots_pass_its_moment_again_and_again(
     make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, into: str
@@ -224,6 +228,7 @@ def test_a_backup_fails_when_snapshots_pass_its_moment_again_and_again(
         assert db.table("t").count_rows() == 60
 
 
+@pytest.mark.slow
 def test_rows_that_go_into_a_new_table_while_snapshots_pass_the_moment_are_in_one_of_them(
     make_cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +271,7 @@ def test_a_moment_while_a_backup_was_made_is_taken_of_the_next_one(make_cluster:
         assert db.table("t").count_rows() == 60
 
 
+@pytest.mark.slow
 def test_nodes_that_were_restored_from_different_backups_refuse_each_other(
     make_cluster: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -170,6 +170,7 @@ def test_the_first_of_its_nodes_stands_first(host: Host, groups: PartitionGroups
     assert {(ranks[group], tick) for group, tick in stood.items()} == {(0, 0), (1, 2), (2, 4)}
 
 
+@pytest.mark.slow
 def test_the_first_leaders_of_a_new_table_are_those_of_its_plan() -> None:
     """The leader of group 0 knows of the table before the others."""
     for cluster in map(Calm, range(12)):

@@ -48,6 +48,7 @@ def db(cluster: Cluster) -> Iterator[marble.Database]:
         yield found
 
 
+@pytest.mark.slow
 def test_partitions_are_spread_and_led_by_all(db: marble.Database) -> None:
     table = db.create_table("orders", SCHEMA, ["id"], partitions=8, replicas=3)
     table.write(rows(0, 500))
@@ -62,6 +63,7 @@ def test_partitions_are_spread_and_led_by_all(db: marble.Database) -> None:
     assert Counter(node for place in found for node in place.nodes) == {1: 6, 2: 6, 3: 6, 4: 6}
 
 
+@pytest.mark.slow
 def test_a_dropped_table_keeps_nobody_waiting(db: marble.Database) -> None:
     for replicas in (1, 3, 1, 3):
         table = db.create_table("orders", SCHEMA, ["id"], partitions=5, replicas=replicas)
@@ -73,6 +75,7 @@ def test_a_dropped_table_keeps_nobody_waiting(db: marble.Database) -> None:
         assert time.monotonic() - begun < 20, "as long as a client waits for a leader"
 
 
+@pytest.mark.slow
 def test_a_table_is_dropped_while_a_node_is_away(cluster: Cluster, db: marble.Database) -> None:
     table = db.create_table("orders", SCHEMA, ["id"], partitions=6)
     table.write(rows(0, 50))
@@ -111,6 +114,7 @@ def test_a_partition_is_found_after_all_nodes_that_it_had_are_gone(cluster: Clus
         part.close()
 
 
+@pytest.mark.slow
 def test_writes_go_on_while_a_node_is_away(cluster: Cluster, db: marble.Database) -> None:
     table = db.create_table("orders", SCHEMA, ["id"], partitions=6)
     with Writer(table) as writer:

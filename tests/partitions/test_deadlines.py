@@ -63,6 +63,7 @@ CALLS: dict[str, Callable[[marble.Table, int], object]] = {
 }
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("call", CALLS)
 def test_the_first_call_ends_in_time(lost: Lost, call: str) -> None:
     url, key, _ = lost
@@ -74,6 +75,7 @@ def test_the_first_call_ends_in_time(lost: Lost, call: str) -> None:
         assert time.monotonic() - begun < LATE_S
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_another_ones_partition(lost: Lost) -> None:
     url, gone, there = lost
     with marble.connect(url, timeout_s=LATE_S / 2) as db:  # So long it waits for the hopeless one when it is closed.
@@ -86,6 +88,7 @@ def test_nobody_waits_for_another_ones_partition(lost: Lost) -> None:
         assert not hopeless.done()
 
 
+@pytest.mark.slow
 def test_nor_does_a_delete_for_what_another_thread_writes_there_and_elsewhere(lost: Lost) -> None:
     url, gone, there = lost
     with marble.connect(url, timeout_s=LATE_S / 2) as db, ThreadPoolExecutor(1) as other:

@@ -75,6 +75,7 @@ def test_no_rows_are_in_no_partition() -> None:
         divide(["a"], 0)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("piece_bytes", [1, 100, merging.PIECE_BYTES])
 def test_streams_in_order_become_one(reverse: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:

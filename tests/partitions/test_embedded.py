@@ -53,6 +53,7 @@ def cluster(make_cluster: Make) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_what_this_node_leads_is_written_and_read_in_this_process(cluster: Cluster, called: list[str]) -> None:
     for node, server in cluster.servers.items():
         table = server.database.table("orders")
@@ -118,6 +119,7 @@ def test_nothing_is_lost_or_out_of_order_while_leaders_change(cluster: Cluster) 
     assert found == {key: f"{counts[key // 10]}:{key}" for key in range(40)}
 
 
+@pytest.mark.slow
 def test_changes_go_on_when_the_partition_moves_away(cluster: Cluster) -> None:
     leaving = cluster.follower()
     db = cluster.servers[leaving].database

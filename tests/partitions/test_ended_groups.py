@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from server.cluster import SCHEMA, Cluster, eventually, rows
 
 import marble
 from marble.lsm.machine import TableMachine
 
 
+@pytest.mark.slow
 def test_tables_that_come_and_go_cost_a_node_nothing(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3)
     url = "grpc://" + ",".join(cluster.config.endpoints.values())
@@ -34,6 +36,7 @@ def test_tables_that_come_and_go_cost_a_node_nothing(make_cluster: Callable[...,
         assert len(running.partitions.replicas._known) <= 5
 
 
+@pytest.mark.slow
 def test_a_scan_outlasts_its_table(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(1)
     server = cluster.servers[1]

@@ -23,6 +23,7 @@ SCHEMA = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us", "UTC"))])
 SECOND = 1_000_000
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_rows_go_without_a_write(make_cluster: Callable[..., Cluster], nodes: int) -> None:
     made = make_cluster(nodes)
@@ -48,6 +49,7 @@ def test_a_scan_at_one_moment_has_rows_of_one_time_all_or_not_at_all(tmp_path: P
         assert table.scan(at="now").to_table()["id"].to_pylist() == [100]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("follows", [False, True])
 def test_who_has_missed_only_such_entries_goes_on_when_the_log_has_lost_them(tmp_path: Path, follows: bool) -> None:
     with marble.open(tmp_path, changes_bytes_max=0) as db:

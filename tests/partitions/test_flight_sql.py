@@ -165,6 +165,7 @@ def test_a_replacement_lies_with_the_same_tables(cursor: adbc.Cursor, db: marble
     assert db.table("orders").count_rows() == 999
 
 
+@pytest.mark.slow(sample=1)
 def test_a_replacement_keeps_ranges_of_keys(cursor: adbc.Cursor, db: marble.Database) -> None:
     db.create_table("ranged", ORDERS, ["customer", "id"], partitions=4, partition_by=marble.ranges, replicas=1)
     assert cursor.adbc_ingest("ranged", MANY, mode="replace") == 1000
@@ -186,6 +187,7 @@ def test_what_there_is(cursor: adbc.Cursor) -> None:
     assert connection.adbc_get_table_schema("orders") == ORDERS
 
 
+@pytest.mark.slow
 def test_updates_of_several_writers_all_count(db: marble.Database, cluster: Cluster) -> None:
     def count(node: int) -> None:
         with (
@@ -236,6 +238,7 @@ def hasty(tmp_path: Path) -> Iterator[Cluster]:
     made.stop()
 
 
+@pytest.mark.slow
 def test_a_partition_that_is_gone_holds_nobody_up(hasty: Cluster) -> None:
     with marble.connect("grpc://" + ",".join(hasty.config.endpoints.values())) as found:
         found.create_table("orders", ORDERS, ["customer", "id"], partitions=6, replicas=1).write(MANY)
@@ -255,6 +258,7 @@ def test_a_partition_that_is_gone_holds_nobody_up(hasty: Cluster) -> None:
         eventually(lambda: ask(cursor, "select count(*) from orders") == [(1000,)], "all rows, of which none went")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("keys", [[0], range(100)], ids=["one partition", "several"])
 @pytest.mark.parametrize("has_written", [False, True])
 def test_a_call_that_meets_the_stop_of_its_node_may_be_repeated_elsewhere(

@@ -283,6 +283,7 @@ def test_each_change_comes_once_from_whatever_position() -> None:
         assert (joined(parts[first:last]), positions[last]) == (found, end), f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_from_now_on_means_so_while_ranges_split() -> None:
     """Of each key comes what follows something that was there when it began, without a gap."""
     for seed in range(25):

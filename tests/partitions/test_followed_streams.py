@@ -55,6 +55,7 @@ def written(changes: marble.Changes) -> tuple[list[int], int]:
     return sorted(keys), threads
 
 
+@pytest.mark.slow
 def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
     table.delete_range(between=(0, 5))  # A call does not tell this.
     table.write(rows(0, ROWS))
@@ -73,6 +74,7 @@ def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
         eventually(lambda: not followers(), "the end of the threads")
 
 
+@pytest.mark.slow(sample=1)
 def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table) -> None:
     """They would keep it, and the others waiting."""
     with table.changes(until=dict.fromkeys(range(PARTITIONS), 10**6)) as changes, ThreadPoolExecutor(1) as taker:
@@ -122,6 +124,7 @@ def test_those_of_a_silent_node_wait_for_it_at_the_same_time() -> None:
             assert streams.take().step is None
 
 
+@pytest.mark.slow
 def test_those_that_rest_end_at_the_deadline(table: marble.Table) -> None:
     begun = time.monotonic()
     with table.changes(timeout_s=3) as changes:
@@ -139,6 +142,7 @@ def keys_of(changes: marble.Changes, count: int) -> list[int]:
     return sorted(keys)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("event", ["transaction", "lost node"])
 def test_followers_whose_calls_end_share_streams(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, event: str
@@ -162,6 +166,7 @@ def test_followers_whose_calls_end_share_streams(
         assert len(begun) < 15
 
 
+@pytest.mark.slow
 def test_the_step_after_an_outage_goes_on(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(1)
     url = "grpc://" + cluster.config.endpoints[1]

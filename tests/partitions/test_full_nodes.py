@@ -23,6 +23,7 @@ from marble.testing.disk import SimulatedFiles
 from marble.web.partitions import most_informed
 
 
+@pytest.mark.slow
 def test_moves_that_do_not_end_hold_up_no_others(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ def test_all_may_stop_at_once() -> None:
     calm.until("all are back")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("planned_is", ["slow", "stuck"])
 def test_a_partition_that_is_written_all_the_time_gets_to_its_planned_leader_if_that_gets_on(planned_is: str) -> None:
     calm = cluster(1)
@@ -113,6 +114,7 @@ def test_no_write_waits_for_a_planned_leader_whose_entries_have_yet_to_be_read()
     assert raft.last_index - raft.progress[planned].match_index <= 1
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("then", ["it applies them", "the leader stops"])
 def test_no_call_waits_for_a_planned_leader_whose_entries_have_yet_to_be_applied(then: str) -> None:
     calm = cluster(1)

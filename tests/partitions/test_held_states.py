@@ -42,6 +42,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteBackend]:
     return asked
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     ("text", "partitions"),
     [

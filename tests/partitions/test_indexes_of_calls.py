@@ -78,6 +78,7 @@ def require(db: marble.Database, table: marble.Table | str, key: int, index: int
         together.require(table, key, unchanged_since=index)
 
 
+@pytest.mark.slow(sample=1)
 def test_it_holds_until_the_row_is_written(db: marble.Database, table: marble.Table) -> None:
     assert len({table.partition_of(key) for key in range(KEYS)}) > 1
     for name, call in CALLS.items():

@@ -60,6 +60,7 @@ def money(table: marble.Table, at: str | None = "now") -> list[int]:
     return found
 
 
+@pytest.mark.slow(sample=1)
 def test_all_partitions_do_it_or_none(db: marble.Database, accounts: marble.Table) -> None:
     log = db.create_table("log", pa.schema([("n", pa.int64()), ("what", pa.string())]), ["n"])
     for owner in OWNERS[1:]:
@@ -94,6 +95,7 @@ def test_all_partitions_do_it_or_none(db: marble.Database, accounts: marble.Tabl
     assert log.get(1) == {"n": 1, "what": "all is gone"}
 
 
+@pytest.mark.slow(sample=1)
 def test_a_row_is_added_to_that_the_same_transaction_makes(db: marble.Database, accounts: marble.Table) -> None:
     plain, new = db.create_table("plain", ACCOUNTS, ["owner"]), range(1000, 1008)
     for table, owners in ((plain, new), (accounts, new[:1]), (accounts, new[1:])):
@@ -112,6 +114,7 @@ def test_a_row_is_added_to_that_the_same_transaction_makes(db: marble.Database, 
         add_to_another()
 
 
+@pytest.mark.slow
 def test_payments_under_way_at_once_lose_nothing(db: marble.Database, accounts: marble.Table) -> None:
     """Whoever reads all accounts at one moment finds all money."""
     done = threading.Event()
@@ -142,6 +145,7 @@ def test_payments_under_way_at_once_lose_nothing(db: marble.Database, accounts: 
     assert min(money(accounts)) >= 0
 
 
+@pytest.mark.slow(sample=1)
 def test_what_changed_is_told_once(db: marble.Database, accounts: marble.Table) -> None:
     with accounts.changes(snapshot=True, timeout_s=0) as changes:
         rows = [row for batch in changes for row in batch.to_pylist()]
@@ -155,6 +159,7 @@ def test_what_changed_is_told_once(db: marble.Database, accounts: marble.Table) 
     ]  # fmt: skip
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("accounts", ["hashes"], indirect=True)
 @pytest.mark.parametrize(("steps", "altered"), [(0, False), (1, False), (2, False), (3, False), (1, True), (2, True)])
 def test_what_somebody_left_is_finished(
@@ -210,6 +215,7 @@ def test_a_lease_is_required_wherever_it_is_kept(db: marble.Database, accounts: 
             write(lease)
 
 
+@pytest.mark.slow(sample=1)
 def test_sql_changes_all_partitions_at_one_moment(db: marble.Database, accounts: marble.Table) -> None:
     done = threading.Event()
 
@@ -231,6 +237,7 @@ def test_sql_changes_all_partitions_at_one_moment(db: marble.Database, accounts:
     assert money(accounts) == [77] * len(OWNERS)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("how", ["range", "sql"])
 def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Callable[..., Cluster], how: str) -> None:
     cluster = make_cluster(3)
@@ -301,6 +308,7 @@ def test_a_step_without_its_times_or_with_no_groups_is_refused(accounts: marble.
             accounts.partition(0)._backend.change_jointly(step)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("error", [UsageError("the database is closed"), RuntimeError("can't start new thread")])
 def test_what_is_decided_is_reported_as_made_whatever_becomes_of_its_caller(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, error: Exception
@@ -315,6 +323,7 @@ def test_what_is_decided_is_reported_as_made_whatever_becomes_of_its_caller(
     assert money(table) == [1] * len(OWNERS)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("dropped", ["first", "second"])
 def test_no_drop_takes_a_decision_away(db: marble.Database, monkeypatch: pytest.MonkeyPatch, dropped: str) -> None:
     """Partitions that have not heard of it ask whoever has decided, and a partition goes with its table."""

@@ -330,6 +330,7 @@ def test_a_transaction_finds_keys_that_have_moved(cluster: Cluster, db: marble.D
     assert table.get_many([999])["n"].to_pylist() == [2]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
 def test_rows_are_counted_once_while_ranges_split_and_not_fetched_after_that(
     cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, remote: bool
@@ -369,6 +370,7 @@ def test_rows_that_move_while_they_are_counted_are_not_missed(
     assert 0 < counted[0] < 10
 
 
+@pytest.mark.slow
 def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster: Cluster) -> None:
     with cluster.servers[1].database as db:
         table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
@@ -382,6 +384,7 @@ def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster
                 first.write(some_rows([999], 2))
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
 def test_single_rows_take_the_short_ways_wherever_their_keys_have_moved(
     cluster: Cluster, db: marble.Database, long_ways: list[str], remote: bool

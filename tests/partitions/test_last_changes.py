@@ -45,6 +45,7 @@ def _rows_go_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partition_groups, "SPENT_S", 0.0)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("dropper", ["itself", "another"])
 def test_a_slow_follower_gets_all_beside_a_quick_one(make_cluster: Callable[..., Cluster], dropper: str) -> None:
     cluster = make_cluster(3, **PATIENT)

@@ -17,6 +17,7 @@ PARTITIONS = 6
 WAIT_S = 60.0
 
 
+@pytest.mark.slow
 def test_what_is_written_most_is_spread(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (partition_groups, partition_loads):
         monkeypatch.setattr(module, "SAMPLE_S", 0.2)

@@ -44,6 +44,7 @@ def test_marble_snapshot_covers_partitions_and_shortens_the_log(
         eventually(lambda: plain.count_rows() == spread.count_rows() == 300, "all rows")
 
 
+@pytest.mark.slow
 def test_partitions_that_have_left_a_node_keep_nothing_of_its_log(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(4)
     url = "grpc://" + ",".join(cluster.config.endpoints.values())
@@ -83,6 +84,7 @@ def write_behind_undecided(cluster: Cluster, db: marble.Database, nbytes: int) -
     return place.leader, follower, backend.node.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [1, 600_000], ids=["a row", "more than the log may have"])
 def test_a_partition_without_a_majority_does_not_keep_what_others_write(short_logs: Cluster, nbytes: int) -> None:
     with marble.connect("grpc://" + ",".join(short_logs.config.endpoints.values()), timeout_s=WAIT_S) as db:
@@ -99,6 +101,7 @@ def test_a_partition_without_a_majority_does_not_keep_what_others_write(short_lo
         assert db.table("pair").count_rows() == 10 + taken
 
 
+@pytest.mark.slow
 def test_one_that_has_too_much_to_be_rewritten_lets_go_when_it_is_dropped(
     short_logs: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,6 +81,7 @@ def test_each_survivor_tells_which_partitions_are_lost(make_cluster: Make, capsy
     eventually(lambda: {faults(cluster, node) for node in cluster.servers} == {(0, 0)}, "all to be well again")
 
 
+@pytest.mark.slow
 def test_a_partition_that_moved_to_a_lost_majority_is_offline_whatever_the_plan_says(make_cluster: Make) -> None:
     """Its nodes were given up before others had its rows: nobody can carry out the new plan."""
     cluster = make_cluster(5, election_timeout_ms=3000)

@@ -109,6 +109,7 @@ CROWDS: list[tuple[Call, int]] = [
 ]
 
 
+@pytest.mark.slow
 def test_tasks_that_wait_for_it_hold_up_no_other_table(outage: Outage) -> None:
     async def crowd() -> None:
         async with marble.aio.connect(outage.url, timeout_s=WAIT_S) as db:
@@ -127,6 +128,7 @@ def test_tasks_that_wait_for_it_hold_up_no_other_table(outage: Outage) -> None:
     outage.cluster.stop_node(outage.away)
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_be_drained_is_not_called_lost(
     make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -148,6 +150,7 @@ def test_a_node_that_cannot_be_drained_is_not_called_lost(
     assert "of table 'pairs'" in told
 
 
+@pytest.mark.slow
 def test_a_new_table_and_a_drain_do_without_a_node_that_is_away(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(4)
     url = "grpc://" + ",".join(cluster.config.endpoints.values())

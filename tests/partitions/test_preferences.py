@@ -89,6 +89,7 @@ def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_a_worker_gets_its_partitions_and_works_in_its_own_process(cluster: Cluster, called: list[str]) -> None:
     worker, other = cluster.follower(), cluster.leader()
     db = cluster.servers[worker].database
@@ -118,6 +119,7 @@ def test_a_worker_gets_its_partitions_and_works_in_its_own_process(cluster: Clus
     assert table.count_rows() == 200
 
 
+@pytest.mark.slow
 def test_a_partition_ends_where_it_has_left_while_it_is_written(make_cluster: Callable[..., Cluster]) -> None:
     """Its log is never empty there if it goes on taking entries."""
     cluster = make_cluster(3)
@@ -134,6 +136,7 @@ def test_a_partition_ends_where_it_has_left_while_it_is_written(make_cluster: Ca
         assert table.count_rows() >= 10_000 + writer.written
 
 
+@pytest.mark.slow
 def test_partitions_that_sleep_are_handed_over_too(cluster: Cluster) -> None:
     worker = cluster.follower()
     server = cluster.servers[worker]

@@ -28,6 +28,7 @@ def any_range(chance: random.Random, schema: pa.Schema) -> dict[str, Any]:
     return {"prefix": one[:common] or None, "between": ends}
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("first", VALUES, ids=str)
 def test_hashes_lose_no_row(tmp_path: Path, first: pa.DataType) -> None:
     print(f"MARBLE_TEST_SEED={SEED}")

@@ -183,6 +183,7 @@ def test_a_snapshot_has_each_key_once_while_ranges_split(db: marble.Database) ->
     assert rounds
 
 
+@pytest.mark.slow(sample=1)
 def test_a_split_that_stands_still_keeps_nobody_waiting(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are on their way for long: whoever follows has what was written to them, and ends when he is told to."""
     table, copy, stands = create(db, 2), Copy(), threading.Event()
@@ -254,6 +255,7 @@ def test_it_goes_on_where_a_node_fails_while_ranges_split(cluster: Cluster) -> N
         reader.join()
 
 
+@pytest.mark.slow
 def test_who_is_too_slow_gets_the_table_anew(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(1, range_bytes_max=16 * 1024, snapshot_distance=20)
     with cluster.servers[1].database as db:

@@ -94,6 +94,7 @@ def test_a_line_that_cannot_be_opened_anew_takes_no_more(
             assert table.count_rows() == 5000
 
 
+@pytest.mark.slow
 def test_the_last_write_holds_when_leaders_go(cluster: Cluster, table: marble.Table) -> None:
     await_shared(table)
     written: list[Future[int]] = []
@@ -108,6 +109,7 @@ def test_the_last_write_holds_when_leaders_go(cluster: Cluster, table: marble.Ta
     assert table.scan().to_table().equals(pa.Table.from_batches([rows(0, 100, "v299-")]))
 
 
+@pytest.mark.slow
 def test_what_is_wrong_with_rows_is_told_and_holds_up_nobody(table: marble.Table) -> None:
     await_shared(table)
     part = table._backend.part(table.info, 3)  # type: ignore[attr-defined]

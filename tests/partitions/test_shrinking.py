@@ -55,6 +55,7 @@ def test_a_node_keeps_its_vote_while_those_that_stay_are_no_majority(make_cluste
         eventually(lambda: {place.nodes for place in db.partitions("t")} == {(1, 3)}, "the move")
 
 
+@pytest.mark.slow
 def test_a_drain_that_was_interrupted_goes_on_by_the_same_command(
     make_cluster: Make, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

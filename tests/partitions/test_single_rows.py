@@ -56,6 +56,7 @@ def row(key: tuple[str, int], count: int) -> dict[str, object]:
     return {"shop": key[0], "id": key[1], "count": count}
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("by", [["shop"], ["id"], ["id", "shop"]], ids="+".join)
 def test_both_ways_find_the_same_partition(db: marble.Database, by: list[str]) -> None:
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=by)
@@ -88,6 +89,7 @@ def test_the_long_ways_are_not_needed(db: marble.Database, long_ways: list[str])
     eventually(all_go_the_short_way, "a round without the long ways")
 
 
+@pytest.mark.slow(sample=1)
 def test_what_is_waited_for_overtakes_nothing(db: marble.Database) -> None:
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=["id"])
 
@@ -133,6 +135,7 @@ def write_all(table: marble.Table, count: int) -> int:
     return table.write(pa.RecordBatch.from_pylist(all_rows(count), SCHEMA))
 
 
+@pytest.mark.slow(sample=1)
 def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database, long_ways: list[str]) -> None:
     table = spread_table(db, long_ways)
     for count in range(1, 10):
@@ -143,6 +146,7 @@ def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database
                 checked.require(table, key, unchanged_since=index)
 
 
+@pytest.mark.slow(sample=1)
 def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[str]) -> None:
     table = spread_table(db, long_ways)
     for count in range(0, 60, 2):
@@ -153,6 +157,7 @@ def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[st
         assert table.scan().to_table().column("count").to_pylist() == ([] if count % 4 else [count + 1] * len(KEYS))
 
 
+@pytest.mark.slow(sample=1)
 def test_a_transaction_of_one_batch_is_not_spread(db: marble.Database, long_ways: list[str]) -> None:
     table = spread_table(db, long_ways)
     with mock.patch.object(SpreadChanges, "_change", side_effect=AssertionError("it would not be atomic")):
@@ -163,6 +168,7 @@ def test_a_transaction_of_one_batch_is_not_spread(db: marble.Database, long_ways
     assert table.scan().to_table().to_pylist() == [row(KEYS[0], 1)]
 
 
+@pytest.mark.slow(sample=1)
 def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Database, long_ways: list[str]) -> None:
     table = spread_table(db, long_ways)
     with pytest.raises(UsageError, match="shop"):
@@ -170,6 +176,7 @@ def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Databas
     assert table.get_many(KEYS).to_pylist() == all_rows(0)
 
 
+@pytest.mark.slow(sample=1)
 def test_small_batches_of_many_threads_are_merged_once_each(db: marble.Database) -> None:
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=6, partition_by=["id"], merge={"count": "sum"})
     with ThreadPoolExecutor(4) as threads:
@@ -177,6 +184,7 @@ def test_small_batches_of_many_threads_are_merged_once_each(db: marble.Database)
     assert table.get_many(KEYS).to_pylist() == all_rows(40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", [None, marble.ranges], ids=["hash", "ranges"])
 def test_merges_that_nobody_waits_for_keep_their_order_and_fail_alone(db: marble.Database, by: object) -> None:
     schema = pa.schema([("id", pa.int64()), ("sum", pa.int8()), ("order", pa.list_(pa.int64()))])
@@ -279,12 +287,14 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.slow
 def test_a_thread_goes_on_when_the_main_thread_has_ended(cluster: Cluster) -> None:
     command = [sys.executable, "-P", "-c", OUTLIVES, url_of(cluster)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
     assert done.stdout == "20 20\n", done.stderr
 
 
+@pytest.mark.slow
 def test_look_ups_leave_partitions_asleep_and_a_write_wakes_all_their_replicas(cluster: Cluster) -> None:
     with marble.connect(url_of(cluster)) as db:
         table = db.create_table("asleep", SCHEMA, ["shop", "id"], partitions=1)

@@ -30,6 +30,7 @@ def test_it_writes_the_snapshot_that_it_is_asked_for(make_cluster: Callable[...,
             assert node.snapshot(group).result(WAIT_S) == node.machines[group].applied_index
 
 
+@pytest.mark.slow
 def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
     """Simulated nodes with even numbers take any groups for a crowd."""
     seen = set()
@@ -49,6 +50,7 @@ def test_in_a_crowd_it_sleeps_in_place_of_its_heartbeats() -> None:
     assert seen == {(True, True), (False, False)}
 
 
+@pytest.mark.slow
 def test_a_lease_that_wakes_it_counts_from_then(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ def await_short_way(scan: Callable[[], object], by_threads: list[object]) -> Non
     eventually(goes_it, "a scan without threads")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
 def test_they_need_no_threads(db: marble.Database, by_threads: list[object], consistency: Consistency) -> None:
     table, rows = filled(db)
@@ -104,6 +105,7 @@ def test_they_need_no_threads(db: marble.Database, by_threads: list[object], con
         eventually(lambda scan=scan, wanted=wanted: scan.to_table().to_pylist() == wanted(rows), "the rows")
 
 
+@pytest.mark.slow(sample=1)
 def test_they_find_every_write_that_was_answered(db: marble.Database) -> None:
     table, rows = filled(db)
     chance = random.Random(1)
@@ -115,6 +117,7 @@ def test_they_find_every_write_that_was_answered(db: marble.Database) -> None:
         assert table.scan(**arguments).to_table().to_pylist() == wanted(rows)
 
 
+@pytest.mark.slow(sample=1)
 def test_a_former_table_reads_the_present_columns_and_nothing_of_a_dropped_one(
     db: marble.Database, by_threads: list[object]
 ) -> None:
@@ -153,6 +156,7 @@ def test_a_partition_with_too_many_rows_is_streamed_and_not_asked_for_them_again
         eventually(streams_two, "a scan of which all small calls are answered")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("answer", ["none", "refusal"])
 def test_what_gets_no_answer_is_asked_for_in_the_other_way(
     cluster: Cluster, by_threads: list[object], monkeypatch: pytest.MonkeyPatch, answer: str

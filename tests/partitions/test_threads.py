@@ -46,6 +46,7 @@ def url_of(cluster: Cluster) -> str:
     return "grpc://" + ",".join(cluster.config.endpoints.values())
 
 
+@pytest.mark.slow
 def test_many_cost_as_much_as_few(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(1, **PATIENT)
     with marble.connect(url_of(cluster)) as db:
@@ -59,6 +60,7 @@ def test_many_cost_as_much_as_few(make_cluster: Callable[..., Cluster]) -> None:
     assert max(more - less for more, less in zip(many, few, strict=True)) < PARTITIONS * 3 // 4, (few, many)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("way", ["embedded", "serving"])
 def test_who_has_the_partitions_follows_them_without_threads(
     way: str, make_cluster: Callable[..., Cluster], tmp_path: Path
@@ -147,6 +149,7 @@ def test_a_table_keeps_no_thread_after_writes_have_gathered(make_cluster: Callab
         assert table.count_rows() == 400
 
 
+@pytest.mark.slow
 def test_a_worker_keeps_nothing_for_the_tables_that_it_drops(make_cluster: Callable[..., Cluster]) -> None:
     db = make_cluster().servers[1].database
 

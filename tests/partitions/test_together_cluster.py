@@ -54,6 +54,7 @@ def check_taken(db: marble.Database, offset: int) -> None:
     assert db.table("offsets").scan(["offset"]).to_table()["offset"].to_pylist() == [offset] * len(CUSTOMERS)
 
 
+@pytest.mark.slow
 def test_a_transaction_goes_over_both_from_afar_and_from_a_node(cluster: Cluster, db: marble.Database) -> None:
     create(db)
     take(db, 0)
@@ -95,6 +96,7 @@ def test_they_move_together_and_stay_when_all_nodes_restart(cluster: Cluster, db
     check_taken(db, 4)
 
 
+@pytest.mark.slow
 def test_a_worker_that_leads_asks_nobody(cluster: Cluster, called: list[str]) -> None:
     create(cluster.servers[cluster.leader()].database)
     worker = cluster.servers[cluster.follower()].database
@@ -133,6 +135,7 @@ def test_one_is_dropped_while_a_node_is_away(cluster: Cluster, db: marble.Databa
     )
 
 
+@pytest.mark.slow
 def test_one_is_made_while_a_partition_is_away(cluster: Cluster, db: marble.Database) -> None:
     db.create_table("orders", ORDERS, ["customer", "id"], partitions=3, replicas=1)
     away = next(node for node in cluster.servers if node != cluster.leader())
@@ -166,6 +169,7 @@ def test_a_dropped_one_comes_back_beside_the_others(cluster: Cluster, db: marble
     check_taken(db, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
 def test_who_has_a_dropped_one_does_not_read_the_next_of_its_name(
     cluster: Cluster, db: marble.Database, consistency: Any

@@ -233,6 +233,7 @@ def replay(directory: Path, last: int) -> dict[int, int]:
     return executed
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_reach_a_majority_refuses_and_recovers(cluster: Cluster) -> None:
     with marble.connect(cluster.url, timeout_s=DEADLINE_S) as db:
         table = db.create_table("t", SCHEMA, key=["id"])

@@ -92,6 +92,7 @@ def scene(running: tuple[Cluster, dict[int, SmallDisk]]) -> Iterator[Scene]:
         print(f"{len(account.acknowledged)} writes, {len(account.read_calls)} reads, {dict(account.errors)}")
 
 
+@pytest.mark.slow
 def test_partition(scene: Scene) -> None:
     """The leader is alone: the others elect one, and the clients find it."""
     began = scene.drop(*cut(hosts(scene.leader), hosts(*scene.others)))

@@ -180,6 +180,7 @@ def test_what_one_node_has_is_not_taken_for_all() -> None:
     assert disk.list("") == ["one"]
 
 
+@pytest.mark.slow
 def test_another_node_is_asked_wherever_one_fails() -> None:
     cluster = Cluster()
     run(Faulty(0), cluster)
@@ -296,6 +297,7 @@ def test_power_lost_at_every_step() -> None:
             check_whole(disk)
 
 
+@pytest.mark.slow
 def test_the_disk_fails_at_any_step() -> None:
     for operation in steps():
         disk = Faulty(operation)

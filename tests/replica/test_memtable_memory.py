@@ -25,6 +25,7 @@ def inline(files: SimulatedFiles, group: int) -> TableMachine:
     return TableMachine(files=TableFiles(files, group))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [eager, inline])
 def test_groups_share_one_limit(machine: Callable[[SimulatedFiles, int], TableMachine]) -> None:
     ring = Ring(3, groups=GROUPS, policy=RARE, machine=machine, memory_bytes=MEMORY_BYTES)
@@ -81,6 +82,7 @@ def test_memory_is_free_again_when_the_disk_has_space_although_nobody_can_write(
     assert peer.rows() == expected(400)
 
 
+@pytest.mark.slow
 def test_groups_that_wait_for_memory_are_not_looked_at_with_each_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thousand of them wait for a thousand files."""
     ring = Ring(3, groups=GROUPS, policy=RARE, machine=eager, memory_bytes=MEMORY_BYTES)

@@ -89,6 +89,7 @@ def next_steps(ranges: KeyRanges, spans: dict[int, KeySpan]) -> Iterator[tuple[K
     yield ranges.ended(number), spans
 
 
+@pytest.mark.slow
 def test_one_partition_answers_for_each_key_whichever_moment_each_copy_is_of() -> None:
     for seed in range(2000):
         random, none = Random(seed), dict.fromkeys(range(4), CLOSED)

@@ -195,6 +195,7 @@ def test_errors_of_others_are_written_without_their_words(
         assert words in text
 
 
+@pytest.mark.slow
 def test_every_logger_of_the_package_is_a_component() -> None:
     names = set()
     for path in PACKAGE.rglob("*.py"):

@@ -53,6 +53,7 @@ with marble.serve(marble.RaftClusterConfig("c", [place]), sys.argv[1]) as db:
 """
 
 
+@pytest.mark.slow
 def test_a_client_a_write_and_a_lease_outlast_a_lack_of_threads(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, timeout=DEADLINE_S

@@ -135,6 +135,7 @@ def test_changes_outlive_a_restart_and_have_an_end(tmp_path: Path, monkeypatch: 
         assert follow(db, 0, snapshot=True) == [1]
 
 
+@pytest.mark.slow
 def test_an_update_by_one_entry_leaves_what_reading_the_row_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ SUMS = pa.schema([("id", pa.int64()), ("sum", pa.int64())])
 FLOOD = 6000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, 2])
 @pytest.mark.parametrize("writer", ["client", "follower"])
 def test_a_callback_writes_while_there_is_no_room(shared: Cluster, writer: str, partitions: int | None) -> None:

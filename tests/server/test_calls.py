@@ -378,6 +378,7 @@ def test_a_client_asks_who_leads_without_hearing_of_every_table(
         assert "metrics" in db._backend.ask("status", b"whatever")
 
 
+@pytest.mark.slow
 def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Cluster) -> None:
     with connect(shared) as db, connect(shared) as other:
         many = [db.create_table(f"many{number}", SCHEMA, key=["id"]) for number in range(300)]
@@ -391,6 +392,7 @@ def test_hundreds_of_tables_take_no_thread_each_and_hold_up_nobody(shared: Clust
             assert quiet is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, 1])
 def test_who_reads_at_the_former_leader_between_his_writes_finds_the_next_one(
     make_cluster: Callable[..., Cluster], partitions: int | None
@@ -420,6 +422,7 @@ def writing_threads() -> list[str]:
     return [each.name for each in threading.enumerate() if each.name.startswith("marble-put-")]
 
 
+@pytest.mark.slow
 def test_tables_take_no_thread_each_when_their_leader_has_gone(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -661,6 +664,7 @@ def test_nothing_is_left_of_a_connection_that_was_closed(shared: Cluster) -> Non
     assert done.stdout == "0\n", done.stderr
 
 
+@pytest.mark.slow
 def test_no_socket_is_left_of_nodes_that_have_stopped(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", SOCKETS_LEFT % STOPPED, tmp_path, Path(__file__).parents[1]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
@@ -696,6 +700,7 @@ wait_until(lambda: used() <= (before[0], 1) and threading.active_count() == 1)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 def test_a_connection_that_nobody_closes_ends_with_its_last_table_and_write(shared: Cluster, partitions: int) -> None:
     url = "grpc://" + shared.config.endpoints[shared.leader()]

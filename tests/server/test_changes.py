@@ -237,6 +237,7 @@ def test_a_state_comes_whole_however_long_it_takes(
         assert [key for batch in changes for key in batch["id"].to_pylist()] == [None, *range(100)]
 
 
+@pytest.mark.slow
 def test_a_client_that_stops_taking_costs_no_more_than_it_was_given_last(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(1)
 

@@ -45,6 +45,7 @@ def follow(table: Table, ledger: Ledger, since: Any) -> Any:
     return changes.index
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("division", [{}, {"partitions": 3}])
 def test_a_total_is_kept_by_taking_back_what_was_there(db: Database, division: dict[str, Any]) -> None:
     name, random, ledger = f"kept{len(division)}", Random(3), Ledger("n")
@@ -61,6 +62,7 @@ def test_a_total_is_kept_by_taking_back_what_was_there(db: Database, division: d
         ledger.check(table)
 
 
+@pytest.mark.slow
 def test_every_node_says_the_same_also_one_that_came_later(make_cluster: Callable[..., Cluster]) -> None:
     cluster, random = make_cluster(snapshot_distance=30, changes_bytes_max=2**20), Random(1)
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
@@ -82,6 +84,7 @@ def test_every_node_says_the_same_also_one_that_came_later(make_cluster: Callabl
         assert any(row[BEFORE] for row in found[0])
 
 
+@pytest.mark.slow
 def test_a_node_that_came_by_a_snapshot_says_the_same_from_there_on(make_cluster: Callable[..., Cluster]) -> None:
     cluster, random = make_cluster(snapshot_distance=40, changes_bytes_max=40_000), Random(4)
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:

@@ -104,6 +104,7 @@ def test_it_follows_a_nodes_word_to_a_leader_that_it_was_not_given(
     assert (follower.asked, leader.asked) == (1, 1)
 
 
+@pytest.mark.slow
 def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_for_each_look_up(
     nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -307,6 +308,7 @@ def test_a_scan_that_stands_still_is_given_up(nodes: list[Node], make: Callable[
         reader.read_next_batch()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("fate", ["dies", "hangs"])
 def test_a_scan_begins_anew_if_its_node_goes_before_any_rows_have_come(
     nodes: list[Node], make: Callable[..., RemoteBackend], fate: str

@@ -42,6 +42,7 @@ def behind_s(table: marble.Table) -> float:
     return time.time() - table.get_many([1])["at"][0].value / SECOND
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_partition_that_sleeps_hears_that_the_clocks_were_set(
     make_cluster: Callable[..., Cluster], nodes: int
@@ -77,6 +78,7 @@ def test_a_new_leader_knows_the_clock_of_the_former_one(make_cluster: Callable[.
         assert behind_s(table) < 60
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("slow_leads", [True, False])
 def test_partitions_are_read_at_one_moment_while_one_clock_is_slow(
     make_cluster: Callable[..., Cluster], slow_leads: bool

@@ -72,6 +72,7 @@ def before(owner: object, name: str, act: Callable[[], object]) -> Iterator[None
     assert not left
 
 
+@pytest.mark.slow(sample=1)
 @kinds
 @pytest.mark.parametrize(
     "change",
@@ -86,6 +87,7 @@ def test_its_rows_follow_an_alteration(db: marble.Database, url: str, kind: str,
     assert db.table("new").scan().to_table() == db.table("old").scan().to_table()
 
 
+@pytest.mark.slow(sample=1)
 @kinds
 @pytest.mark.parametrize("step", ["fill", "open"])
 def test_no_number_becomes_another_float(db: marble.Database, url: str, kind: str, step: str) -> None:
@@ -95,6 +97,7 @@ def test_no_number_becomes_another_float(db: marble.Database, url: str, kind: st
             restore_table(url, url, "old", "new")
 
 
+@pytest.mark.slow(sample=1)
 @kinds
 def test_a_part_is_not_read_for_the_whole(
     db: marble.Database, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: str

@@ -14,6 +14,7 @@ SCHEMA = pa.schema([("id", pa.int64()), ("data", pa.binary())])
 DATA = random.Random(1).randbytes(3 << 20)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("purged", [False, True])
 def test_a_node_takes_entries_that_it_would_not_write_itself(
     make_cluster: Callable[..., Cluster], purged: bool

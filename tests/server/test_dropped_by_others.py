@@ -18,6 +18,7 @@ from marble.errors import UsageError
 TABLES = 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["whole", "partitions", "together"])
 def test_it_forgets_them_and_no_others(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, kind: str

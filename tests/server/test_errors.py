@@ -91,6 +91,7 @@ def test_a_flight_server_that_is_no_node() -> None:
     assert words.startswith(f"127.0.0.1:{server.port}: this is not a marble node, or one of another version")
 
 
+@pytest.mark.slow
 def test_no_majority_for_a_write_and_for_a_read(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3)
     cluster.create_table("t")

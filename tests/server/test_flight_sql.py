@@ -111,6 +111,7 @@ def test_changes(connection: adbc.Connection) -> None:
         assert [row[0] for row in cursor.fetchall()] == [2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 3])
 def test_a_duplicate_key_changes_nothing(connection: adbc.Connection, cluster: Cluster, partitions: int | None) -> None:
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
@@ -222,6 +223,7 @@ FOLLOWING = [
 ]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("text", FOLLOWING)
 @pytest.mark.parametrize("partitions", [None, 2])
 @pytest.mark.parametrize("connection", ["leader"], indirect=True)
@@ -255,6 +257,7 @@ def test_inserts_with_conflicts(connection: adbc.Connection) -> None:
         assert ask(cursor, "select * from people order by id") == expected
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("conflict", ["", "on conflict do update set name = excluded.name", "on conflict do nothing"])
 def test_rows_of_parameters_are_inserted_together(
     connection: adbc.Connection, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, conflict: str
@@ -297,6 +300,7 @@ def test_parameters_fit_by_their_values_where_their_types_do_not(connection: adb
             db.drop_table("bound")
 
 
+@pytest.mark.slow
 def test_parameters_keep_their_nanoseconds(connection: adbc.Connection, cluster: Cluster) -> None:
     moments = pa.record_batch({"at": pa.array([1_700_000_000_123_456_789, -1], pa.timestamp("ns", "UTC"))})
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
@@ -310,6 +314,7 @@ def test_parameters_keep_their_nanoseconds(connection: adbc.Connection, cluster:
             cursor.execute("select ?", pa.record_batch({"day": pa.array([4_000_000], pa.date32())}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connection", ["leader"], indirect=True)
 def test_parameters_of_every_type_reach_the_query(connection: adbc.Connection) -> None:
     moment = dt.datetime(2026, 3, 29, 2, 30, 0, 1, tzinfo=dt.UTC)
@@ -377,6 +382,7 @@ def test_updates_of_several_writers_all_count(cluster: Cluster, connection: adbc
         assert numbers.scan().to_table().to_pylist() == [{"id": 1, "n": 30}, {"id": 2, "n": 300}]
 
 
+@pytest.mark.slow
 def test_connections_that_change_one_row_take_turns(
     cluster: Cluster, connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -597,6 +603,7 @@ def test_no_rows_of_parameters_change_nothing(connection: adbc.Connection, clust
         assert table.get(1)["n"] == 10
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize(
     ("text", "names"),
     [
@@ -621,6 +628,7 @@ def test_a_replacement_takes_text_as_polars_spells_it(connection: adbc.Connectio
         assert ask(cursor, "from people") == [(7, "Oslo")]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 2])
 @pytest.mark.parametrize(
     "text", ["update counts set n = n + ? where k = 1", "update counts set n = n * 1 + ? where k = 1", "select ?"]
@@ -680,6 +688,7 @@ def test_tables_are_listed_by_a_pattern(pattern: str, fits: bool) -> None:
     assert flight_sql._like(asked, "table_name_filter_pattern")("a" * 40 + "b") == fits
 
 
+@pytest.mark.slow
 def test_too_many_rows_of_parameters_are_refused_before_their_end() -> None:
     class Reader:
         schema = pa.schema([("id", pa.int64())])

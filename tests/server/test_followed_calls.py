@@ -87,6 +87,7 @@ def change(table: Table, other: Table, db: Database, choice: random.Random) -> N
         other.delete([key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_all_comes_once_and_in_order_whatever_happens(shared: Cluster, db: Database, table: str, seed: int) -> None:
     followed = db.table(table)
@@ -272,6 +273,7 @@ def test_who_only_follows_finds_the_next_leader_and_waits_there_by_a_call(make_c
         eventually(lambda: all(waits_by_call(each.changes) for each in followers), "calls that wait again")
 
 
+@pytest.mark.slow
 def test_who_is_quiet_costs_no_node_a_thread(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     with connect(cluster) as db, ExitStack() as open_:
@@ -364,6 +366,7 @@ def test_nor_does_who_never_asks_for_the_next_change(make_cluster: Callable[...,
         assert [next(each)[INDEX].to_pylist() for each in idle] == [[last]] * 20
 
 
+@pytest.mark.slow
 def test_partitions_that_sleep_cost_none_either(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     with connect(cluster) as db:

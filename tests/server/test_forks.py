@@ -120,6 +120,7 @@ def test_children_may_connect_for_the_first_time_themselves(
     assert (done.stdout, done.stderr) == ("[7, 7, 7] 6\n", "")
 
 
+@pytest.mark.slow
 def test_a_child_of_a_connected_process_is_told_and_ends(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     endpoint = make_cluster(1).config.endpoints[1]
     done = subprocess.run(
@@ -179,6 +180,7 @@ db.close()
 """
 
 
+@pytest.mark.slow
 def test_a_child_of_who_follows_changes_ends_and_leaves_them_to_him(make_cluster: Callable[..., Cluster]) -> None:
     endpoint = make_cluster(1).config.endpoints[1]
     done = subprocess.run(
@@ -188,6 +190,7 @@ def test_a_child_of_who_follows_changes_ends_and_leaves_them_to_him(make_cluster
     assert (done.stdout, done.stderr, done.returncode) == ("7 True\n" * 2, "", 0)
 
 
+@pytest.mark.slow
 def test_workers_of_a_dead_process_hold_neither_its_directories_nor_its_ports(tmp_path: Path) -> None:
     endpoints = free_endpoints(2)
     parent = subprocess.Popen(
@@ -243,6 +246,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
+@pytest.mark.slow
 def test_a_child_waits_for_no_thread_of_its_parent(tmp_path: Path) -> None:
     child = subprocess.run(
         [sys.executable, "-P", "-c", HELD, str(tmp_path)],

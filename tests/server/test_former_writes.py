@@ -190,6 +190,7 @@ class Twins:
         assert found.equals(wanted), parts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"merge": {"a": "max"}}, {"keep_before": True}], ids=str)
 def test_they_do_what_they_would_have_done(cluster: Cluster, options: dict[str, Any]) -> None:
     with connect(cluster) as db, marble.open(":memory:") as own:

@@ -45,6 +45,7 @@ def test_a_client_prints_nothing_when_its_node_stops(make_cluster: Callable[...,
         assert client.communicate("again\n", WAIT_S) == ("0 True\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [False, True])
 def test_a_program_whose_port_is_taken(asked: bool) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_VERBOSITY"}

@@ -78,6 +78,7 @@ def test_a_write_takes_effect_after_its_session_had_to_make_room(
         assert server.failure is None
 
 
+@pytest.mark.slow
 def test_an_entry_that_another_leader_has_discarded_keeps_no_session_alive(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

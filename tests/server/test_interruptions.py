@@ -110,6 +110,7 @@ def try_call(db: Database, table: Table, name: str, share: float = 1.0) -> None:
     assert table.get_many([*range(12)]).to_pylist() == MANY.to_pylist()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("name", ["get", "write", "transaction"])
 @pytest.mark.parametrize("way", ["embedded", "remote"])
 def test_a_call_leaves_its_database_working(db: Database, name: str) -> None:
@@ -146,6 +147,7 @@ def test_nor_does_one_that_begins_a_segment(make_cluster: Callable[..., Cluster]
     assert cluster.start_node(1).database.table(table.name).get(0) == large.to_pylist()[0]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("way", ["embedded", "remote"])
 def test_who_waits_for_a_lease_leaves_it_to_others(db: Database) -> None:
     def wait() -> None:
@@ -159,6 +161,7 @@ def test_who_waits_for_a_lease_leaves_it_to_others(db: Database) -> None:
         assert later.token > held.token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["embedded", "remote"])
 def test_a_lease_is_given_back_or_runs_out(db: Database) -> None:
     names = []
@@ -199,6 +202,7 @@ def test_a_first_call_leaves_nothing_behind_close(shared: Cluster, name: str) ->
     db.close()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize(
     "by", [{}, {"partitions": 2}, {"partitions": 2, "partition_by": marble.ranges}], ids=["whole", "hash", "ranges"]

@@ -25,6 +25,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 3])
 def test_they_find_what_batches_find(
     db: Database, way: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch

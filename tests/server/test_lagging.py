@@ -96,6 +96,7 @@ def old(db: marble.Database) -> Iterator[marble.Table]:
     db.drop_table("pairs")
 
 
+@pytest.mark.slow(sample=1)
 @changed
 @pytest.mark.parametrize("by", ["id", "name"])
 def test_a_follower_gives_the_changes_of_the_table_that_is_meant(
@@ -125,6 +126,7 @@ def test_a_follower_ingests_into_the_table_that_is_there_now(
     assert table.scan(list(ROW)).to_table().to_pylist() == [ROW]
 
 
+@pytest.mark.slow(sample=2)
 @changed
 @pytest.mark.parametrize("call", ["write", "alter", "index", "transaction"])
 def test_a_new_leader_takes_calls_about_a_table_that_it_does_not_know_yet(
@@ -217,6 +219,7 @@ def test_changes_that_end_after_a_time_have_all_that_was_acknowledged_by_then(
         assert [step.index for step in iter(lambda: next(changes, None), None) if step.batches] == [last]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("by", ["database", "server"])
 @pytest.mark.parametrize("partitions", [None, 2])
 def test_a_checkpoint_at_a_follower_has_all_that_was_acknowledged(
@@ -237,6 +240,7 @@ def test_a_checkpoint_at_a_follower_has_all_that_was_acknowledged(
         assert [copy.table(name).count_rows() for name in ("pairs", "later")] == [10, 1]
 
 
+@pytest.mark.slow
 def test_without_a_majority_only_the_server_makes_a_checkpoint_of_what_it_has(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:

@@ -71,6 +71,7 @@ with marble.connect(sys.argv[1]) as db:
 """
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("name", ["by a small call", "by an action"])
 def test_ctrl_c_ends_the_wait_for_a_node(shared: Cluster, name: str) -> None:
     url = "grpc://" + ",".join(shared.config.endpoints.values())
@@ -114,6 +115,7 @@ def test_who_waits_asks_once_and_is_woken(db: Database, monkeypatch: pytest.Monk
     assert asked.count(LeaseAction.TAKE) == 3, "once each, and once more when it was free"
 
 
+@pytest.mark.slow(sample=1)
 def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     answers, plain, waiters = [], type(db._backend).lease, 30
 
@@ -181,6 +183,7 @@ def test_who_only_waits_finds_the_leader_and_hears_of_close(shared: Cluster) -> 
         assert "closed" in str(wait.exception(WAIT_S))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [1, 3])
 def test_who_waits_outlasts_a_leader_and_hears_of_the_clusters_end(
     make_cluster: Callable[..., Cluster], lost: int
@@ -200,6 +203,7 @@ def test_who_waits_outlasts_a_leader_and_hears_of_the_clusters_end(
             assert isinstance(taken.exception(WAIT_S), UnavailableError | marble.OutcomeUnknownError)
 
 
+@pytest.mark.slow(sample=1)
 def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not that of the one before, although nothing moves the log's time on, and each call ends before the lease does."""
     plain = type(db._backend).await_lease
@@ -215,6 +219,7 @@ def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatc
         assert third.token > first.token
 
 
+@pytest.mark.slow(sample=1)
 def test_a_holder_that_stood_still_is_fenced_off(db: Database, request: pytest.FixtureRequest) -> None:
     leads = "follower" not in request.node.name
     table = db.create_table("fenced", ROWS, ["k"]) if leads else None
@@ -239,6 +244,7 @@ def test_a_holder_that_stood_still_is_fenced_off(db: Database, request: pytest.F
         db.drop_table("fenced")
 
 
+@pytest.mark.slow(sample=1)
 def test_it_is_renewed_by_itself_and_tells_when_it_is_lost(db: Database) -> None:
     lost = threading.Event()
     with db.lease("kept", ttl_s=1, on_lost=lost.set) as lease:

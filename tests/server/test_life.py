@@ -195,6 +195,7 @@ def test_a_node_at_an_ipv6_address(tmp_path: Path) -> None:
             assert client.do_get(info.endpoints[0].ticket, options()).read_all().num_rows == 3
 
 
+@pytest.mark.slow
 def test_a_server_stops_in_time_with_streams_open(make_cluster: MakeCluster) -> None:
     before = set(threading.enumerate())
     cluster = make_cluster()
@@ -462,6 +463,7 @@ def test_no_config_admits_an_entry_that_the_log_could_not_hold() -> None:
         marble_open("unused", max_entry_size=LogOptions().entry_bytes_max + 1)
 
 
+@pytest.mark.slow
 def test_clients_of_a_node_that_stopped_by_itself_go_to_another(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.create_table("t")

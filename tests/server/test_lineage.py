@@ -168,6 +168,7 @@ def test_an_older_copy_of_the_directory_is_refused_until_it_is_restored(run: Run
     assert len({timeline for _, timeline in listed(run)}) == 2
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 2])
 def test_each_moment_comes_from_the_timeline_that_was_running(run: Run, kept: str, partitions: int | None) -> None:
     def at(moment: str, *more: str) -> list[int] | str:

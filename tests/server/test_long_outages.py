@@ -20,6 +20,7 @@ from marble.node import options, partition_groups
 SHORT_S = 1.0
 
 
+@pytest.mark.slow
 def test_writes_outlast_the_loss_of_a_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window, "ANSWER_TIMEOUT_S", SHORT_S)
     monkeypatch.setattr(options, "NodeOptions", partial(options.NodeOptions, propose_timeout_s=SHORT_S))

@@ -107,6 +107,7 @@ def test_a_join_reads_one_state_while_others_write(
     assert (len(found), min(found), holds(cluster)) == (ROWS, 0, 0)
 
 
+@pytest.mark.slow
 def test_nothing_is_held_for_who_has_stopped_waiting(
     cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +222,7 @@ def test_beginning_anew_has_an_end(db: marble.Database, monkeypatch: pytest.Monk
     assert len(broken) == READS_MAX
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("read", ["scan", "dataset", "query"])
 @pytest.mark.parametrize("node", ["silent", "slow"])
 def test_a_silent_node_is_left_and_a_slow_one_has_the_time_once(

@@ -23,6 +23,7 @@ def silent() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("what", ["action", "condition", "first write", "write", "large write", "transaction"])
 def test_whoever_asked_the_former_leader_is_served_all_the_same(
     make_cluster: Callable[..., Cluster],

@@ -68,6 +68,7 @@ def error_of(act: Callable[[], object], kind: type[Exception] | tuple[type[Excep
     pytest.fail(f"it can still be done after {DEADLINE_S} s")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 3])
 @pytest.mark.parametrize(
     ("then", "kind", "why"),
@@ -255,6 +256,7 @@ def test_a_token_that_expires_does_not_wait_for_the_next_look_at_the_files(tmp_p
         watched.stop()
 
 
+@pytest.mark.slow
 def test_who_gets_a_token_with_more_rights_has_them_for_all_calls(node: Node, tmp_path: Path) -> None:
     """His stream of calls is that of the former token, which still counts."""
     mine = tmp_path / "mine.token"

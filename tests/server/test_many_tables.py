@@ -31,6 +31,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"marble.{module}.FEW_TABLES_MAX", len(NAMES) - 20)
 
 
+@pytest.mark.slow
 def test_one_client_writes_into_all_of_them_without_a_thread_for_each(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, **PATIENT)
     try:
@@ -105,6 +106,7 @@ def copy_of_a_snapshot(db: marble.Database, path: Path) -> None:
     db.checkpoint(path)
 
 
+@pytest.mark.slow
 def test_snapshots_have_all_of_them_as_they_are_now(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
         for name in NAMES:
@@ -120,6 +122,7 @@ def test_snapshots_have_all_of_them_as_they_are_now(tmp_path: Path) -> None:
         assert db.table("t2").get("t2") is None
 
 
+@pytest.mark.slow
 def test_a_snapshot_encodes_only_the_tables_that_have_changed(tmp_path: Path) -> None:
     def contents(db: marble.Database) -> dict[str, object]:
         tables = map(db.table, NAMES)

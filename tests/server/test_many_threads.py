@@ -57,6 +57,7 @@ def test_one_of_them_looks_for_the_leader(shared: Cluster, table: str, monkeypat
         assert len(searches) == 1
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_few_of_them_ask_by_flight_while_nobody_leads(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, read: Callable[[Database, Table], object]
@@ -108,6 +109,7 @@ def test_who_waits_for_a_leader_holds_up_no_local_read_and_others_for_half_of_th
         assert 0 < max(waits) <= db._backend.timeout_s / 2
 
 
+@pytest.mark.slow
 def test_a_crowd_is_not_woken_all_at_once(tmp_path: Path) -> None:
     if (compiler := shutil.which("g++")) is None:
         machine_lacks("there is no g++")

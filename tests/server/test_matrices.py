@@ -43,6 +43,7 @@ def sliced(keys: Iterable[int], more: int = 0) -> pa.RecordBatch:
     return pa.RecordBatch.from_pylist([row(-1, -1)] * 5 + rows + [row(-1, -1)] * 99, SCHEMA).slice(5, len(rows))
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("kind", OPTIONS)
 def test_rows_are_written_and_read_with_their_own(db: marble.Database, way: str, kind: str) -> None:
     table = db.create_table(f"{kind}_{way}", SCHEMA, ["id"], **OPTIONS[kind])

@@ -77,6 +77,7 @@ def _table(server: Any) -> Any:
     return None
 
 
+@pytest.mark.slow
 def test_a_cluster_grows_to_five_and_shrinks_to_two_under_load(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,6 +315,7 @@ def test_a_transfer_to_a_node_that_is_gone_is_not_tried_again(make_cluster: Make
         operator.transfer_leadership(gone)
 
 
+@pytest.mark.slow
 def test_a_node_that_moved_and_leads_is_followed_by_one_that_has_not_heard_of_the_move(
     make_cluster: MakeCluster,
 ) -> None:
@@ -335,6 +337,7 @@ def test_a_node_that_moved_and_leads_is_followed_by_one_that_has_not_heard_of_th
     eventually(lambda: away.get_cluster_status()["nodes"]["1"] == place, "node 3 to hear of the move")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["elsewhere", "to each other's addresses"])
 def test_a_cluster_that_moved_as_a_whole_finds_a_leader_and_says_what_is_to_be_told(
     make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture, where: str

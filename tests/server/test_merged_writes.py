@@ -99,6 +99,7 @@ def write_twice(db: marble.Database, table: marble.Table, rows: list[dict[str, i
     return t.index
 
 
+@pytest.mark.slow(sample=5)
 @pytest.mark.parametrize("write", [write_one, write_twice])
 @pytest.mark.parametrize("embedded", [False, True])
 @pytest.mark.parametrize(

@@ -95,6 +95,7 @@ def filled(db: marble.Database, rng: Random, name: str, **options: object) -> di
     return rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [False, True])
 def test_values_come_back_from_the_log_and_from_files(tmp_path: Path, fresh: bool) -> None:
     print(f"repeat with MARBLE_TEST_SEED={SEED}")
@@ -108,6 +109,7 @@ def test_values_come_back_from_the_log_and_from_files(tmp_path: Path, fresh: boo
     assert sum(map(len, written.values())) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["remote", "serving", "follower"])
 def test_values_come_back_from_a_cluster(db: marble.Database, way: str) -> None:
     print(f"repeat with MARBLE_TEST_SEED={SEED}")

@@ -47,6 +47,7 @@ def workers(tmp_path: Path) -> Workers:
     return Workers(tmp_path)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     ("running", "new"), [({}, {"by": "second"}), ({}, None), (None, {})], ids=["another CA", "no TLS", "only its TLS"]
 )

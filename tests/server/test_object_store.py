@@ -138,6 +138,7 @@ def test_a_backup_writes_each_object_once_and_needs_no_right_to_delete(s3: S3) -
     assert restored(s3.url) == "b"
 
 
+@pytest.mark.slow
 def test_lists_are_read_once_at_most(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
     def lists_read(action: Callable[[], object]) -> int:
         s3.requests.clear()
@@ -195,6 +196,7 @@ def test_a_corrupt_file_of_a_node_is_not_stored_for_later_backups(s3: S3, monkey
     assert restored(s3.url) == "a"
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("refused", ["LIST", "NEXT PAGE", "GET LIST", "PUT", "POST", "DELETE"])
 def test_every_goes_on_after_errors_of_the_store(
     s3: S3, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], refused: str

@@ -49,6 +49,7 @@ def test_a_deletion_comes_after_writes_that_have_no_answer_yet(db: marble.Databa
         assert table.get(WRITES - 1) is None
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("through", ["table", "partitions", "partition"])
 def test_sql_reads_what_it_changes_when_those_writes_have_ended(through: str, tmp_path: Path) -> None:
     with marble.open(tmp_path) as db:
@@ -62,6 +63,7 @@ def test_sql_reads_what_it_changes_when_those_writes_have_ended(through: str, tm
             assert table.get(key) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, 3])
 @pytest.mark.parametrize("way", ["client", "follower"])
 def test_tables_from_before_and_after_an_alteration_keep_one_order(

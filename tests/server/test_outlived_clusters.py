@@ -93,6 +93,7 @@ def test_after_a_restore_it_goes_on_but_for_tables_that_the_backup_lacks(
             assert kept.count_rows() == 2
 
 
+@pytest.mark.slow
 def test_a_node_of_another_cluster_refuses_it_also_under_another_id(tmp_path: Path) -> None:
     [endpoint] = free_endpoints(1)
     with marble.connect(f"grpc://{endpoint}", timeout_s=3) as old:
@@ -108,6 +109,7 @@ def test_a_node_of_another_cluster_refuses_it_also_under_another_id(tmp_path: Pa
             assert salaries.scan().to_table().to_pylist() == PAID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", ["first", "third"], ids=["the old cluster", "a second restore"])
 def test_it_stays_with_the_restored_cluster(tmp_path: Path, last: str) -> None:
     [endpoint] = free_endpoints(1)
@@ -164,6 +166,7 @@ def more_uses(db: marble.Database, prices: marble.Table) -> list[Callable[[], ob
     ]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 4])
 @pytest.mark.parametrize("name", ["test", "other", "locked"])
 def test_a_stranger_at_one_address_does_not_keep_it_from_its_own_cluster(

@@ -47,6 +47,7 @@ def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[marble.Databa
         yield cluster.servers[cluster.leader()].database
 
 
+@pytest.mark.slow
 def test_whatever_they_do_at_once_each_finds_what_he_did(db: marble.Database) -> None:
     one, two, former = (db.create_table(next(NAMES), SCHEMA, ["id"]) for _ in range(3))
     db.table(former.name).alter(add={"note": pa.string()})
@@ -108,6 +109,7 @@ def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
     assert max(Counter(indexes).values()) <= rows_max
 
 
+@pytest.mark.slow
 def test_each_sum_counts_once_while_the_lead_comes_and_goes(make_cluster: Callable[..., Cluster]) -> None:
     cluster, done = make_cluster(), threading.Event()
     table = cluster.servers[1].database.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})

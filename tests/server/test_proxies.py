@@ -72,6 +72,7 @@ def test_the_manual_s_configuration_lets_everything_pass(shared: Cluster, nginx:
         assert table.get(0) is None
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_limit_for_requests_is_named(
     make_cluster: Callable[..., Cluster], nginx: Nginx, tmp_path: Path, tls: bool

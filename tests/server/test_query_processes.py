@@ -132,6 +132,7 @@ def peak_bytes(pid: int) -> int:
     return int(status(pid)["VmHWM"].split()[0]) << 10
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     "text",
     [
@@ -159,6 +160,7 @@ def test_the_page_has_the_same_limit(node: Node) -> None:
         assert "out of memory" in json.dumps(json.load(answer))
 
 
+@pytest.mark.slow
 def test_a_statement_is_killed_at_the_timeout(tmp_path: Path) -> None:
     with started(tmp_path, timeout_ms=2000) as node:
         node.ask("select 1")
@@ -192,6 +194,7 @@ def test_a_process_that_is_killed_while_idle_is_replaced(node: Node) -> None:
     assert node.ask("select 2") == [(2,)]
 
 
+@pytest.mark.slow
 def test_a_killed_node_leaves_no_process_behind(tmp_path: Path) -> None:
     """Not even one that is busy, and not if the program has forked."""
     with started(tmp_path) as node, ThreadPoolExecutor(1) as pool:
@@ -269,6 +272,7 @@ def test_columns_and_filters_reach_the_scan(queries: QueryProcesses) -> None:
         assert limited_query("select n from t", None, {"t": table})["n"].to_pylist() == list(range(300_000))
 
 
+@pytest.mark.slow
 def test_concurrent_queries_share_the_memory(queries: QueryProcesses) -> None:
     table = Recorded(pa.table({"id": range(1_000_000)}))
     large = "select strlen(repeat('x', 30_000_000 + range)) from range(1)"

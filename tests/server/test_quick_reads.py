@@ -25,6 +25,7 @@ def connect(cluster: Cluster) -> marble.Database:
     return marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "learners", "sockets"), [(3, 0, "auto"), (5, 0, "auto"), (4, 1, "off")])
 def test_each_node_has_all_that_a_client_was_told(
     make_cluster: Callable[..., Cluster], nodes: int, learners: int, sockets: str
@@ -73,6 +74,7 @@ def test_threads_that_have_their_reads_confirmed_together_find_all_from_before_t
     assert sum(readers) > 0
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., Cluster], leads: bool) -> None:
     cluster = make_cluster()

@@ -80,6 +80,7 @@ def test_writes_of_other_rows_hold_no_read_up(place: Place) -> None:
     eventually(reads_at_once, "a read beside writes that are not applied", WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_read_finds_every_write_that_was_answered(place: Place) -> None:
     db, backend = place
     chance = random.Random(1)

@@ -71,6 +71,7 @@ WRONG_BATCHES = {
 }
 
 
+@pytest.mark.slow(sample=4)
 @pytest.mark.usefixtures("unharmed")
 @pytest.mark.parametrize("wrong", WRONG_BATCHES)
 def test_a_wrong_batch_changes_nothing(shared: Cluster, node: int, table: str, wrong: str) -> None:
@@ -129,6 +130,7 @@ WRONG_TABLES: dict[str, tuple[Any, str]] = {
 }
 
 
+@pytest.mark.slow(sample=7)
 @pytest.mark.usefixtures("unharmed")
 @pytest.mark.parametrize("wrong", WRONG_TABLES)
 def test_a_wrong_table_is_not_created(shared: Cluster, node: int, wrong: str) -> None:
@@ -192,6 +194,7 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(("pause_s", "opens_slowly"), [(1.6, False), (3, False), (3, True)])
 def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opens_slowly: bool

@@ -42,6 +42,7 @@ def stored(place: Path) -> dict[str, int]:
     return {each.name: each.stat().st_size for each in (place / FILES).iterdir()}
 
 
+@pytest.mark.slow
 def test_each_backup_brings_what_is_new(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place, source = tmp_path / "kept", tmp_path / "db"
     with marble.open(source, snapshot_distance=1) as db:
@@ -133,6 +134,7 @@ def last_backup_s(server: marble.RaftServer) -> float:
     return float(line.split()[1])
 
 
+@pytest.mark.slow
 def test_of_a_cluster_whose_metrics_tell_of_it(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     cluster, place = make_cluster(4), tmp_path / "kept"
     url = "grpc://" + ",".join(cluster.config.endpoints.values())
@@ -177,6 +179,7 @@ def test_old_ones_go_with_what_only_they_have(tmp_path: Path, monkeypatch: pytes
         assert db.table("t").get(1)["v"] == "c" * 300
 
 
+@pytest.mark.slow
 def test_damage_in_a_repository_is_found_and_spoils_no_other_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

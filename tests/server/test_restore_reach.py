@@ -51,6 +51,7 @@ def source(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[], str]:
     return made
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partition_by", [None, marble.ranges], ids=["hash", "ranges"])
 def test_a_busy_table_hides_only_its_own_past(
     tmp_path: Path, source: Callable[[], str], capsys: pytest.CaptureFixture[str], partition_by: object
@@ -86,6 +87,7 @@ def test_a_table_that_came_later_needs_no_past(tmp_path: Path, source: Callable[
         assert db.create_table("later", SCHEMA, ["k"], partitions=2).count_rows() == 0
 
 
+@pytest.mark.slow
 def test_partitions_of_other_tables_may_be_missing(
     make_cluster: Callable[..., Cluster], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

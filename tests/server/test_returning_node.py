@@ -62,6 +62,7 @@ def back(
     return made
 
 
+@pytest.mark.slow(sample=1)
 def test_it_is_ready_when_it_has_caught_up_step_by_step(back: Return, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "BACKLOG_STEP", 7)
     health = back.cluster.servers[back.node].get_health_details
@@ -72,6 +73,7 @@ def test_it_is_ready_when_it_has_caught_up_step_by_step(back: Return, monkeypatc
     assert max(back.steps) == 7
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     "read", [Table.count_rows, lambda table: table.scan().to_table().num_rows], ids=["count", "scan"]
 )
@@ -93,6 +95,7 @@ def test_a_new_client_reads_at_the_others(
     assert not any(behind)
 
 
+@pytest.mark.slow
 def test_its_own_process_waits_for_it_once_and_then_reads_at_the_others(
     back: Return, monkeypatch: pytest.MonkeyPatch
 ) -> None:

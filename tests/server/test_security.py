@@ -313,6 +313,7 @@ def test_strangers_are_told_at_once_what_is_missing(cluster: Any) -> None:
         nobody.tables()
 
 
+@pytest.mark.slow
 def test_a_backup_brings_its_credentials_to_all_nodes(
     cluster: tuple[list[marble.RaftServer], str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,6 +94,7 @@ def test_a_table_is_found_by_its_name_alone(shared: Cluster, table: str, monkeyp
     assert threading.current_thread() not in listers
 
 
+@pytest.mark.slow
 def test_writes_keep_their_order_while_the_lead_comes_and_goes(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     server = cluster.servers[1]

@@ -68,6 +68,7 @@ def test_each_worker_takes_a_node_and_the_next_that_is_free(workers: list[marble
             assert table.count_rows() == 81
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("many", [False, True])
 def test_a_worker_that_only_reads_gets_its_look_ups_without_a_thread_and_again_after_an_alteration(
     workers: list[marble.Database], many: bool
@@ -143,6 +144,7 @@ def test_a_node_that_the_running_cluster_does_not_know_joins_it(tmp_path: Path) 
                 assert other.table("t").count_rows() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart", [False, True], ids=["on one machine", "on their own"])
 def test_new_nodes_never_start_a_cluster_beside_the_one_that_is_down(tmp_path: Path, apart: bool) -> None:
     places = free_endpoints(3)
@@ -239,6 +241,7 @@ def test_workers_with_numbers_run_their_own_nodes(config: marble.RaftClusterConf
         marble.serve(far, tmp_path, node=2)
 
 
+@pytest.mark.slow
 def test_a_worker_whose_node_is_removed_takes_another_and_nobody_runs_that_one(tmp_path: Path) -> None:
     places = free_endpoints(2)
     both = marble.RaftClusterConfig("shrinks", places, **TIMES)
@@ -334,6 +337,7 @@ def test_mistakes_are_named(tmp_path: Path) -> None:
         db.tables()
 
 
+@pytest.mark.slow
 def test_the_first_worker_goes_on_when_its_partitions_and_its_node_have_gone(tmp_path: Path) -> None:
     endpoints = free_endpoints(2)
     with ExitStack() as stack:
@@ -360,6 +364,7 @@ def test_the_first_worker_goes_on_when_its_partitions_and_its_node_have_gone(tmp
             assert table.count_rows() == 11
 
 
+@pytest.mark.slow
 def test_without_a_majority_a_worker_ends_in_time_whatever_it_writes_into_partitions(
     config: marble.RaftClusterConfig, tmp_path: Path
 ) -> None:
@@ -384,6 +389,7 @@ def secured(place: Path, holder: str) -> marble.SecurityConfig:
     return marble.SecurityConfig(None, marble.TokensConfig(place / "tokens"), place / "secret", place / holder)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("first", [None, 2])
 def test_a_worker_whose_token_is_refused_starts_no_cluster_of_its_own(tmp_path: Path, first: int | None) -> None:
     config = marble.RaftClusterConfig("served", free_endpoints(2), **TIMES)

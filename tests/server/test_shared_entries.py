@@ -69,6 +69,7 @@ def check_only_the_last_passes(db: marble.Database, table: marble.Table, indexes
         assert passed == [table.get((0, "x" * key))["v"]]
 
 
+@pytest.mark.slow(sample=2)
 def test_of_threads_that_write_one_row_only_the_last_finds_it_unchanged(
     db: marble.Database, table: marble.Table
 ) -> None:
@@ -77,6 +78,7 @@ def test_of_threads_that_write_one_row_only_the_last_finds_it_unchanged(
     check_only_the_last_passes(db, table, indexes)
 
 
+@pytest.mark.slow(sample=2)
 def test_so_it_is_with_tasks_also_beside_writes_that_nobody_awaits(db: marble.Database, table: marble.Table) -> None:
     async def write(found: marble.aio.Table, value: int) -> int:
         if value < 27:
@@ -94,11 +96,13 @@ def test_so_it_is_with_tasks_also_beside_writes_that_nobody_awaits(db: marble.Da
     check_only_the_last_passes(db, table, indexes)
 
 
+@pytest.mark.slow(sample=2)
 def test_so_it_is_with_write_async(db: marble.Database, table: marble.Table) -> None:
     futures = [table.write_async(row(value % 3, value)) for value in range(30)]
     check_only_the_last_passes(db, table, [future.result(WAIT_S) for future in futures])
 
 
+@pytest.mark.slow(sample=3)
 def test_writes_of_different_rows_do_share(table: marble.Table) -> None:
     futures = [table.write_async(row(key, key)) for key in range(500)]
     assert len({future.result(WAIT_S) for future in futures}) < len(futures)

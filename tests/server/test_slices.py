@@ -40,6 +40,7 @@ def lists_of_lists() -> tuple[pa.RecordBatch, list[np.ndarray]]:
     return pa.record_batch({"id": np.arange(ROWS), "v": column}), offsets
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("partitions", [None, 2])
 def test_only_the_rows_of_a_slice_are_looked_at(db: marble.Database, table: str, partitions: int | None) -> None:
     whole, offsets = lists_of_lists()

@@ -101,6 +101,7 @@ KINDS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> None:
     chance, now = random.Random(kind), datetime.datetime.now(datetime.UTC)
@@ -122,6 +123,7 @@ def test_a_small_scan_finds_what_a_stream_finds(shared: Cluster, kind: str) -> N
     assert seen > 500
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_keys_that_a_filter_names_need_no_stream_of_all_between_them(shared: Cluster, kind: str) -> None:
     users, numbers = ["u0", "u1", "u2", "u3", "none"], [7, 19_000, 20_001, 7]
@@ -140,6 +142,7 @@ def test_keys_that_a_filter_names_need_no_stream_of_all_between_them(shared: Clu
         db.drop_table(table.name)
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_node_sends_no_rows_between_the_listed_beginnings_of_keys(
     shared: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -237,6 +240,7 @@ def test_local_reads_follow_their_replica_and_need_no_other(make_cluster: Callab
         assert by_call(table.scan(consistency="local").to_table).num_rows == 1
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("read", ["scan", "index", "table", "tables"])
 def test_a_leader_without_the_others_answers_no_read(make_cluster: Callable[..., Cluster], read: str) -> None:
     cluster = make_cluster(**PATIENT)
@@ -312,6 +316,7 @@ def test_a_changed_catalog_costs_only_the_tables_that_have_changed(
     assert "stays" not in encoded + decoded
 
 
+@pytest.mark.slow
 def test_threads_that_share_questions_for_names_each_find_what_they_did_before(shared: Cluster) -> None:
     names = ["shared_by_some", "shared_by_others"]
     with connect(shared) as db, ThreadPoolExecutor(8) as threads:

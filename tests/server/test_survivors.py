@@ -137,6 +137,7 @@ def test_a_survivor_is_asked_where_it_answers(make_cluster: MakeCluster, tmp_pat
     assert main(["backup", f"grpc://{cluster.joined[2]}", str(tmp_path / "saved"), "--survivors"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "named"), [("test", [1]), ("test", [2, 1, 3]), ("other", [1])], ids=["emptied", "all named", "foreign"]
 )

@@ -26,6 +26,7 @@ def db(request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster]) -> 
         yield found
 
 
+@pytest.mark.slow(sample=2)
 @pytest.mark.parametrize(
     "lines",
     [

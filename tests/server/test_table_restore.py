@@ -107,6 +107,7 @@ def test_tables_come_back_into_an_embedded_database(
             check(db, name, rows)
 
 
+@pytest.mark.slow
 def test_tables_come_back_into_a_cluster_that_is_written(
     make_cluster: Callable[..., Cluster], saved: tuple[Path, dict[str, pa.Table]]
 ) -> None:
@@ -170,6 +171,7 @@ def test_who_goes_on_from_before_a_table_came_back_gets_its_rows_or_is_told(
             assert operations(each[name] for each in both if name in each)["write"] == ROWS
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("name", ["plain", "spread", "ranged"])
 def test_who_follows_a_table_while_it_comes_back_gets_its_rows(
     make_cluster: Callable[..., Cluster],
@@ -223,6 +225,7 @@ def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name
         }
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("name", ["spread", "ranged"])
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_an_altered_table_comes_back_with_its_partitions_out_of_a_nodes_directory(
@@ -390,6 +393,7 @@ def test_a_drop_is_taken_back(make_cluster: Callable[..., Cluster], capsys: pyte
         assert db.table("then").count_rows() == ROWS
 
 
+@pytest.mark.slow
 def test_a_drop_of_partitions_is_taken_back(
     make_cluster: Callable[..., Cluster], capsys: pytest.CaptureFixture[str]
 ) -> None:

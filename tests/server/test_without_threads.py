@@ -74,6 +74,7 @@ def lacking(name: str) -> Iterator[threading.Event]:
         yield wanted
 
 
+@pytest.mark.slow
 def test_grpc_is_not_begun_and_a_node_stops_whole(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM, str(tmp_path)], capture_output=True, text=True, timeout=WAIT_S

@@ -39,6 +39,7 @@ def workers(
         monkeypatch.undo()
 
 
+@pytest.mark.slow
 def test_calls_of_a_leader_without_a_majority_end(workers: list[marble.Database]) -> None:
     db, *others = workers
     table = db.table("t")
@@ -78,6 +79,7 @@ def test_calls_of_a_leader_without_a_majority_end(workers: list[marble.Database]
         threads.shutdown()
 
 
+@pytest.mark.slow
 def test_others_answer_a_read_that_the_own_node_does_not(
     workers: list[marble.Database], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,17 +44,20 @@ def test_fixed_seeds(plan: str, seed: int, histories: Path) -> None:
 
 
 # `.ci/run` plays many more, by `marble simulate`.
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("offset", range(2))
 def test_fresh_seeds(offset: int) -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     simulate(SWARM, FRESH_SEED + offset, STEPS)
 
 
+@pytest.mark.slow
 def test_a_fresh_seed_with_tables_in_files() -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     simulate(SWARM_FILES, FRESH_SEED, STEPS)
 
 
+@pytest.mark.slow
 def test_each_kind_of_change_comes_as_a_call() -> None:
     injected = sum((Counter(simulate("calls", seed, STEPS).injected) for seed in (1, 2, 3)), Counter())
     kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
@@ -62,6 +65,7 @@ def test_each_kind_of_change_comes_as_a_call() -> None:
     assert tuple(kind for kind in kinds if injected.get(f"certain calls of kind {kind}")) == kinds[:3]
 
 
+@pytest.mark.slow
 def test_merges_are_answered_at_their_commit_beside_those_that_are_refused() -> None:
     injected = simulate("merges", 1, STEPS).injected
     assert injected["merges that nothing can refuse"] > 0

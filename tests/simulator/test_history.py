@@ -344,6 +344,7 @@ def _draw_answer(rng: random.Random, operation: Operation) -> Any:
     return {key: rng.randrange(1, 5) for key in inside if rng.random() < 0.5}
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(("keys", "several"), [(1, False), (2, False), (3, True)])
 def test_the_twin_agrees_on_thousands_of_small_histories(keys: int, several: bool) -> None:
     verdicts = {True: 0, False: 0}

@@ -21,14 +21,17 @@ def test_nothing_is_lost_while_nodes_come_and_go() -> None:
     assert {"new nodes", "drained nodes", "planned stops", "power losses", "cuts", "co-located tables"} <= {*injected}
 
 
+@pytest.mark.slow
 def test_ranges_split_while_they_are_written_and_read() -> None:
     assert simulate("splits", 1, STEPS).injected["split ranges"] > 0
 
 
+@pytest.mark.slow
 def test_partitions_follow_schema_changes() -> None:
     assert simulate("alterations", 1, STEPS).injected["partitioned tables altered"] > 0
 
 
+@pytest.mark.slow
 def test_partitions_answer_writes_and_transactions_at_their_commit() -> None:
     injected = simulate("placement", 3, STEPS).injected
     assert injected["certain calls of kind WRITE"] > 0

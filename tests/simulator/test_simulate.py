@@ -24,6 +24,7 @@ def test_it_tells_what_was_simulated(capsys: pytest.CaptureFixture[str]) -> None
     assert "power losses" in out
 
 
+@pytest.mark.slow
 def test_processes_play_the_same_histories(capsys: pytest.CaptureFixture[str]) -> None:
     status, alone, _ = run(capsys, "--seeds", "4", "--steps", "500", "--plan", "all")
     assert status == 0

@@ -265,6 +265,7 @@ def test_who_asked_for_tls_takes_no_socket_without() -> None:
     assert way == ("grpc", "its plain sockets are not encrypted: a proxy ends TLS before it")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_client_leaves_a_socket_whose_answer_trickles(tls: bool) -> None:
     with program_at(("127.0.0.1", 0), lambda each: is_dropped_while_it_trickles(each, tls)) as ((_, port), dropped):
@@ -273,6 +274,7 @@ def test_a_client_leaves_a_socket_whose_answer_trickles(tls: bool) -> None:
         assert dropped.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_node_drops_a_greeting_that_trickles_and_no_stream_that_is_quiet_for_as_long(tls: bool) -> None:
     with (
@@ -288,6 +290,7 @@ def test_a_node_drops_a_greeting_that_trickles_and_no_stream_that_is_quiet_for_a
                 assert reader.read_chunk().app_metadata == said
 
 
+@pytest.mark.slow
 def test_signals_do_not_lengthen_the_wait_for_a_silent_node() -> None:
     """A profiler sends them all the time."""
     caller, given_up = threading.get_ident(), threading.Event()

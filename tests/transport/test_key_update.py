@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pyarrow.flight as fl
+import pytest
 from transport.pki import DEADLINE_S, client
 from transport.test_greetings import Echo, node_at, program_at
 
@@ -47,6 +48,7 @@ def ticket_of(endpoint: str) -> dict[str, str]:
     return {"name": offer["name"], "key": offer["key"]}
 
 
+@pytest.mark.slow
 def test_no_key_seals_more_than_its_share_of_records(monkeypatch: Any) -> None:
     offer = Echo.do_action
 

@@ -87,6 +87,7 @@ def test_arrow_and_grpc_are_laid_out_as_known(node: Takes) -> None:
     assert node.rows.get(timeout=DEADLINE_S) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
 def test_what_unpacks_to_too_much_is_refused_before_it_is_unpacked(node: Takes, compression: str) -> None:
     put(node, pa.record_batch([[b"\0" * (LIMIT - (1 << 20))]], SCHEMA), compression)

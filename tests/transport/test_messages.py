@@ -242,6 +242,7 @@ def test_a_receiver_that_takes_nothing_holds_the_sender_back_and_nobody_else(sta
     assert numbers == list(range(sent))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sockets", ["tcp", "auto", "off"])
 def test_a_receiver_that_takes_nothing_for_long_loses_nothing(stack: contextlib.ExitStack, sockets: str) -> None:
     limits = {"queue_bytes_max": 1 << 20, "mailbox_bytes_max": 1 << 20}

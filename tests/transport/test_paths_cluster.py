@@ -78,6 +78,7 @@ def test_a_client_that_knows_one_network_writes_over_it_while_the_other_is_dead(
     assert database.table("t").get(1) is not None
 
 
+@pytest.mark.slow
 def test_large_writes_of_one_table_take_both_networks_and_outlive_one(
     stack: contextlib.ExitStack, tmp_path: Path
 ) -> None:

@@ -160,6 +160,7 @@ def test_one_thread_writes_more_than_fits_under_way(client: fl.FlightClient) -> 
     writer.close()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(("count", "size"), [(5000, 1000), (400, 1_000_000)])
 def test_two_threads_write_and_read(client: fl.FlightClient, count: int, size: int) -> None:
     """With large ones the server finds out how much the connection holds, and changes its mind about the room that it gives."""

@@ -149,6 +149,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sockets", ["tcp", "auto"])
 def test_who_stands_still_for_a_while_keeps_its_sockets(sockets: str) -> None:
     """A stream that began over gRPC meanwhile would wait there, and stay."""

@@ -173,6 +173,7 @@ class Streams(Node):
         return iter([b"you"])
 
 
+@pytest.mark.slow
 def test_a_new_certificate_is_taken_up_under_load_and_no_stream_ends(files: Files) -> None:
     node = Streams(SecurityConfig(tls=files.node()))
     with running(node.start()):

@@ -178,6 +178,7 @@ def test_its_words_are_those_of_the_library(tmp_path: Path) -> None:
     subprocess.run([*command, str(ROOT / "tests" / "transport" / "ucx_layout.cc")], check=True)
 
 
+@pytest.mark.slow
 def test_streams_that_lose_it_go_on_and_nothing_else_is_lost(tmp_path: Path) -> None:
     # Without an empty one, which would be the source tree.
     paths = os.pathsep.join(filter(None, [str(ROOT / "tests"), os.environ.get("PYTHONPATH")]))
@@ -191,6 +192,7 @@ def test_streams_that_lose_it_go_on_and_nothing_else_is_lost(tmp_path: Path) -> 
     assert ended.stdout.splitlines()[-1:] == ["nothing is lost or doubled"], ended.stdout + ended.stderr[-5000:]
 
 
+@pytest.mark.slow
 def test_it_ends_with_its_last_user_and_begins_anew(tmp_path: Path) -> None:
     paths = os.pathsep.join(filter(None, [str(ROOT / "tests"), os.environ.get("PYTHONPATH")]))
     ended = subprocess.run(
@@ -204,6 +206,7 @@ def test_it_ends_with_its_last_user_and_begins_anew(tmp_path: Path) -> None:
     assert "UCX" not in ended.stderr
 
 
+@pytest.mark.slow
 def test_who_is_killed_in_the_middle_of_a_message_keeps_nobody_waiting() -> None:
     with start() as server:
         endpoint = f"127.0.0.1:{said(server)}"
@@ -217,6 +220,7 @@ def test_who_is_killed_in_the_middle_of_a_message_keeps_nobody_waiting() -> None
             assert caller.wait(DEADLINE_S) != 0
 
 
+@pytest.mark.slow
 def test_who_dies_while_he_writes_into_shared_memory_spoils_it_for_nobody() -> None:
     """All senders share one queue there, and its reader gets past no place that was left empty."""
     need_recent_ucx()
@@ -236,6 +240,7 @@ def test_who_dies_while_he_writes_into_shared_memory_spoils_it_for_nobody() -> N
             assert said(caller).startswith("ucx posix")
 
 
+@pytest.mark.slow
 def test_ends_at_a_loopback_address_listen_at_no_other() -> None:
     need_recent_ucx()
     with start(UCX_TLS="tcp,self") as server, start(f"127.0.0.1:{said(server)}", "waits", UCX_TLS="tcp,self") as caller:
@@ -249,6 +254,7 @@ def test_ends_at_a_loopback_address_listen_at_no_other() -> None:
     assert listening == {"0100007F"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free", [7, 20])
 def test_a_client_with_few_descriptors_stays_on_its_socket(free: int) -> None:
     """UCX would abort it."""
@@ -264,6 +270,7 @@ def test_who_does_not_read_is_dropped() -> None:
     assert ended.stdout.split()[:2] == ["1", "ucx"], ended.stdout + ended.stderr[-5000:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
 def test_who_pauses_gets_nothing_that_took_the_place_of_a_message(ways: str) -> None:
     if "posix" in ways:
@@ -295,6 +302,7 @@ def state_of_threads(pid: int) -> list[tuple[str, int]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
 @pytest.mark.parametrize("spin_us", [0, 1000, FOR_GOOD_US])
 def test_who_waits_sleeps_unless_a_setting_says_otherwise_and_then_no_longer(ways: str, spin_us: int) -> None:
@@ -326,6 +334,7 @@ def test_who_waits_sleeps_unless_a_setting_says_otherwise_and_then_no_longer(way
         assert (turns() - before) / (time.monotonic() - since) < 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ways", ["posix,cma,self", "tcp,self"])
 def test_who_spins_hears_that_the_other_end_has_left(ways: str) -> None:
     """Only the socket says so, and a node whose peers send heartbeats may never stop spinning."""
@@ -343,6 +352,7 @@ def test_who_spins_hears_that_the_other_end_has_left(ways: str) -> None:
         assert said(server) == "over"
 
 
+@pytest.mark.slow
 def test_ends_that_share_no_way_stay_on_their_socket() -> None:
     with start(UCX_TLS="tcp,self") as server:
         with start(f"127.0.0.1:{said(server)}", "once", UCX_TLS="sysv,self") as caller:

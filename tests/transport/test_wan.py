@@ -95,6 +95,7 @@ def test_messages_of_users_fill_a_long_line(stack: contextlib.ExitStack) -> None
     assert taken_s > 0.1
 
 
+@pytest.mark.slow
 def test_replication_fills_a_long_line(stack: contextlib.ExitStack, tmp_path: Path) -> None:
     cluster = FarCluster(stack, tmp_path, LINE)
     data = Random(1).randbytes(256 << 10)
@@ -119,6 +120,7 @@ def test_replication_fills_a_long_line(stack: contextlib.ExitStack, tmp_path: Pa
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.binary())])
 
 
+@pytest.mark.slow
 def test_snapshot_fills_a_long_line(stack: contextlib.ExitStack, tmp_path: Path) -> None:
     cluster = FarCluster(stack, tmp_path, Line(), snapshot_distance=10)
     leader = wait_until(lambda: cluster.leader, "a leader")

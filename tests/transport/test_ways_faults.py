@@ -165,6 +165,7 @@ def test_fault_of_one_way_under_bulk(stack: contextlib.ExitStack, pair: Pair, fa
     talk.hear_until(both_used(pair), "bulk over both ways again")
 
 
+@pytest.mark.slow
 def test_way_that_turns_bits_under_bulk(stack: contextlib.ExitStack, pair: Pair) -> None:
     talk = Talk(stack, pair)
     talk.hear_until(both_used(pair), "bulk over both ways")

@@ -44,6 +44,7 @@ def test_ack_comes_back(index: int, term: int, value: int) -> None:
     assert ack.raise_for_error() is ack
 
 
+@pytest.mark.slow(sample=3)
 @pytest.mark.parametrize("kind", ERROR_CODES.values())
 @given(message=st.text(max_size=100))
 def test_ack_of_error_raises_the_same_error(kind: type[MarbleError], message: str) -> None:

@@ -256,6 +256,7 @@ def secure(tmp_path: Path) -> Iterator[tuple[RaftServer, Files]]:
     server.stop()
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize(
     ("days", "alerts"), [(5, {"CertificateEndsSoon"}), (-1, {"CertificateEnded", "CertificateEndsSoon"})]
 )
@@ -286,6 +287,7 @@ def test_files_that_cannot_be_read_and_strangers_are_told(secure: tuple[RaftServ
 # -- versions -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_upgrade_that_was_not_finished_is_told(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

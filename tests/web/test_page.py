@@ -89,6 +89,7 @@ def complaints(driver: Any) -> list[str]:
     return [entry["message"] for entry in driver.get_log("browser") if entry["level"] in ("SEVERE", "WARNING")]
 
 
+@pytest.mark.slow
 def test_it_shows_the_leader_and_numbers_that_move(browser: Any, cluster: ShownCluster) -> None:
     leader = cluster.leader()
     asked_for(browser)
@@ -158,6 +159,7 @@ def test_it_fits_a_phone_and_both_times_of_day(browser: Any, cluster: ShownClust
         prefer(browser, "light")
 
 
+@pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("uptime_s", [3 * 3600, 2 * 86_400])
 def test_a_node_that_has_run_for_long_shows_lines(browser: Any, cluster: ShownCluster, uptime_s: int) -> None:
     observer = cluster.servers[cluster.leader()]._started("the page").monitoring._observer
@@ -269,6 +271,7 @@ def test_a_node_without_a_vote_is_called_a_learner(browser: Any, one: OneNode) -
     assert "1 vote, 1 without" in text(browser, "#subline")
 
 
+@pytest.mark.slow
 def test_what_a_node_says_is_never_markup(browser: Any, one: OneNode) -> None:
     evil = "<img src=x onerror=\"document.title='pwned'\">"
     one.node.status = {

@@ -88,6 +88,7 @@ def texts(driver: Any, selector: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_tables_and_their_first_rows(browser: Any) -> None:
     eventually(lambda: texts(browser, "#tables button") == ["orders"], "the tables that the token may read")
     browser.execute_script("document.querySelector('#tables button').click()")
@@ -98,6 +99,7 @@ def test_tables_and_their_first_rows(browser: Any) -> None:
     eventually(lambda: texts(browser, "#rows-title") == ["orders: first 100 of 300 rows"], "the count")
 
 
+@pytest.mark.slow
 def test_a_query(browser: Any) -> None:
     def run(text: str) -> None:
         browser.execute_script(
@@ -130,6 +132,7 @@ def sign_in(browser: Any, token: str) -> None:
     field.send_keys(token + "\n")
 
 
+@pytest.mark.slow
 def test_a_token_shows_its_own_tables_until_signing_out(browser: Any, server: marble.RaftServer) -> None:
     browser.get(f"{server.page_url}#data")
     eventually(lambda: texts(browser, "#tables button") == ["orders"], "the first token's tables")
@@ -181,6 +184,7 @@ def test_a_dead_node_shows_on_both_tabs(browser: Any, tmp_path: Path) -> None:
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_table_with_partitions(browser: Any, cluster: Cluster) -> None:
     for node in (1, 2, 3):
         browser.get(f"{cluster.servers[node].page_url}#data")
