@@ -221,7 +221,7 @@ class TableScanner:
         self._table = dataset.name
         self._batch_size = batch_size
         self.dataset_schema = dataset.schema
-        self.projected_schema = pa.schema([dataset.schema.field(name) for name in self._names])
+        self.projected_schema = pa.schema([dataset.schema.field(name) for name in self._names], dataset.schema.metadata)
 
     def _batches(self, rows: Readable) -> Iterator[pa.RecordBatch]:
         for whole in rows:

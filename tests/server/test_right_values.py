@@ -199,6 +199,7 @@ def test_metadata_is_kept(db: marble.Database, create: Create) -> None:
     altered = pa.schema([("id", INT), size.with_name("sizes"), shape, note, ("gone", INT)], schema.metadata)
     for found in (table, table.scan(), table.scan().to_reader(), next(iter(table.scan())), table.get_many([1])):
         assert found.schema.equals(altered, check_metadata=True)
+    assert table.dataset().to_table().schema.equals(altered, check_metadata=True)
     assert table.scan(["note"], pc.field("id") == 1).to_table().schema.field(0).metadata == note.metadata
 
 
