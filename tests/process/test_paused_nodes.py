@@ -23,6 +23,7 @@ from process.test_kill import DEADLINE_S, wait_for
 
 import marble
 import marble.aio
+from marble.aio.patience import Patience
 from marble.client import client
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.moving_scan import MovingScan
@@ -282,8 +283,19 @@ def test_an_idle_stream_that_is_relayed_goes_on_with_the_next_leader(tmp_path: P
                 os.kill(nodes.processes[leader].pid, signal.SIGCONT)
 
 
-def test_tasks_that_begin_to_follow_many_tables_share_one_timeout(tmp_path: Path) -> None:
+def test_tasks_that_begin_to_follow_many_tables_share_one_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Not one for each turn at the threads."""
+    note = Patience.note
+
+    def note_late(patience: Patience, error: BaseException | None) -> None:
+        # Tasks that started a little after the first ones would still have time left, and fail with another message.
+        if error is not None:
+            threading.Event().wait(1.0)
+        note(patience, error)
+
+    monkeypatch.setattr(Patience, "note", note_late)
 
     async def main(url: str, node: int) -> None:
         async with marble.aio.connect(url, timeout_s=DEADLINE_S) as db:
