@@ -287,12 +287,13 @@ def test_tasks_that_begin_to_follow_many_tables_share_one_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not one for each turn at the threads."""
-    note = Patience.note
+    note, late = Patience.note, threading.Event()
 
     def note_late(patience: Patience, error: BaseException | None) -> None:
         # Tasks that started a little after the first ones would still have time left, and fail with another message.
         if error is not None:
-            threading.Event().wait(1.0)
+            late.wait(1.0)
+            late.set()
         note(patience, error)
 
     monkeypatch.setattr(Patience, "note", note_late)
