@@ -284,7 +284,8 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
 
     with db.lease("held", ttl_s=600), calls_of(server, TENANT) as calls:
         for field in ("name", "free_s", "wait_s", "waited_s", "other"):
-            for wrong in (-1, True, [], float("nan")):
+            optional = field == "waited_s"  # Null stands for a missing value.
+            for wrong in (-1, True, [], float("nan"), *([] if optional else [None])):
                 _, outcome, why = ask(calls, **{field: wrong})
                 assert (outcome, b"await_lease" in why) == (FAILED, True), why
         assert ask(calls, waited_s=10**300) == (0, 0, b"")
