@@ -10,6 +10,8 @@ Its rooms from top to bottom. Imports only run downwards, and rooms in one line 
     aio                                     databases for asyncio
     server testing                          a node behind a port; the simulator
     node                                    a running node in this process
+    backup                                  checkpoints, repositories, restore, verify
+    placement                               which nodes hold and lead which partitions
     transport replica fast_path client web  Arrow Flight; one Raft group; the fast path of replication; a cluster from outside; pages
     transport/port                          what comes in at the node's port
     transport/link transport/stream         to a peer; a client's stream of writes

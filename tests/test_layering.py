@@ -21,6 +21,8 @@ ROOMS = (
     "transport/link transport/stream",
     "transport/port",
     "transport replica fast_path client web",
+    "placement",
+    "backup",
     "node",
     "server testing",
     "aio",

@@ -688,7 +688,7 @@ class RemoteBackend:
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         raise UsageError(
-            "a checkpoint is made by the process that has the data: use marble.commands.backup.backup for a cluster"
+            "a checkpoint is made by the process that has the data: use marble.backup.operations.backup for a cluster"
         )
 
     def _find(self, name: str, consistency: str, **more: object) -> TableInfo | None:

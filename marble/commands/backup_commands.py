@@ -16,7 +16,7 @@ from marble.commands.signals import signals_raise
 from marble.errors import CorruptionError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
-    from marble.replica.survivors import Remains
+    from marble.backup.survivors import Remains
 
 
 def add_backup_commands(commands: Any) -> None:
@@ -116,8 +116,8 @@ def _add_restore(commands: Any) -> None:
 
 @signals_raise()
 def _backup(options: argparse.Namespace) -> int:
-    from marble.commands.backup import backup
-    from marble.commands.repository import is_repository
+    from marble.backup.operations import backup
+    from marble.backup.repository import is_repository
     from marble.commands.survivors import back_up_survivors
 
     if (options.every is not None or options.keep is not None) and not is_repository(options.target):
@@ -148,8 +148,8 @@ def _backup(options: argparse.Namespace) -> int:
 
 def _add_backups(options: argparse.Namespace) -> None:
     """Add a backup to a repository, or one after the other."""
-    from marble.commands.backup import add_backup, tell_nobody
-    from marble.commands.repository import Repository
+    from marble.backup.operations import add_backup, tell_nobody
+    from marble.backup.repository import Repository
 
     pause, repository = threading.Event(), None
     while True:
@@ -174,9 +174,9 @@ def _add_backups(options: argparse.Namespace) -> None:
 
 
 def _backups(options: argparse.Namespace) -> int:
-    from marble.commands.repository import Repository
-    from marble.commands.timelines import histories_of
-    from marble.replica.past import shown
+    from marble.backup.past import shown
+    from marble.backup.repository import Repository
+    from marble.backup.timelines import histories_of
 
     repository = Repository(options.place)
     if options.remove_timeline is not None:
@@ -208,7 +208,7 @@ def _table_of(remains: Sequence[Remains]) -> Iterator[str]:
 
 @signals_raise()
 def _restore(options: argparse.Namespace) -> int:
-    from marble.commands.backup import restore
+    from marble.backup.operations import restore
     from marble.commands.moments import moment_us
     from marble.config import parse_endpoint
 
@@ -248,7 +248,7 @@ def _restore(options: argparse.Namespace) -> int:
 
 @signals_raise()
 def _verify(options: argparse.Namespace) -> int:
-    from marble.commands.backup import verify_directory
+    from marble.backup.operations import verify_directory
 
     found = verify_directory(options.directory)
     for finding in found.findings:

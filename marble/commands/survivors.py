@@ -1,6 +1,6 @@
 """``marble backup URL TARGET --survivors``: what is left of a cluster that has lost a majority, as a backup to go on from.
 
-Each group comes from the node whose copy goes furthest; `marble.replica.survivors` says which, and what it may lack.
+Each group comes from the node whose copy goes furthest; `marble.backup.survivors` says which, and what it may lack.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from marble.backup.cluster_backup import Place, back_up_cluster
+from marble.backup.directories import Progress
+from marble.backup.operations import PING_TIMEOUT_S, RemoteShare, tell_nobody
+from marble.backup.survivors import Copy, Remains, agree, copy_of, disowns, has_keys, remains_of
+from marble.backup.survivors_backup import fit_together
+from marble.backup.verify import Verified
 from marble.client.client import ClientOptions, RemoteBackend
-from marble.commands.backup import PING_TIMEOUT_S, RemoteShare, tell_nobody
 from marble.config import parse_url
 from marble.errors import UnavailableError, UsageError
 from marble.model.partitioning import partition_of
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP
-from marble.replica.backup import Progress
-from marble.replica.cluster_backup import Place, back_up_cluster
-from marble.replica.survivors import Copy, Remains, agree, copy_of, disowns, has_keys, remains_of
-from marble.replica.survivors_backup import fit_together
-from marble.replica.verify import Verified
 from marble.runtime.env import Files, SystemFiles
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
@@ -44,7 +44,7 @@ def back_up_survivors(
     url
         ``grpc://host:port,host:port,…``: one or more of them. They name the others.
     target, progress
-        As of `marble.commands.backup.backup`.
+        As of `marble.backup.operations.backup`.
     without_lost
         Let partitions be empty of which no node has a copy.
 
@@ -94,7 +94,7 @@ def _enumerated(names: Any, shown: int = 5) -> str:
 
 
 class _Survivors:
-    """See `marble.replica.cluster_backup.Cluster`."""
+    """See `marble.backup.cluster_backup.Cluster`."""
 
     def __init__(self, backend: RemoteBackend, endpoints: Sequence[str]) -> None:
         self._backend = backend

@@ -15,8 +15,10 @@ from typing import Final
 import pyarrow as pa
 
 import marble
+from marble.backup.directories import locked
+from marble.backup.looking import look_into
+from marble.backup.operations import taken_out
 from marble.client.client import RemoteBackend
-from marble.commands.backup import taken_out
 from marble.commands.data_commands import open_place
 from marble.database.backend import PartitionedBackend
 from marble.database.divisions import division_beside
@@ -30,8 +32,6 @@ from marble.model.partitioning import Division
 from marble.model.schema import TableInfo
 from marble.node import restoring
 from marble.node.local import LocalBackend
-from marble.replica.backup import locked
-from marble.replica.looking import look_into
 from marble.runtime.env import SystemFiles
 from marble.transport.wire.json_values import encode_json
 
@@ -53,7 +53,7 @@ def restore_table(
 ) -> int:
     """Bring `table` of a backup into the database or cluster at `target`, called `new_name` there; returns the number of its rows.
 
-    `name` and `moment_us` are those of `marble.commands.backup.restore`.
+    `name` and `moment_us` are those of `marble.backup.operations.restore`.
 
     It has the same key, partitions, merge operators, time to live, defaults and indexes, and answers for its rows when all of them are
     there. If `target` has a table with which it lay together, it does so again.

@@ -12,7 +12,7 @@ from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.schema import TableInfo
-from marble.node.range_splits import SplitHost
+from marble.placement.range_splits import SplitHost
 from marble.types import EntryKind
 
 PROMISE_S: Final = 30.0

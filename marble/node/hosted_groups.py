@@ -24,8 +24,8 @@ from marble.node.dropped_groups import DroppedGroups
 from marble.node.opening import left_behind, open_driver
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import ended
-from marble.node.partition_loads import ENTRY_BYTES
 from marble.node.pending_requests import PendingRequests
+from marble.placement.loads import ENTRY_BYTES
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.driver import Driver
@@ -277,7 +277,7 @@ class HostedGroups:
             self._groups.post(node, [Envelope(group, request)])
 
     def leads(self, group: int) -> bool:
-        """See `marble.node.range_splits.SplitHost`."""
+        """See `marble.placement.range_splits.SplitHost`."""
         return group in self.requests and self.core(group).role is Role.LEADER
 
     @property
@@ -291,7 +291,7 @@ class HostedGroups:
         return self._groups.led
 
     def ask(self, proposal: Proposal) -> None:
-        """See `marble.node.range_splits.SplitHost`."""
+        """See `marble.placement.range_splits.SplitHost`."""
         raft = self.core(0)
         if raft.role is Role.LEADER:
             self.offer_to(0, proposal)

@@ -23,6 +23,8 @@ from marble._core.lsm import BlockCache
 from marble._core.net import Replicator
 from marble._core.raft import Proposal
 from marble._core.rows import KeyCodec
+from marble.backup.checkpoint import is_backup
+from marble.backup.looking import looked_into
 from marble.config import HttpConfig
 from marble.config.values import check_bool, check_int, check_seconds, check_written_out
 from marble.database import Backend, Database, check_scan
@@ -44,7 +46,6 @@ from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.partitioning import LOCAL_GROUP, Division, Partitioning
-from marble.model.placement import place
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
@@ -58,10 +59,9 @@ from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
 from marble.node.partition_reads import look_up, views_of
 from marble.node.pending_requests import PendingRequests
-from marble.replica.checkpoint import is_backup
+from marble.placement.plan import place
 from marble.replica.futures import Committed, IndexFuture, OfferStream
 from marble.replica.identity import EMBEDDED
-from marble.replica.looking import looked_into
 from marble.runtime.deadlines import left_s
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles

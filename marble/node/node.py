@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 from marble._core.net import Replicator, confirm
 from marble._core.raft import Proposal
 from marble._core.rows import PlainTable
+from marble.backup.checkpoint import Checkpoints
 from marble.config import canonical_endpoint
 from marble.errors import InvariantError, UnavailableError, UsageError
 from marble.fast_path.replication import FastPathReplication, NearTransport
@@ -41,7 +42,6 @@ from marble.node.pending_requests import PendingRequests
 from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of, unapplied_of
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
-from marble.replica.checkpoint import Checkpoints
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed, Offer, OfferStream, check_proposal, promise

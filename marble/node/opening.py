@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from marble._core.raft import TermIndex
+from marble.backup.checkpoint import is_backup
 from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -15,7 +16,6 @@ from marble.model.machine import Pace, StateMachine
 from marble.node.options import PIECE_BYTES_MIN, NodeOptions
 from marble.node.partition_groups import DROPPED_S
 from marble.raft.core import Raft, RaftConfig
-from marble.replica.checkpoint import is_backup
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.identity import IDENTITY_FILE

@@ -37,18 +37,18 @@ from marble.lsm import payload
 from marble.lsm.catalog import Catalog
 from marble.lsm.machine import TableMachine
 from marble.lsm.partition_steps import next_step, removal
-from marble.model.partition_health import is_majority
 from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP, group_of, partition_of
-from marble.model.placement import moves
 from marble.model.schema import TableInfo
 from marble.node.ended_files import EndedFiles
 from marble.node.float_promises import FloatPromises
 from marble.node.joint_changes import JointTransactions
 from marble.node.options import DECIDE_TIMEOUT_S, NodeOptions
-from marble.node.partition_loads import SAMPLE_S, PartitionLoads
-from marble.node.partition_watch import PartitionWatch, health_as_json
 from marble.node.quiet_partitions import QuietPartitions, TimeHost
-from marble.node.range_splits import RangeSplits, SplitHost
+from marble.placement.health import is_majority
+from marble.placement.loads import SAMPLE_S, PartitionLoads
+from marble.placement.plan import moves
+from marble.placement.range_splits import RangeSplits, SplitHost
+from marble.placement.watch import PartitionWatch, health_as_json
 from marble.raft.core import Raft
 from marble.raft.progress import Progress
 from marble.runtime.env import Files

@@ -39,7 +39,7 @@ IDENTITY_FILE: Final = "identity.json"
 INCARNATIONS_FILE: Final = "acquaintances.json"
 LOCK_FILE: Final = "LOCK"
 ORIGIN: Final = "origin"
-"""The member of a restored directory's identity that holds its `marble.replica.lineage.Origin`."""
+"""The member of a restored directory's identity that holds its `marble.backup.lineage.Origin`."""
 
 EMBEDDED: Final = "embedded"
 """The cluster of a database that `marble.open` opens: of node 1 alone."""

@@ -15,14 +15,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from marble.backup.survivors import copy_of, has_keys, remains_of
 from marble.config import addresses_of
 from marble.errors import MarbleError, ProtocolError, UnavailableError, UsageError
 from marble.lsm.machine import TableMachine
-from marble.model.partition_health import is_majority, judge
 from marble.model.partitioning import FIRST_GROUP, partition_of
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP, Node
-from marble.replica.survivors import copy_of, has_keys, remains_of
+from marble.placement.health import is_majority, judge
 from marble.server.membership import check_endpoints
 from marble.transport.wire.errors import TurnedAwayError
 from marble.types import Change, ChangeKind, Members

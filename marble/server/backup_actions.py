@@ -76,7 +76,7 @@ class BackupActions:
         return json_values.encode_json({"token": token, "files": files})
 
     def _begin_share(self, body: bytes | pa.Buffer) -> bytes:
-        """A copy for who knows that other nodes have the rest, see `marble.replica.cluster_backup`."""
+        """A copy for who knows that other nodes have the rest, see `marble.backup.cluster_backup`."""
         asked = decode_json(body, action_bodies.BeginBackup, "begin_backup", wire.TABLE_BYTES_MAX)
         reads: dict[int, Future[int]] = {}
         applied: dict[int, int] = {}

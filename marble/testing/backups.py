@@ -15,6 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+from marble.backup.checkpoint import CHECKPOINTS, Checkpoints
+from marble.backup.directories import UNFINISHED, back_up_node, restore_directory
+from marble.backup.verify import Verified, verify
 from marble.errors import CorruptionError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -22,11 +25,8 @@ from marble.logstore.segment import DIRECTORY as LOG_DIRECTORY
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
-from marble.replica.backup import UNFINISHED, back_up_node, restore_directory
-from marble.replica.checkpoint import CHECKPOINTS, Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.recovery import recover
-from marble.replica.verify import Verified, verify
 from marble.runtime.env import Files
 from marble.testing.context import SimulationContext
 from marble.testing.disk import DiskCrash, SimulatedFiles

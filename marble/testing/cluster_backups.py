@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Final
 
+from marble.backup.checkpoint import Checkpoints
+from marble.backup.cluster_backup import Place, back_up_cluster, splits_of
+from marble.backup.directories import restore_directory
 from marble.errors import UnavailableError
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP
-from marble.replica.backup import restore_directory
-from marble.replica.checkpoint import Checkpoints
-from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
 from marble.replica.futures import promise
 from marble.testing.backups import BACKUP, EVENTS_MAX, RESTORED
 from marble.testing.disk import SimulatedFiles
@@ -85,7 +85,7 @@ class ClusterBackups:
 
 
 class _Cluster:
-    """A `marble.replica.cluster_backup.Cluster`."""
+    """A `marble.backup.cluster_backup.Cluster`."""
 
     def __init__(self, view: PartitionView) -> None:
         self._view = view
@@ -129,7 +129,7 @@ class _Cluster:
 
 
 class _Share:
-    """A `marble.replica.cluster_backup.Share`."""
+    """A `marble.backup.cluster_backup.Share`."""
 
     def __init__(self, view: PartitionView, node: SimulatedNode, groups: Sequence[int]) -> None:
         self.name = f"node {node.id}"

@@ -12,12 +12,12 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble._core.raft import Proposal
+from marble.backup.checkpoint import Checkpoints
 from marble.errors import CorruptionError, InvariantError, UnavailableError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.segment import DIRECTORY as LOG_DIRECTORY
 from marble.logstore.segment import segment_numbers, segment_path
-from marble.replica.checkpoint import Checkpoints
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed
 from marble.replica.identity import bind

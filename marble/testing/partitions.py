@@ -22,9 +22,9 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
 from marble.model.partition_tables import id_there
 from marble.model.partitioning import Partitioning
-from marble.model.placement import moves, place
 from marble.model.schema import TableInfo
 from marble.node.node import GROUP
+from marble.placement.plan import moves, place
 from marble.replica.futures import Committed, promise
 from marble.testing.clients import KEY_SCHEMA, SCHEMA
 from marble.testing.context import SimulationContext

@@ -22,6 +22,8 @@ from node.ring import Ring
 from replica.test_rebuilding import eager
 
 from marble._core.raft import build_entries
+from marble.backup.checkpoint import CHECKPOINTS, MANIFEST, Checkpoints, read_manifest, write_checkpoint
+from marble.backup.verify import verify
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
@@ -29,10 +31,8 @@ from marble.logstore.snapshot_file import SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.machine import TableMachine
 from marble.model.machine import FileRef
-from marble.replica.checkpoint import CHECKPOINTS, MANIFEST, Checkpoints, read_manifest, write_checkpoint
 from marble.replica.identity import IDENTITY_FILE, seal
 from marble.replica.jobs import ReceiveJob
-from marble.replica.verify import verify
 from marble.runtime.env import SystemRandom
 from marble.testing.disk import DiskCrash, SimulatedFiles
 

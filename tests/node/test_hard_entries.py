@@ -19,7 +19,7 @@ from marble._core.rows import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm.kept_rows import PACKED_ROWS, KeptRows
 from marble.model.key_ranges import KeySpan
-from marble.node.range_splits import can_move, middle
+from marble.placement.range_splits import can_move, middle
 
 WIDTHS = [(pa.decimal32, 9), (pa.decimal64, 18), (pa.decimal128, 38), (pa.decimal256, 76)]
 DECIMALS = [make(digits, scale) for make, most in WIDTHS for digits, scale in ((most, 2), (most, -2), (5, most + 1))]

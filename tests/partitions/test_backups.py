@@ -13,14 +13,14 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, Writer, eventually, free_endpoints, rows
 
 import marble
+from marble.backup import cluster_backup
+from marble.backup.operations import backup, restore, verify_directory
+from marble.backup.repository import Repository
 from marble.client.client import ClientOptions, RemoteBackend
-from marble.commands.backup import backup, restore, verify_directory
 from marble.commands.cli import main
-from marble.commands.repository import Repository
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
 from marble.model.partitioning import group_of
-from marble.replica import cluster_backup
 from marble.runtime.env import SystemFiles
 from marble.server.server import create_arrow_flight_transport, create_raft_server
 

@@ -14,7 +14,6 @@ from calm_cluster import Calm
 
 from marble.lsm.machine import TableMachine
 from marble.model.partitioning import Partitioning, group_of
-from marble.model.placement import place
 from marble.model.schema import TableInfo
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import (
@@ -25,6 +24,7 @@ from marble.node.partition_groups import (
     PartitionGroups,
     attempt_ticks,
 )
+from marble.placement.plan import place
 from marble.testing.disk import SimulatedFiles
 from marble.testing.loop import SECOND
 from marble.types import NO_NODE, Members, Role

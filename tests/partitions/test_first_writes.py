@@ -14,8 +14,8 @@ from marble.database.first_writes import THREADS_MAX, UNDER_WAY_MAX, FirstWrites
 from marble.database.partitions import Partitions
 from marble.errors import UnavailableError
 from marble.model.partitioning import Partitioning
-from marble.model.placement import place
 from marble.model.schema import TableInfo
+from marble.placement.plan import place
 from marble.runtime.deadlines import left_s, within
 
 COUNT = 3 * UNDER_WAY_MAX

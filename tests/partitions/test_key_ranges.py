@@ -14,14 +14,14 @@ from unittest import mock
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from replica.refounded import check_refounded
+from backup.refounded import check_refounded
 from server.cluster import Cluster, eventually
 from server.ranged import PARTITIONS, SCHEMA, WAIT_S, ranges, some_rows
 
 import marble
 from marble._core.raft import Proposal, build_entries
 from marble._core.rows import KeyCodec
-from marble.commands.backup import backup, restore
+from marble.backup.operations import backup, restore
 from marble.database.partitions import Partitions
 from marble.errors import CorruptionError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
@@ -34,7 +34,7 @@ from marble.model.schema import TableInfo
 from marble.node.engine import Engine
 from marble.node.hosted_groups import HostedGroups
 from marble.node.inbox import Inbox
-from marble.node.range_splits import RangeSplits
+from marble.placement.range_splits import RangeSplits
 from marble.runtime.env import SystemFiles
 from marble.types import EntryKind
 
@@ -189,7 +189,7 @@ def test_a_split_has_blocks_checked_again_before_it_copies_and_not_at_each_attem
         refused.set_exception(UnavailableError("the disk is full"))
         return refused
 
-    monkeypatch.setattr("marble.node.range_splits.caches_of", lambda machines: [cache])
+    monkeypatch.setattr("marble.placement.range_splits.caches_of", lambda machines: [cache])
     monkeypatch.setattr(host, "offer_to", refuse_rows)
     splits = RangeSplits(host, host.machines, 1000, 1 << 24)
     for _ in range(200):

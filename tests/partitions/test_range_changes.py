@@ -18,14 +18,14 @@ from server.ranged import PARTITIONS, SCHEMA, WAIT_S, ranges, some_rows
 
 import marble
 import marble.aio
-from marble.commands.backup import backup, restore
+from marble.backup.operations import backup, restore
 from marble.commands.cli import main
 from marble.errors import UsageError
 from marble.model.changes import ChangeStep
 from marble.model.followed_ranges import FollowedRanges
 from marble.model.partitioning import group_of
 from marble.node import partition_groups
-from marble.node.range_splits import RangeSplits
+from marble.placement.range_splits import RangeSplits
 
 
 class Copy:

@@ -10,11 +10,11 @@ from server.cluster import Cluster, eventually
 from server.ranged import SCHEMA, WAIT_S, ranges, some_rows
 
 import marble
-from marble.commands.backup import restore
+from marble.backup import survivors
+from marble.backup.operations import restore
 from marble.commands.cli import main
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.requests import TableChange
-from marble.replica import survivors
 from marble.types import EntryKind
 
 KEYS = [*range(400)]
@@ -30,7 +30,7 @@ def test_a_split_ends_though_its_target_cannot_get_to_a_node_of_the_source(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, away: int, is_planned: bool
 ) -> None:
     if is_planned:  # As by a leader of an earlier version.
-        monkeypatch.setattr("marble.model.placement._beside", lambda source, *_: source)
+        monkeypatch.setattr("marble.placement.plan._beside", lambda source, *_: source)
     cluster = make_cluster(5, election_timeout_ms=2000, range_bytes_max=16 * 1024)
     with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
         table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)

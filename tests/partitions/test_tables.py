@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.commands.backup import restore
+from marble.backup.operations import restore
 from marble.errors import ConditionError, UsageError
 from marble.node import partition_groups
 

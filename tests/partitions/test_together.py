@@ -15,7 +15,7 @@ from aio.running import run
 
 import marble
 import marble.aio
-from marble.commands.backup import backup, restore
+from marble.backup.operations import backup, restore
 from marble.commands.cli import main
 from marble.commands.table_list import list_tables
 from marble.errors import ConditionError, UsageError

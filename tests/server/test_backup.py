@@ -10,12 +10,12 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
+from marble.backup.checkpoint import CHECKPOINTS
+from marble.backup.operations import backup, restore, verify_directory
 from marble.client.client import ClientOptions, RemoteBackend, connect
-from marble.commands.backup import backup, restore, verify_directory
 from marble.commands.cli import main
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
-from marble.replica.checkpoint import CHECKPOINTS
 from marble.server.server import create_arrow_flight_transport, create_raft_server
 from marble.transport.wire.json_values import encode_json
 

@@ -17,11 +17,11 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
+from marble.backup.operations import _Cluster, backup
+from marble.backup.repository import Repository, _Taken
 from marble.commands import load
-from marble.commands.backup import _Cluster, backup
 from marble.commands.cli import main
 from marble.commands.member_commands import _all_places
-from marble.commands.repository import Repository, _Taken
 from marble.commands.table_restore import _Target, restore_table
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.node.node import Node

@@ -18,13 +18,13 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually, options
 
 import marble
+from marble.backup import checkpoint
 from marble.config import SqlConfig
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION, ChangesRequest
 from marble.model.partitioning import Division
 from marble.model.table_options import TableOptions
 from marble.node import engine
-from marble.replica import checkpoint
 from marble.runtime.settling import is_calling_back
 from marble.transport.wire.changes import encode_changes_ticket
 

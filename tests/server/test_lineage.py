@@ -14,14 +14,14 @@ import pytest
 from server.cluster import WAIT_S, Cluster, free_endpoints
 
 import marble
-from marble.commands import repository
-from marble.commands.backup import backup, restore
+from marble.backup import repository
+from marble.backup.lineage import Timeline
+from marble.backup.operations import backup, restore
+from marble.backup.repository import Repository
 from marble.commands.cli import main
-from marble.commands.repository import Repository
 from marble.config import RaftClusterConfig
 from marble.errors import UsageError
 from marble.replica.identity import seal
-from marble.replica.lineage import Timeline
 from marble.server.server import create_arrow_flight_transport, create_raft_server
 
 SCHEMA = pa.schema({"id": pa.int64()})
@@ -233,7 +233,7 @@ def test_a_backup_that_an_earlier_version_took_of_too_few_partitions_is_not_rest
         db.create_table("t", SCHEMA, ["id"], partitions=2, replicas=1).write(pa.table({"id": range(20)}))
     cluster.stop()
     with monkeypatch.context() as earlier:
-        earlier.setattr("marble.replica.backup._check_held", lambda *_: None)
+        earlier.setattr("marble.backup.directories._check_held", lambda *_: None)
         backup(cluster.directory / "1", kept)
     (path,) = Path("kept/backups").iterdir()
     found = json.loads(path.read_text())

@@ -17,11 +17,11 @@ from moto.server import create_backend_app
 from werkzeug.serving import make_server
 
 import marble
-from marble.commands import backup as commands
-from marble.commands import repository
-from marble.commands.backup import add_backup, backup, restore
+from marble.backup import operations as commands
+from marble.backup import repository
+from marble.backup.operations import add_backup, backup, restore
+from marble.backup.repository import Repository
 from marble.commands.cli import main
-from marble.commands.repository import Repository
 from marble.errors import CorruptionError
 
 REGION: Final = "us-east-1"
@@ -184,7 +184,7 @@ def test_an_upload_that_breaks_off_spoils_no_other_backup(s3: S3, monkeypatch: p
 
 
 def test_a_corrupt_file_of_a_node_is_not_stored_for_later_backups(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("marble.replica.cluster_backup.TRIES_MAX", 1)
+    monkeypatch.setattr("marble.backup.cluster_backup.TRIES_MAX", 1)
     write("a")
     file = next(Path("db/tables").glob("*.arrow"))
     sound = file.read_bytes()

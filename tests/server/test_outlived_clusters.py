@@ -13,7 +13,7 @@ from server.cluster import Cluster, eventually, free_endpoints
 from transport.pki import Files
 
 import marble
-from marble.commands.backup import backup, restore
+from marble.backup.operations import backup, restore
 from marble.config import SecurityConfig
 from marble.errors import MarbleError, OutcomeUnknownError, UsageError
 

@@ -13,7 +13,7 @@ import pytest
 from server.cluster import SCHEMA, Cluster, options
 
 import marble
-from marble.commands.backup import restore
+from marble.backup.operations import restore
 from marble.database import Database
 from marble.errors import MarbleError, UsageError
 from marble.transport.wire.acks import decode_ack

@@ -14,11 +14,11 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
-from marble.commands import repository
-from marble.commands.backup import backup, restore
+from marble.backup import repository
+from marble.backup.operations import backup, restore
+from marble.backup.repository import BACKUPS, FILES, UNUSED_S, Repository
+from marble.backup.repository_store import Store
 from marble.commands.cli import main
-from marble.commands.repository import BACKUPS, FILES, UNUSED_S, Repository
-from marble.commands.repository_store import Store
 from marble.errors import CorruptionError, UsageError
 from marble.runtime.env import SystemFiles
 
@@ -169,7 +169,7 @@ def test_old_ones_go_with_what_only_they_have(tmp_path: Path, monkeypatch: pytes
         backup(source, f"file://{place}")
     before = stored(place)
     assert Repository(place).keep(1, Repository(place).find()) == (2, 0), "a backup that is being made may want them"
-    monkeypatch.setattr("marble.commands.repository.UNUSED_S", 0)
+    monkeypatch.setattr("marble.backup.repository.UNUSED_S", 0)
     assert UNUSED_S > 0
     assert main(["backup", str(source), str(place), "--keep", "1"]) == 0
     assert sum(stored(place).values()) < sum(before.values())
@@ -305,7 +305,7 @@ def test_a_node_lets_go_of_a_copy_that_nobody_fetches(
     asked = {"token": cluster.act(1, "begin_backup")["token"], "path": "identity.json", "offset": 0, "bytes": 1 << 16}
     assert cluster.act(1, "read_backup", asked)["node_id"] == 1
     [copy] = cluster.directory.glob("*/checkpoints/*")
-    monkeypatch.setattr("marble.replica.checkpoint.UNREAD_S", 0.1)
+    monkeypatch.setattr("marble.backup.checkpoint.UNREAD_S", 0.1)
     eventually(lambda: not copy.exists(), "its end")
 
 

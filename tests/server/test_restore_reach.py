@@ -11,7 +11,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
-from marble.commands.backup import backup
+from marble.backup.operations import backup
 from marble.commands.cli import main
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.string())])

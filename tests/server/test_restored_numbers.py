@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.commands.backup import backup, restore
+from marble.backup.operations import backup, restore
 from marble.errors import ConditionError, UsageError
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.string())])

@@ -19,7 +19,7 @@ from server.cluster import free_endpoints
 from transport.pki import Files, authority, client
 
 import marble
-from marble.commands.backup import backup
+from marble.backup.operations import backup
 from marble.commands.doctor import ClientCredentials, examine
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table

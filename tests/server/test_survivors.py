@@ -13,8 +13,8 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
+from marble.backup.operations import restore
 from marble.client.admin import ClusterAdmin
-from marble.commands.backup import restore
 from marble.commands.cli import main
 from marble.commands.survivors import back_up_survivors
 from marble.config import RaftClusterConfig

@@ -19,8 +19,8 @@ from server.cluster import WAIT_S, Cluster
 
 import marble
 import marble.aio
+from marble.backup.operations import backup
 from marble.commands import table_restore
-from marble.commands.backup import backup
 from marble.commands.cli import main
 from marble.errors import UsageError
 from marble.lsm import payload

@@ -1,7 +1,7 @@
 """Backups: made of a directory or of a running node, and made a node again: ``marble backup`` and ``marble restore``.
 
-A backup is a checkpoint (`marble.replica.checkpoint`) in a place of its own: identity, log, snapshots, files of tables,
-and a manifest. How it is made, and a directory of it, says `marble.replica.backup`; here is where the files are, and
+A backup is a checkpoint (`marble.backup.checkpoint`) in a place of its own: identity, log, snapshots, files of tables,
+and a manifest. How it is made, and a directory of it, says `marble.backup.directories`; here is where the files are, and
 which node answers.
 """
 
@@ -17,14 +17,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from marble.client.client import ClientOptions, RemoteBackend
-from marble.client.leader_client import BRIEF
-from marble.commands.repository import Backup, Repository, is_repository
-from marble.config import parse_url
-from marble.errors import ProtocolError, UnavailableError, UsageError
-from marble.logstore.segment import segment_numbers, segment_path
-from marble.model.partitioning import FIRST_GROUP, partition_of
-from marble.replica.backup import (
+from marble.backup.checkpoint import DIRECTORIES
+from marble.backup.cluster_backup import Place, back_up_cluster, splits_of
+from marble.backup.directories import (
     Progress,
     Stored,
     back_up_directory,
@@ -37,14 +32,19 @@ from marble.replica.backup import (
     new_members,
     restore_directory,
 )
-from marble.replica.checkpoint import DIRECTORIES
-from marble.replica.cluster_backup import Place, back_up_cluster, splits_of
+from marble.backup.lineage import Timeline
+from marble.backup.past import PartitionsMissingError, shown
+from marble.backup.repository import Backup, Repository, is_repository
+from marble.backup.survivors import Copy, copy_of, remains_of
+from marble.backup.verify import Verified, verify
+from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.leader_client import BRIEF
+from marble.config import parse_url
+from marble.errors import ProtocolError, UnavailableError, UsageError
+from marble.logstore.segment import segment_numbers, segment_path
+from marble.model.partitioning import FIRST_GROUP, partition_of
 from marble.replica.cluster_clock import SLACK_US
 from marble.replica.identity import IDENTITY_FILE
-from marble.replica.lineage import Timeline
-from marble.replica.past import PartitionsMissingError, shown
-from marble.replica.survivors import Copy, copy_of, remains_of
-from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
 from marble.runtime.paths import exists, is_directory
 from marble.transport.security.credentials import credentials_for
@@ -291,7 +291,7 @@ def _runs(source: str | os.PathLike[str]) -> bool:
 
 
 def verify_directory(path: str | os.PathLike[str], progress: Progress | None = None) -> Verified:
-    """Check every byte of a data directory that no node uses, or of a backup. See `marble.replica.verify`.
+    """Check every byte of a data directory that no node uses, or of a backup. See `marble.backup.verify`.
 
     Of a repository the newest backup is taken out into a temporary directory.
 
@@ -315,7 +315,7 @@ def verify_directory(path: str | os.PathLike[str], progress: Progress | None = N
 
 
 class _Remote:
-    """The first node of a URL that can make a backup; see `marble.replica.backup.Source`."""
+    """The first node of a URL that can make a backup; see `marble.backup.directories.Source`."""
 
     def __init__(self, backend: RemoteBackend, endpoints: Sequence[str]) -> None:
         self.name = endpoints[-1]
@@ -367,7 +367,7 @@ def _check_there(backend: RemoteBackend, endpoints: Sequence[str]) -> None:
 
 
 class RemoteShare(_Remote):
-    """Some groups of one node; see `marble.replica.cluster_backup.Share`."""
+    """Some groups of one node; see `marble.backup.cluster_backup.Share`."""
 
     def __init__(self, backend: RemoteBackend, endpoint: str, groups: Sequence[int], *, confirmed: bool = True) -> None:
         super().__init__(backend, (endpoint,))
@@ -395,7 +395,7 @@ class RemoteShare(_Remote):
 
 
 class _Cluster:
-    """See `marble.commands.repository.Source`."""
+    """See `marble.backup.repository.Source`."""
 
     def __init__(
         self, backend: RemoteBackend, endpoints: Sequence[str], *, dropped: bool = False, only: str | None = None
@@ -511,7 +511,7 @@ class _Cluster:
 
 
 class _Stopped:
-    """The directory of a node that does not run, as a `marble.commands.repository.Source` of one, and its only share."""
+    """The directory of a node that does not run, as a `marble.backup.repository.Source` of one, and its only share."""
 
     def __init__(self, files: SystemFiles) -> None:
         self.files = files

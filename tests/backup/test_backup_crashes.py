@@ -20,18 +20,18 @@ from lsm.harness import Noting
 from node.ring import Ring
 from replica.test_rebuilding import eager
 
+from marble.backup.checkpoint import Checkpoints
+from marble.backup.directories import UNFINISHED, Source, back_up_directory, back_up_node, restore_directory
+from marble.backup.verify import verify
 from marble.errors import CorruptionError, ProtocolError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
-from marble.replica.backup import UNFINISHED, Source, back_up_directory, back_up_node, restore_directory
-from marble.replica.checkpoint import Checkpoints
 from marble.replica.identity import IDENTITY_FILE, bind, make_identity
 from marble.replica.recovery import recover
 from marble.replica.snapshot_policy import SnapshotPolicy
-from marble.replica.verify import verify
 from marble.runtime.env import Files
 from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.types import Members

@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
-from marble.model.partition_health import PartitionHealth
 from marble.model.partitioning import Partitioning, group_of
-from marble.node.partition_watch import LEADERLESS_TIMEOUTS, TOLD_TICKS, PartitionWatch
+from marble.placement.health import PartitionHealth
+from marble.placement.watch import LEADERLESS_TIMEOUTS, TOLD_TICKS, PartitionWatch
 from marble.types import NO_NODE, Members, Role
 
 ELECTION_TICKS = 5

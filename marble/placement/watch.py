@@ -16,9 +16,9 @@ import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from typing import Any, Final, NamedTuple
 
-from marble.model.partition_health import PartitionHealth, judge
 from marble.model.partitioning import Partitioning, partition_of
 from marble.model.schema import TableInfo
+from marble.placement.health import PartitionHealth, judge
 from marble.raft.core import Raft
 from marble.types import NO_NODE, Members, Role
 

@@ -16,21 +16,21 @@ from random import Random
 from typing import Any, Final
 
 import pytest
+from backup.refounded import Rows, check_refounded
+from backup.test_backup_crashes import NEW, Faulty, is_there
 from node.ring import SCHEMA, Ring
-from replica.refounded import Rows, check_refounded
-from replica.test_backup_crashes import NEW, Faulty, is_there
 from replica.test_rebuilding import eager
 
 from marble._core.raft import Proposal
+from marble.backup.checkpoint import Checkpoints
+from marble.backup.cluster_backup import TRIES_MAX, Place, back_up_cluster, next_share
+from marble.backup.directories import UNFINISHED, back_up_directory, restore_directory
+from marble.backup.verify import verify
 from marble.errors import CorruptionError, InvariantError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.partitioning import Partitioning, group_of
-from marble.replica.backup import UNFINISHED, back_up_directory, restore_directory
-from marble.replica.checkpoint import Checkpoints
-from marble.replica.cluster_backup import TRIES_MAX, Place, back_up_cluster, next_share
 from marble.replica.identity import IDENTITY_FILE, bind, make_identity, unseal
 from marble.replica.snapshot_policy import SnapshotPolicy
-from marble.replica.verify import verify
 from marble.testing.disk import DiskCrash
 from marble.types import EntryKind
 
@@ -246,7 +246,7 @@ def test_splits_that_go_on_are_told_from_one_that_is_stuck(step: int, said: str)
 
 
 def test_checkpoints_come_first_and_are_not_left_unread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("marble.replica.cluster_backup.PIECES_BETWEEN_TOUCHES", 4)
+    monkeypatch.setattr("marble.backup.cluster_backup.PIECES_BETWEEN_TOUCHES", 4)
     steps: list[tuple[str, Share]] = []
 
     def noting(name: str) -> None:

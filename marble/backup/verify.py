@@ -15,6 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from marble.backup.checkpoint import CHECKPOINTS, DIRECTORIES, LAST_BACKUP_FILE, MANIFEST, read_manifest
+from marble.backup.refounding import read_refounding
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore import contents, segment
 from marble.logstore.contents import ContentFiles
@@ -27,7 +29,6 @@ from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.files import OUTCOMES
 from marble.model.machine import FileRef
 from marble.model.partitioning import FIRST_GROUP, partition_of
-from marble.replica.checkpoint import CHECKPOINTS, DIRECTORIES, LAST_BACKUP_FILE, MANIFEST, read_manifest
 from marble.replica.identity import (
     CLUSTER_FORMAT,
     FORMAT_VERSION,
@@ -38,7 +39,6 @@ from marble.replica.identity import (
     unseal,
 )
 from marble.replica.recovery import newest
-from marble.replica.refounding import read_refounding
 from marble.runtime.env import Files
 
 _TABLE_FILE: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{32})\.arrow")

@@ -1,6 +1,6 @@
 """Backups and directories restored from them, on whatever `marble.runtime.env.Files` there are: a disk, or a simulated one.
 
-What `marble.commands.backup` does for users, without URLs, paths and the network. `parent` is where the new directory is
+What `marble.backup.operations` does for users, without URLs, paths and the network. `parent` is where the new directory is
 made, `name` what it is to be called there.
 
 Rule 1: a backup is read back and verified before it gets its name, and so is what is restored. Nothing that exists is written over.
@@ -22,6 +22,12 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from marble._core.raft import Proposal, membership_changes
+from marble.backup.checkpoint import DIRECTORIES, checked_listing, copy, finish, is_backup, read_until_us
+from marble.backup.lineage import Origin, Timeline, read_identity
+from marble.backup.past import check_partitions, check_reach, check_until, go_back, last_entry_us
+from marble.backup.refounding import Refounding, partition_lacking, read_refounding, start_of, with_others
+from marble.backup.renewal import has_commands, renew
+from marble.backup.verify import Verified, verify
 from marble.config.members import check_endpoints, check_members
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.logstore import contents, segment
@@ -33,13 +39,7 @@ from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
-from marble.replica.checkpoint import DIRECTORIES, checked_listing, copy, finish, is_backup, read_until_us
 from marble.replica.identity import CLUSTER_FORMAT, EMBEDDED, IDENTITY_FILE, LOCK_FILE, make_identity
-from marble.replica.lineage import Origin, Timeline, read_identity
-from marble.replica.past import check_partitions, check_reach, check_until, go_back, last_entry_us
-from marble.replica.refounding import Refounding, partition_lacking, read_refounding, start_of, with_others
-from marble.replica.renewal import has_commands, renew
-from marble.replica.verify import Verified, verify
 from marble.runtime.env import Files, Random, SystemClock
 from marble.types import EntryKind, HardState, Members, SnapshotMeta
 
@@ -84,7 +84,7 @@ class Source(Protocol):
 
 
 def back_up_directory(source: Files, parent: Files, name: str, told: Progress) -> Verified:
-    """Make a backup of a data directory that no node uses; errors as those of `marble.commands.backup.backup`."""
+    """Make a backup of a data directory that no node uses; errors as those of `marble.backup.operations.backup`."""
     check_existing(source)
     with locked(source), new_directory(parent, name) as target:
         until_us = inspect_directory(source).until_us
@@ -142,7 +142,7 @@ def _until_us(
 
 
 def back_up_node(source: Source, parent: Files, name: str, told: Progress) -> Verified:
-    """Make a backup of a node that runs; errors as those of `marble.commands.backup.backup`, and ProtocolError: the node gives nonsense."""
+    """Make a backup of a node that runs; errors as those of `marble.backup.operations.backup`, and ProtocolError for a bad response."""
     with new_directory(parent, name) as target:
         until_us = SystemClock().wall_us()
         listed = checked_listing(source.begin(), source.name)
@@ -199,7 +199,7 @@ def restore_directory(
 ) -> Verified:
     """Make a data directory of a new cluster.
 
-    Parameters and errors as those of `marble.commands.backup.restore`, `random` as of `identity.bind`.
+    Parameters and errors as those of `marble.backup.operations.restore`, `random` as of `identity.bind`.
     """
     members, chosen = new_members(places, node_id)
     check_existing(old)

@@ -22,8 +22,8 @@ from marble.model.partitioning import (
     group_of,
     partition_of,
 )
-from marble.model.placement import moves, place
-from marble.node.partition_loads import LOAD_MIN, SAMPLE_S, PartitionLoads, load_of
+from marble.placement.loads import LOAD_MIN, SAMPLE_S, PartitionLoads, load_of
+from marble.placement.plan import moves, place
 
 
 def made(name: str, partitions: int, replicas: int, hosts: Sequence[int]) -> Partitioning:

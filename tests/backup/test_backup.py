@@ -12,14 +12,14 @@ import pytest
 
 import marble
 from marble._core.raft import Proposal, build_entries
-from marble.commands.backup import backup, restore, verify_directory
+from marble.backup.checkpoint import CHECKPOINTS, KEPT_MAX, MANIFEST, Checkpoints
+from marble.backup.operations import backup, restore, verify_directory
 from marble.commands.cli import main
 from marble.config.members import encode_members
 from marble.database import Database, Table
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.node.local import LocalBackend
-from marble.replica.checkpoint import CHECKPOINTS, KEPT_MAX, MANIFEST, Checkpoints
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime.env import SystemFiles
 from marble.types import RESTORE_GAP, EntryKind, HardState, Members

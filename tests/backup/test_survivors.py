@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from marble._core.raft import build_entries
+from marble.backup.survivors import Copy, RangeCopy, begun_anew, copy_of, fitted, remains_of
 from marble.errors import ProtocolError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
@@ -22,7 +23,6 @@ from marble.model.key_ranges import CLOSED, KeyRanges, KeySpan
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
-from marble.replica.survivors import Copy, RangeCopy, begun_anew, copy_of, fitted, remains_of
 from marble.types import EntryKind, Members
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False)])

@@ -12,10 +12,10 @@ import tempfile
 from collections.abc import Iterator
 from typing import Final
 
+from marble.backup.directories import check_existing, found_again, make_durable, read_snapshots
+from marble.backup.lineage import read_identity
 from marble.errors import UsageError
-from marble.replica.backup import check_existing, found_again, make_durable, read_snapshots
 from marble.replica.identity import EMBEDDED, make_identity
-from marble.replica.lineage import read_identity
 from marble.runtime.env import Files, SystemFiles
 from marble.types import Members
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from marble.model.partitioning import Partitioning
-from marble.model.placement import Place
+from marble.placement.plan import Place
 from marble.types import Members
 
 

@@ -10,7 +10,8 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
-from marble.node import partition_groups, partition_loads
+from marble.node import partition_groups
+from marble.placement import loads as partition_loads
 
 SCHEMA = pa.schema([("id", pa.int64()), ("more", pa.string())])
 PARTITIONS = 6

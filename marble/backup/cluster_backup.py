@@ -30,18 +30,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol
 
-from marble.errors import CorruptionError, ProtocolError, UnavailableError, UsageError
-from marble.logstore import segment
-from marble.logstore.contents import ContentFiles
-from marble.logstore.log import Log
-from marble.logstore.options import LogOptions
-from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
-from marble.logstore.snapshot_file import FileReader, SnapshotInfo
-from marble.model.alteration import to_promise
-from marble.model.partition_tables import alteration_to
-from marble.model.partitioning import FIRST_GROUP
-from marble.model.schema import TableInfo
-from marble.replica.backup import (
+from marble.backup.checkpoint import DIRECTORIES, checked_listing, finish
+from marble.backup.directories import (
     Progress,
     Source,
     disk_errors,
@@ -53,12 +43,22 @@ from marble.replica.backup import (
     restore_log,
     verified,
 )
-from marble.replica.checkpoint import DIRECTORIES, checked_listing, finish
+from marble.backup.lineage import Origin, OtherHistoryError
+from marble.backup.past import OutOfReachError, check_partitions, check_reach, end_at, go_back
+from marble.backup.refounding import read_refounding, start_of
+from marble.backup.verify import Verified
+from marble.errors import CorruptionError, ProtocolError, UnavailableError, UsageError
+from marble.logstore import segment
+from marble.logstore.contents import ContentFiles
+from marble.logstore.log import Log
+from marble.logstore.options import LogOptions
+from marble.logstore.snapshot_directory import snapshot_path, snapshot_paths
+from marble.logstore.snapshot_file import FileReader, SnapshotInfo
+from marble.model.alteration import to_promise
+from marble.model.partition_tables import alteration_to
+from marble.model.partitioning import FIRST_GROUP
+from marble.model.schema import TableInfo
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, seal, unseal
-from marble.replica.lineage import Origin, OtherHistoryError
-from marble.replica.past import OutOfReachError, check_partitions, check_reach, end_at, go_back
-from marble.replica.refounding import read_refounding, start_of
-from marble.replica.verify import Verified
 from marble.runtime.env import Files
 
 ASIDE: Final = "share"
@@ -105,7 +105,7 @@ class Share(Source, Protocol):
 
     @property
     def snapshots_us(self) -> int:
-        """After `begin`: see `marble.replica.past.latest_snapshot_us`; 0 if it does not say."""
+        """After `begin`: see `marble.backup.past.latest_snapshot_us`; 0 if it does not say."""
         ...
 
 
@@ -314,7 +314,7 @@ def back_up_cluster(
     moment_us: int | None = None,
     only: str | None = None,
 ) -> Verified:
-    """Make a backup of all groups; errors as those of `marble.commands.backup.backup`.
+    """Make a backup of all groups; errors as those of `marble.backup.operations.backup`.
 
     With `moment_us` nothing later is in it, and with `only` no other table than that need go back so far.
     """

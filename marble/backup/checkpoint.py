@@ -7,7 +7,7 @@ changes is linked and costs no time; of the log's last segment, which grows, as 
 Rule 1: while the links of the log are made, nothing is synced or purged, and all snapshots that are there then are pinned.
 So one of them reaches to where the log begins, as at any moment of the node's life.
 Rule 2: what a checkpoint holds answers for the node that it was made of. To start another node or cluster from it, it has
-to be restored (`marble.commands.backup`).
+to be restored (`marble.backup.operations`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from marble.backup.lineage import Timeline
+from marble.backup.past import latest_snapshot_us
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore import contents, segment, snapshot_directory
 from marble.logstore.log import Log
@@ -25,8 +27,6 @@ from marble.logstore.snapshot_directory import snapshot_path
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.partitioning import FIRST_GROUP
 from marble.replica.identity import IDENTITY_FILE, LOCK_FILE, seal, unseal
-from marble.replica.lineage import Timeline
-from marble.replica.past import latest_snapshot_us
 from marble.runtime.env import Files, SystemClock, SystemFiles
 from marble.runtime.main_thread import interruptible
 from marble.runtime.threads import Event
@@ -162,7 +162,7 @@ class Checkpoints:
             raise gone from None  # It was dropped meanwhile.
 
     def snapshots_us(self, name: str, groups: Collection[int]) -> int:
-        """`marble.replica.past.latest_snapshot_us` of the checkpoint `name`; 0 if it is gone."""
+        """`marble.backup.past.latest_snapshot_us` of the checkpoint `name`; 0 if it is gone."""
         try:
             return latest_snapshot_us(self._files.below(f"{CHECKPOINTS}/{name}"), groups)
         except FileNotFoundError:

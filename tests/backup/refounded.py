@@ -1,4 +1,4 @@
-"""What must hold for the data directories that were restored from one backup, whatever it was of: see `marble.replica.refounding`."""
+"""What must hold for the data directories that were restored from one backup, whatever it was of: see `marble.backup.refounding`."""
 
 from __future__ import annotations
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from replica.refounded import Rows, check_refounded
+from backup.refounded import Rows, check_refounded
 
 import marble
-from marble.commands.backup import backup, restore
-from marble.replica.refounding import founders
+from marble.backup.operations import backup, restore
+from marble.backup.refounding import founders
 from marble.runtime.env import SystemFiles
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.string())])

@@ -22,9 +22,9 @@ from marble.lsm import payload
 from marble.lsm.partition_steps import creation
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.key_ranges import CLOSED, RESTORING, KeyRanges, KeySpan
-from marble.model.partition_health import is_majority
 from marble.model.partition_tables import FIRST_ID
 from marble.model.schema import TableInfo
+from marble.placement.health import is_majority
 from marble.types import EntryKind, Members
 
 

@@ -11,13 +11,13 @@ from logstore.support import disk
 from node.file_machine import FileMachine
 from node.ring import Ring
 
+from marble.backup.checkpoint import put, write_checkpoint
+from marble.backup.verify import Verified, verify
 from marble.errors import CorruptionError
 from marble.logstore.log import Log
 from marble.logstore.snapshot_file import FileReader
-from marble.replica.checkpoint import put, write_checkpoint
 from marble.replica.identity import IDENTITY_FILE, seal
 from marble.replica.snapshot_policy import SnapshotPolicy
-from marble.replica.verify import Verified, verify
 from marble.runtime.env import SystemFiles
 from marble.testing.disk import SimulatedFiles
 
@@ -69,7 +69,7 @@ def read_others_once(damaged: str, monkeypatch: pytest.MonkeyPatch) -> None:
         return made
 
     if not damaged.startswith("snapshots/"):
-        monkeypatch.setattr("marble.replica.verify.FileReader", functools.cache(reader))
+        monkeypatch.setattr("marble.backup.verify.FileReader", functools.cache(reader))
     if not damaged.startswith("log/"):
         monkeypatch.setattr(Log, "open", functools.cache(Log.open))
 

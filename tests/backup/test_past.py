@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 
 from marble._core.raft import Proposal, build_entries
+from marble.backup.past import OutOfReachError, check_partitions, go_back
 from marble.logstore.log import Log
 from marble.lsm.catalog import Catalog
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.table_options import TableOptions
-from marble.replica.past import OutOfReachError, check_partitions, go_back
 from marble.runtime.env import SystemFiles
 from marble.types import EntryKind, HardState
 

@@ -1,4 +1,4 @@
-"""Makes one whole of the groups in a backup of survivors, which are of different times. `marble.replica.survivors` decides."""
+"""Makes one whole of the groups in a backup of survivors, which are of different times. `marble.backup.survivors` decides."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import logging
 from collections.abc import Collection, Sequence
 
 from marble._core.raft import Proposal, build_entries
+from marble.backup.directories import disk_errors
+from marble.backup.survivors import RangeCopy, begun_anew, fitted
 from marble.logstore.log import Log
 from marble.logstore.snapshot_directory import snapshot_paths
 from marble.logstore.snapshot_file import FileReader
@@ -14,8 +16,6 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.model.key_ranges import KeySpan
 from marble.model.schema import TableInfo
-from marble.replica.backup import disk_errors
-from marble.replica.survivors import RangeCopy, begun_anew, fitted
 from marble.runtime.env import Files
 from marble.types import HardState
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.raft import decode_payload
+from marble.backup.lineage import Origin
 from marble.errors import UsageError
 from marble.logstore.log import Log
 from marble.logstore.replay import GroupState
@@ -21,7 +22,6 @@ from marble.logstore.snapshot_file import FileReader, SnapshotInfo
 from marble.lsm.snapshot import MACHINE_SCHEMA
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.schema import TableInfo
-from marble.replica.lineage import Origin
 from marble.replica.recovery import newest
 from marble.runtime.env import Files
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from marble.replica.lineage import Origin, Timeline
-from marble.replica.past import OutOfReachError, shown
+from marble.backup.lineage import Origin, Timeline
+from marble.backup.past import OutOfReachError, shown
 
 
 class Dated(Protocol):

@@ -11,7 +11,7 @@ Rule 1: a backup that is taken out becomes the directory that `marble backup` wo
 Rule 2: what backups share is read again once in `SCRUB_S`, or damage of one file would spoil all that come.
 
 Invariants:
-- All backups are of one lineage (`marble.replica.lineage`), and each continues the previous one of its timeline.
+- All backups are of one lineage (`marble.backup.lineage`), and each continues the previous one of its timeline.
 - Each upload has a name of its own, so one that breaks off overwrites nothing. Only a corrupt or missing file is written again.
 """
 
@@ -33,15 +33,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from marble._core.rows import Xxh3Name
-from marble.commands.repository_store import Store
-from marble.commands.timelines import backup_at, histories_of
-from marble.errors import CorruptionError, UnavailableError, UsageError
-from marble.logstore import contents, segment
-from marble.model.partitioning import FIRST_GROUP
-from marble.model.schema import TableInfo
-from marble.replica.backup import PIECE_BYTES, Progress, fetch_identity, may_lack_partitions
-from marble.replica.checkpoint import checked_listing
-from marble.replica.cluster_backup import (
+from marble.backup.checkpoint import checked_listing
+from marble.backup.cluster_backup import (
     Cluster,
     Place,
     Share,
@@ -51,10 +44,17 @@ from marble.replica.cluster_backup import (
     group_of_file,
     record_cluster,
 )
+from marble.backup.directories import PIECE_BYTES, Progress, fetch_identity, may_lack_partitions
+from marble.backup.lineage import OtherHistoryError, Timeline
+from marble.backup.past import check_until, partitions_of
+from marble.backup.repository_store import Store
+from marble.backup.timelines import backup_at, histories_of
+from marble.backup.verify import Verified
+from marble.errors import CorruptionError, UnavailableError, UsageError
+from marble.logstore import contents, segment
+from marble.model.partitioning import FIRST_GROUP
+from marble.model.schema import TableInfo
 from marble.replica.identity import IDENTITY_FILE, ORIGIN, seal, unseal
-from marble.replica.lineage import OtherHistoryError, Timeline
-from marble.replica.past import check_until, partitions_of
-from marble.replica.verify import Verified
 from marble.runtime import paths
 from marble.runtime.env import Files
 
@@ -112,7 +112,7 @@ class Backup:
     made_us: int
     given: tuple[Given, ...]
     moment_us: int | None
-    """See `marble.replica.cluster_backup.record_cluster`."""
+    """See `marble.backup.cluster_backup.record_cluster`."""
     until_us: int
     """It has every write that was acknowledged before this time."""
     timeline: Timeline
@@ -173,7 +173,7 @@ class Repository:
     def add(self, source: Source, told: Progress) -> tuple[Backup, int]:
         """Make one of a running cluster, or of a directory. Returns it, and how many bytes were new.
 
-        Errors are those of `marble.commands.backup.backup`.
+        Errors are those of `marble.backup.operations.backup`.
         """
         until_us, timeline = source.until_us(), source.timeline()
         last = self._last_of(timeline)
@@ -241,7 +241,7 @@ class Repository:
     ) -> Verified:
         """Make a directory `name` of the backup that `find` gives.
 
-        `only`: see `marble.replica.cluster_backup.back_up_cluster`.
+        `only`: see `marble.backup.cluster_backup.back_up_cluster`.
 
         Raises
         ------
@@ -400,7 +400,7 @@ def _decode(name: str, found: Mapping[str, Any]) -> Backup:
 
 
 class _Taken:
-    """Takes what nodes give into a repository, as far as that has it not; see `marble.replica.cluster_backup.Take`."""
+    """Takes what nodes give into a repository, as far as that has it not; see `marble.backup.cluster_backup.Take`."""
 
     def __init__(self, repository: Repository, timeline: Timeline, last: Backup | None, told: Progress) -> None:
         self.given: list[Given] = []
@@ -581,7 +581,7 @@ class _Recorded:
 
 
 class _RecordedShare:
-    """See `marble.replica.cluster_backup.Share`."""
+    """See `marble.backup.cluster_backup.Share`."""
 
     def __init__(self, repository: Repository, given: Given, groups: Sequence[int], older: Mapping[str, Parts]) -> None:
         self.name = f"{repository.place}, {given.name}"

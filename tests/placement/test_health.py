@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from marble.model.partition_health import PartitionFault, judge
 from marble.model.partitioning import Partitioning
-from marble.model.placement import place
+from marble.placement.health import PartitionFault, judge
+from marble.placement.plan import place
 from marble.types import Members
 
 
