@@ -73,7 +73,6 @@ cdef extern from "net/replication/group_turns.hpp" namespace "marble" nogil:
         vector[CAnswered] answered
         vector[pair[double, int64_t]] confirmed
         map[uint64_t, pair[uint64_t, uint64_t]] messages
-        int64_t followed_bytes
 
     cdef cppclass CCallAnswer "marble::CallAnswer":
         uint64_t number, index

@@ -324,9 +324,9 @@ class Replicator:
     ) -> tuple[list[pa.RecordBatch], int, int, dict[int, int], list[int], bool, bool] | None: ...
     def take_counts(
         self,
-    ) -> tuple[list[tuple[float, int, int]], list[tuple[float, int]], dict[int, tuple[int, int]], int]:
+    ) -> tuple[list[tuple[float, int, int]], list[tuple[float, int]], dict[int, tuple[int, int]]]:
         """Since the last call: seconds, writes and bytes of what was answered together; seconds and number of reads that were
-        confirmed; messages sent to each node, and received; bytes given to who follows tables.
+        confirmed; messages sent to each node, and received.
         """
 
     def applied(self, first: int, results: Sequence[Result]) -> None:
@@ -441,11 +441,8 @@ class ClientCalls:
       table 0 for it;
     - ``open_changed(group, table, session, kind)`` is as ``open_line`` of `PartitionWrites`, for whatever else changes a table; one that
       is not plain has no `PlainTable`;
-    - ``open_followed(group, tables)`` gives the `Replicator`, the entry up to which what follows is known, all ids that the tables have
-      had, whether they are one whose plain writes its client can read as they stand in the log, the entry behind which it can, and
-      whether it may read all tables; or None if they are not to be followed here;
-    - ``take(stream, calls)`` takes of these what kernels leave, each ``(number, kind, group, session, sequence, payload)``, and returns
-      soon. `done` or `failed` answers each, once;
+    - ``take(stream, calls)`` takes of these what kernels leave, each ``(number, kind, group, table, session, sequence, payload)``, and
+      returns soon. `done` or `failed` answers each, once;
     - those of `PartitionWrites`, for plain writes.
     """
 
@@ -457,6 +454,13 @@ class ClientCalls:
 
     def done(self, number: int, index: int, value: int) -> None:
         """What call `number` wanted is done. Any thread."""
+
+    def tell_changes(self, number: int, outcome: int, index: int, payload: pa.Buffer) -> None:
+        """Queue an answer to a subscriber. The size of `payload` is a multiple of 8. Any thread; never blocks."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The bytes that `tell_changes` has queued and the connection has not taken yet."""
 
     def failed(self, number: int, why: bytes) -> None:
         """It is not, or nobody knows: `why` is an ack (`marble.transport.wire.acks`). Any thread."""

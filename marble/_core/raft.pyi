@@ -7,7 +7,6 @@ from typing import Final, Self, final
 import pyarrow as pa
 
 from marble._core.rows import PlainTable
-from marble.model.schema import TableInfo
 from marble.types import EntryKind, HardState
 
 # raft/term_index.pxi
@@ -294,6 +293,9 @@ def followed_runs(
     that may concern them is given by its row, as are those of a table for which there is None.
     """
 
+def touched_tables(batch: pa.RecordBatch) -> set[int] | None:
+    """The ids of the tables whose rows or columns the entries may change. None: any table, as with a drop."""
+
 def entry_span(batch: pa.RecordBatch) -> EntrySpan:
     """Indexes, terms and payload bytes of rows that `check_contiguous` accepts. Raises UsageError if there are none."""
 
@@ -524,9 +526,6 @@ def slots_of_change(table: PlainTable, rows: pa.RecordBatch | None = None) -> li
 def slots_of_read(table: int, keys: Sequence[bytes] | None = None) -> list[int]:
     """The same of a look-up of encoded `keys`. None: of a scan."""
 
-def followed_ids(table: TableInfo) -> list[int]:
-    """What entries may call `table`: who follows it hears of those."""
-
 @final
 class FastPathLeader:
     """The log of a leader while nothing changes: it ends at `last` when that begins, and is committed up to `commit`.
@@ -560,15 +559,6 @@ class FastPathLeader:
 
     def last_write(self, index: int, slots: Sequence[int]) -> int:
         """The entry that must be applied for a read with these slots to find all up to entry `index`."""
-
-    def keep_recent(self) -> None:
-        """Keep what is committed from now on, as far as it is not much, for `recent`."""
-
-    def recent(self, since: int, tables: Sequence[int]) -> tuple[int, pa.RecordBatch | None] | None:
-        """The entries behind `since` that change one of `tables`, if there are any, and the index up to which that is all.
-
-        None: that is not known here.
-        """
 
     def next_append(self, node: int) -> pa.RecordBatch | None:
         """What `node` is to be sent next, if it is in step and has answered enough."""

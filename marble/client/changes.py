@@ -2,7 +2,7 @@
 
 Rule 1: what has come is given out with its index before more is asked for, so nothing comes twice, and nothing is left out.
 Rule 2: who has caught up waits at the leader by a small call, which costs the node no thread, and brings plain writes as soon as they are
-committed. What such a call does not tell comes by a stream.
+applied. What such a call does not tell comes by a stream.
 Rule 3: who wants to rest, and has no such call, joins a relay: one stream for all of this client who are about as far as he is.
 Rule 4: whose call ends after it has long been quiet, as all do with their leader, catches up by a stream that ends by itself, and calls
 again. So thousands need no more threads than a few. Such a stream needs a leader; while there is none for long, one that lasts does.

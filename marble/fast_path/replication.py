@@ -213,11 +213,9 @@ class FastPathReplication:
         sent: Counter[int] = Counter()
         received: Counter[int] = Counter()
         for replicator in [*self._replicators.values()]:
-            newly, reads, messages, followed_bytes = replicator.take_counts()
+            newly, reads, messages = replicator.take_counts()
             answered += newly
             confirmed += reads
-            if followed_bytes:
-                metrics.counter("changes_bytes_given").add(followed_bytes)
             for peer, (there, back) in messages.items():
                 sent[peer] += there
                 received[peer] += back

@@ -8,6 +8,7 @@ step may be behind it.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections import defaultdict
@@ -18,8 +19,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble._core.net import REFUSED, UNKNOWN, ClientCalls, PartitionWrites, Replicator
-from marble._core.plain import given_as, is_free, plain_keys, plain_table
-from marble._core.raft import followed_ids
+from marble._core.plain import given_as, is_free, plain_keys
 from marble._core.rows import PlainTable
 from marble.errors import MarbleError, OutcomeUnknownError, SessionExpiredError, UnavailableError, UsageError
 from marble.model.features import LEVEL_OF
@@ -29,7 +29,8 @@ from marble.node.node import GROUP
 from marble.replica.futures import Committed, OfferStream
 from marble.server.call_changes import CallChanges, demand_leases
 from marble.server.call_reads import CallReads, or_elsewhere
-from marble.transport.port.authentication import demand, demand_known, may
+from marble.server.change_calls import ChangeCalls
+from marble.transport.port.authentication import demand, demand_known
 from marble.transport.security.tokens import Access
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
@@ -54,7 +55,9 @@ class ClientStreams:
     def take_calls(self, context: Any, reader: Any, writer: Any) -> None:
         """Answer the calls of a client, until it ends the stream."""
         demand_known(context)  # Else his stream would stay open, and be of no use.
-        self._serve(ClientCalls(_Tables(self._backend, context)), reader, writer)
+        tables = _Tables(self._backend, context)
+        with contextlib.closing(tables.subscriptions):
+            self._serve(ClientCalls(tables), reader, writer)
 
     def take_parts(self, context: Any, name: str, reader: Any, writer: Any) -> None:
         """Take what a client writes into partitions of the table `name`, until it ends the stream."""
@@ -170,26 +173,8 @@ class _Tables(_Lines, CallReads):
     def __init__(self, backend: LocalBackend, context: Any) -> None:
         _Lines.__init__(self, backend, context)
         CallReads.__init__(self, backend, context)
-        self.take = CallChanges(backend, context).take
-
-    @or_elsewhere
-    def open_followed(
-        self, group: int, tables: Sequence[int]
-    ) -> tuple[Replicator, int, list[int], bool, int, bool] | None:
-        machine, replicator = self._backend.shared_machine(group), self._node.replicator(group)
-        if replicator is None or not tables or not self._node.requests(group).leading_term:
-            return None
-        known_at = machine.applied_index
-        infos = [machine.table(table) for table in tables]
-        for info in infos:
-            demand(self._context, Access.READ, info.name)
-        # What comes before a range of keys opens are copies, and no changes.
-        plain = (
-            len(infos) == 1 and infos[0].id == tables[0] and infos[0].span is None and plain_table(infos[0]) is not None
-        )
-        altered = max(info.lineage.since if info.lineage else 0 for info in infos)
-        ids = [id_ for info in infos for id_ in followed_ids(info)]
-        return replicator, known_at, ids, plain, altered, may(self._context, Access.READ, None)
+        self.subscriptions = ChangeCalls(backend, context)
+        self.take = CallChanges(backend, context, self.subscriptions).take
 
 
 def _index(begun: Future[Committed] | MarbleError, deadline: float) -> int:

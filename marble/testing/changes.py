@@ -14,11 +14,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.plain import plain_table
-from marble._core.raft import followed_ids
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.lsm import payload
-from marble.lsm.changes import CERTAIN, TableChanges, changes_in
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import altered
 from marble.model.changes import (
@@ -257,8 +254,6 @@ class ChangeReader:
         self._before = False
         self._from = (0, 0)
         """Which node gives the stream, and which life of it."""
-        self._unchecked: list[tuple[int, TableInfo, ChangeStep]] = []
-        """What came with its commit: the witness knows of it when somebody has applied it."""
         self._later()
 
     def _later(self) -> None:
@@ -270,9 +265,6 @@ class ChangeReader:
         if self._random.random() < 0.1:
             self._context.injected["readers that began again"] += 1
             self._index, self._stream = self._kept, None
-        self._check()
-        if self._random.random() < 0.5 and self._take_at_commit():
-            return
         node = self._nodes[self._from[0] or self._random.choice(list(self._nodes))]
         if self._stream is None or self._from != (node.id, node.life) or not node.alive:
             node = self._nodes[self._random.choice(list(self._nodes))]
@@ -290,32 +282,6 @@ class ChangeReader:
             if not node.replicas[self._group].pending.halted:
                 raise
             self._stream = None  # The node is no member, and sends its subscribers elsewhere.
-
-    def _take_at_commit(self) -> bool:
-        """Take what a leader has committed of a plain table, as clients do that have caught up. False: no node gives it."""
-        for node in self._nodes.values():
-            replica = node.replicas.get(self._group)
-            infos = [] if replica is None else _unpartitioned(replica.machine)
-            for info in infos:
-                altered = info.lineage is not None and info.lineage.since > self._index
-                if altered or plain_table(info) is None or self._random.random() < 0.5:
-                    continue
-                if (found := node.changes_at_commit(self._group, self._index, followed_ids(info))) is None:
-                    continue
-                index, entries = found
-                changes = {} if entries is None else changes_in(entries, {info.id: TableChanges(info)}, CERTAIN)
-                self._context.injected["changes taken at their commit"] += bool(changes)
-                self._unchecked.append((self._index, info, ChangeStep(changes, index)))
-                self._index, self._stream = index, None
-                return True
-        return False
-
-    def _check(self) -> None:
-        """Hold what came with its commit to what the witness has learnt since."""
-        for since, info, step in [*self._unchecked]:
-            if step.index is not None and step.index <= self._witness.index:
-                self._witness.check(f"{self._name}, at the commit", [info.id], since, [step])
-                self._unchecked.remove((since, info, step))
 
     def _read(self, node: SimulatedNode) -> None:
         """Take what there is now, or a part of it."""

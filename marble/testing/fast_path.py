@@ -308,13 +308,6 @@ class SimulatedReplicator:
             return kernel.is_next(proposal.session, proposal.sequence, applied)
         return first and kernel.is_first(proposal.session, proposal.sequence, applied)
 
-    def changes(self, since: int, tables: Sequence[int], known_at: int) -> tuple[int, pa.RecordBatch | None] | None:
-        """What follows entry `since` for who knows `tables` as they were when `known_at` had been applied; None: others are to say it."""
-        if not isinstance(self._kernel, FastPathLeader) or self._other > known_at:
-            return None
-        self._kernel.keep_recent()
-        return self._kernel.recent(since, tables)
-
     def read(self, future: Future[int]) -> bool:
         """Have a read confirmed; `future` gets the entry that it must see applied. False: others are to do it."""
         check(not self._held, "a borrower acts while somebody holds it")

@@ -9,8 +9,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 
-import pyarrow as pa
-
 from marble._core.raft import Proposal
 from marble.backup.checkpoint import Checkpoints
 from marble.errors import CorruptionError, InvariantError, UnavailableError
@@ -88,12 +86,6 @@ class SimulatedNode:
     def is_lost(self) -> bool:
         """Whether it will never run again, or may not."""
         return self.broken is not None or self.damaged
-
-    def changes_at_commit(
-        self, group: int, since: int, tables: Sequence[int]
-    ) -> tuple[int, pa.RecordBatch | None] | None:
-        """See `marble.testing.fast_path.SimulatedReplicator.changes`."""
-        return None if self._process is None else self._process.changes_at_commit(group, since, tables)
 
     @property
     def replicas(self) -> dict[int, GroupReplica]:

@@ -12,8 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-import pyarrow as pa
-
 from marble._core.plain import checked_table, plain_keys, plain_table
 from marble._core.raft import Proposal, entry_heads, payload_at, slots_of_change
 from marble.logstore.log import Log
@@ -396,14 +394,6 @@ class SimulatedProcess:
         tables = [infos.get(each.table) for each in operations]
         known = [plain for info in tables if info is not None and (plain := plain_table(info)) is not None]
         return [slot for plain in known for slot in slots_of_change(plain)] if len(known) == len(tables) else []
-
-    def changes_at_commit(
-        self, group: int, since: int, tables: Sequence[int]
-    ) -> tuple[int, pa.RecordBatch | None] | None:
-        """See `SimulatedReplicator.changes`."""
-        borrower = self._borrowers.get(group)
-        applied = self.replicas[group].machine.applied_index
-        return None if borrower is None else borrower.changes(since, tables, applied)
 
     def _take_over(self, group: int, indexes: Sequence[int], term: int) -> None:
         now = self.clock.monotonic()

@@ -502,11 +502,13 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   };
   callbacks.take = [](void* self, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>& calls) {
     for (const auto& [call, payload] : calls) {
-      static_cast<Server*>(self)->calls->Tell(CallAnswer{call.number, 1, kDone, 0, static_cast<int64_t>(call.sequence)}, "");
+      ClientCalls* stream = static_cast<Server*>(self)->calls;
+      if (call.kind == kFollow) {
+        if (call.number != 0) stream->TellChanges(CallAnswer{call.number, 2, kDone, 0, 0}, payload);
+      } else {
+        stream->Tell(CallAnswer{call.number, 1, kDone, 0, static_cast<int64_t>(call.sequence)}, "");
+      }
     }
-  };
-  callbacks.open_followed = [](void* self, uint32_t group, const std::vector<uint32_t>& tables) {
-    return OpenedTables{static_cast<Server*>(self)->groups[group].get(), kIndexMax, tables, true, 0, true};
   };
   ClientCalls calls(callbacks, {&server, open_line, nullptr}, reads);
   server.calls = &calls;

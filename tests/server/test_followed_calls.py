@@ -17,7 +17,7 @@ import marble
 from marble.client.changes import RemoteChanges
 from marble.database import Changes, Database, Table
 from marble.errors import ConditionError, MarbleError
-from marble.model.changes import INDEX, ChangesRequest
+from marble.model.changes import INDEX
 
 ASLEEP_S = 2.5
 """After which partitions that are idle sleep: 30 ticks, of which three go into a heartbeat interval."""
@@ -111,23 +111,6 @@ def test_all_comes_once_and_in_order_whatever_happens(shared: Cluster, db: Datab
     follower.changes.close()
     expected = pa.Table.from_batches(followed.changes(begin, until=last))
     assert pa.Table.from_batches(follower.found).to_pylist() == expected.to_pylist()
-
-
-def test_what_a_call_cannot_tell_comes_behind_what_it_can_though_nothing_follows(db: Database, table: str) -> None:
-    followed = db.table(table)
-    watch = Follower(followed.changes())  # So that the leader keeps what it commits.
-    eventually(lambda: waits_by_call(watch.changes), "a call that waits")
-    begin = followed.write(rows(0, 1))
-    written = [followed.write(rows(1, 2)), followed.write(rows(2, 3), if_absent=True)]
-    call = db._backend.changes(ChangesRequest((followed.info,), begin))._wait(begin, [followed.info])
-    index, entries, goes_on = call.take(WAIT_S)
-    assert (written[0] <= index < written[1], len(entries), goes_on) == (True, 1, True)
-    assert call.take(5) == (index, [], False)
-    later = Follower(followed.changes(begin))
-    eventually(lambda: later.last == written[1], "the last change")
-    assert [index for batch in later.found for index in batch[INDEX].to_pylist()] == written
-    watch.changes.close()
-    later.changes.close()
 
 
 def test_a_slow_taker_gets_all_that_a_call_has_brought_in_one_batch(db: Database, table: str) -> None:

@@ -36,6 +36,8 @@ cdef extern from "raft/followed_runs.hpp" namespace "marble" nogil:
     CResult[vector[FollowedRun]] FollowedRuns(
         const CRecordBatch& batch, const Entries& entries, const unordered_map[uint32_t, Definition]& tables,
         const unordered_set[uint64_t]& refused)
+    const uint32_t kAnyTable
+    unordered_set[uint32_t] TouchedTables(const CRecordBatch& batch, const Entries& entries)
 
 
 cdef extern from "raft/entry_batch.hpp" namespace "marble" nogil:
@@ -387,6 +389,16 @@ def followed_runs(batch, dict tables not None, unordered_set[uint64_t] refused):
         else (run.kind, run.table, wrap_batch(run.rows), (<char*>run.indexes.data())[:8 * run.indexes.size()])
         for run in runs
     ]
+
+
+def touched_tables(batch):
+    cdef shared_ptr[CRecordBatch] value = checked_batch(batch)
+    cdef Entries entries
+    raise_unless_ok(OpenEntries(value.get()[0], entry_schema.get()[0], &entries), UsageError)
+    cdef unordered_set[uint32_t] touched = TouchedTables(value.get()[0], entries)
+    if touched.count(kAnyTable):
+        return None
+    return touched
 
 
 def entry_span(batch):

@@ -25,7 +25,6 @@
 #include "raft/frame.hpp"
 #include "raft/last_writes.hpp"
 #include "raft/questions.hpp"
-#include "raft/recent_entries.hpp"
 #include "raft/stamps.hpp"
 
 namespace marble {
@@ -153,8 +152,7 @@ class FastPathLeader {
         message_bytes_max_(message_bytes_max) {}
 
   FastPathLog log;
-  Questions questions;   // to the other voters
-  RecentEntries recent;  // kept while somebody follows tables
+  Questions questions;  // to the other voters
   LastWrites last_writes;
   Stamps stamps;
 
@@ -178,7 +176,6 @@ class FastPathLeader {
   uint64_t Append(ProposalData entry, uint64_t time_us, bool certain = false, const LastWrites::Slots& slots = {}) {
     last_writes.Note(last_ + 1, slots);
     stamps.Note(entry.session, entry.sequence, certain, time_us);
-    if (!certain) uncertain_.push_back(last_ + 1);
     fresh_.push_back({std::move(entry), stamps.time_us()});
     return ++last_;
   }
@@ -241,7 +238,7 @@ class FastPathLeader {
       if (peer.votes) held.push_back(peer.match);
       if (peer.in_step) needed = std::min(needed, peer.sent + 1);
     }
-    log.Forget(recent.kept() && log.bytes() <= kKeptBytesMax ? std::min(needed, commit_ + 1) : needed);
+    log.Forget(needed);
     if (log.bytes() > kKeptBytesMax) {
       for (Peer& peer : peers_) {
         if (peer.in_step && peer.sent + 1 == needed && peer.sent < log.last() && peer.under_way.size() >= kMessagesMax) {
@@ -255,22 +252,9 @@ class FastPathLeader {
     std::sort(held.begin(), held.end(), std::greater<>());
     const uint64_t reached = held[held.size() / 2];
     if (reached <= commit_) return false;
-    if (recent.kept()) {
-      log.Each(commit_ + 1, reached, [this](const EntryRun& run, uint64_t first, uint64_t last) {
-        for (const uint32_t table : recent.Add(run.rows, first, last, uncertain_)) touched_.push_back(table);
-      });
-      if (recent.last() < reached) {
-        // They were in the log before it was lent, or are too many to be kept here.
-        recent.Skip(reached);
-        touched_.push_back(RecentEntries::kAnyTable);
-      }
-    }
     commit_ = reached;
-    while (!uncertain_.empty() && uncertain_.front() <= commit_) uncertain_.pop_front();
     return true;
   }
-  // Which tables `recent` has got something for since the last call, or more than that.
-  std::vector<uint32_t> TakeTouched() { return std::exchange(touched_, {}); }
 
   // -- reads: what is committed when one comes is all that it must see, if a majority says later that it still follows this leader. One question
   // is under way at a time, and all reads that come meanwhile share the next.
@@ -382,8 +366,6 @@ class FastPathLeader {
   // Entries of a run have the time of its last one. By a much later time than its own an entry could find its session ended.
   static constexpr uint64_t kTogetherUs = 60'000'000;
   std::vector<Fresh> fresh_;
-  std::deque<uint64_t> uncertain_;  // entries that are not committed, and may come to nothing
-  std::vector<uint32_t> touched_;
   std::vector<Peer> peers_;
   std::vector<Asker> askers_;  // one for each node at most
   std::vector<uint64_t> slow_;

@@ -42,17 +42,6 @@ cdef extern from "raft/fast_path.hpp" namespace "marble" nogil:
         uint64_t given()
         uint64_t persisted()
 
-    cdef cppclass CFoundEntries "marble::RecentEntries::Found":
-        cbool known
-        uint64_t index
-        shared_ptr[OwnedEntries] entries
-
-    cdef cppclass CRecentEntries "marble::RecentEntries":
-        void Begin(uint64_t commit)
-        CResult[CFoundEntries] After(uint64_t since, const vector[uint32_t]& tables)
-
-    uint32_t IdOfName "marble::RecentEntries::IdOfName"(const string& name)
-
     cdef cppclass CStamps "marble::Stamps":
         cbool IsNext(uint64_t session, uint64_t sequence, uint64_t applied)
         cbool IsFirst(uint64_t session, uint64_t sequence, uint64_t applied)
@@ -85,7 +74,6 @@ cdef extern from "raft/fast_path.hpp" namespace "marble" nogil:
                         uint64_t last_question)
         CFastPathLog log
         CQuestions questions
-        CRecentEntries recent
         CLastWrites last_writes
         CStamps stamps
         void AddPeer(uint64_t node, cbool votes, uint64_t match)
@@ -136,10 +124,6 @@ def slots_of_change(PlainTable table not None, rows=None):
 
 def slots_of_read(uint32_t table, keys=None):
     return OfScan(table) if keys is None else OfLookUp(table, keys)
-
-
-def followed_ids(table):
-    return [*[each.id for each in table.definitions], IdOfName(table.name.encode())]
 
 
 cdef list batches_of(vector[CEntryRun]& runs):
@@ -230,17 +214,6 @@ cdef class FastPathLeader(_Log):
 
     def last_write(self, uint64_t index, vector[uint32_t] slots):
         return self.core.get().last_writes.Before(index, slots)
-
-    def keep_recent(self):
-        self.core.get().recent.Begin(self.core.get().commit())
-
-    def recent(self, uint64_t since, vector[uint32_t] tables):
-        cdef CResult[CFoundEntries] found = self.core.get().recent.After(since, tables)
-        raise_status(found.status())
-        cdef CFoundEntries entries = found.ValueOrDie()
-        if not entries.known:
-            return None
-        return entries.index, None if entries.entries.get() == NULL else wrap_batch(entries.entries.get().Batch())
 
     def next_append(self, uint64_t node):
         self.cut()

@@ -4,6 +4,7 @@
 // Invariants: what happened to one table stays in its order; an entry is in runs with all that it did to these tables, or is left to Python.
 #pragma once
 
+#include <algorithm>
 #include <unordered_map>
 #include <unordered_set>
 #include <vector>
@@ -68,6 +69,62 @@ inline Result<std::vector<FollowedRun>> FollowedRuns(const RecordBatch& batch, c
     ARROW_ASSIGN_OR_RAISE(runs[at].rows, CopyBatches(batches));
   }
   return runs;
+}
+
+constexpr uint32_t kAnyTable = UINT32_MAX;
+
+// The ids of the tables whose rows or columns the entry in `row` may change.
+inline std::vector<uint32_t> TablesOf(const RecordBatch& batch, const Entries& entries, int64_t row) {
+  switch (entries.kind[row]) {
+    case kNoop:
+    case kCommand:
+    case kMembership:
+    case kOpenSession:
+    case kCloseSession:
+    case kLease:
+    case kCreateTable:
+    case kCreatePartitioned:
+    case kMovePartitions:
+    case kPreferPartitions:
+    case kPartitionLoads:
+    case kCreateRanged:
+    case kCreateKeeping:
+    case kCreateTogether:
+    case kSplitRange:
+    case kIndexTable:
+      return {};
+    case kWrite:
+    case kDelete:
+    case kDeleteRange:
+    case kAlterTable:
+    case kAlterPartitioned:
+    case kAlterToFloats:
+    case kAlterJointly:
+    case kSetSpan:
+    case kFillSpan:
+      return {entries.table[row]};
+    default:
+      break;
+  }
+  const uint8_t kind = entries.kind[row];
+  if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return {kAnyTable};
+  const auto payload = PayloadSlice(batch, entries, row);
+  PartColumns parts;
+  if (!parts.Read(payload, kind != kTransaction)) return {kAnyTable};
+  std::vector<uint32_t> tables;
+  for (size_t part = 0; part < parts.kinds.size(); ++part) {
+    const bool changes = parts.kinds[part] < kAbsent || parts.kinds[part] == kAdd;
+    if (changes && std::ranges::count(tables, parts.tables[part]) == 0) tables.push_back(parts.tables[part]);
+  }
+  return tables;
+}
+
+inline std::unordered_set<uint32_t> TouchedTables(const RecordBatch& batch, const Entries& entries) {
+  std::unordered_set<uint32_t> touched;
+  for (int64_t row = 0; row < entries.rows; ++row) {
+    for (const uint32_t table : TablesOf(batch, entries, row)) touched.insert(table);
+  }
+  return touched;
 }
 
 }  // namespace marble

@@ -3,7 +3,7 @@
 // Plain writes and deletes come in lines (`WriteLines`); what else changes something goes into the log as it came (`CalledChanges`). What these cannot judge is
 // Python's, which takes all that one message brings at once, and answers when it likes.
 //
-// Reads are answered beside the log (`CalledReads`), and who follows tables when they have changed (`FollowedTables`).
+// Reads are answered beside the log (`CalledReads`). Subscriptions to changes are Python's (marble/server/change_calls.py).
 //
 // Ownership: the stream's state is `Serve`'s.
 // Thread safety: `Serve` has two threads, one that takes in and one that answers; `Stop` is for any.
@@ -23,7 +23,6 @@
 #include "net/replication/called_changes.hpp"
 #include "net/replication/called_reads.hpp"
 #include "net/calls.hpp"
-#include "net/replication/followed_tables.hpp"
 #include "net/replication/write_lines.hpp"
 
 namespace marble {
@@ -32,7 +31,6 @@ namespace marble {
 struct CallsCallbacks {
   void* self;
   CalledChanges::Open open_changed;
-  FollowedTables::Open open_followed;
   // Takes what others have left; `Tell` answers it.
   void (*take)(void* self, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>& calls);
 };
@@ -43,8 +41,7 @@ class ClientCalls {
       : callbacks_(callbacks),
         lines_(lines, &bell_),
         reads_(reads, &bell_),
-        changes_(callbacks.self, callbacks.open_changed, &bell_),
-        followed_(callbacks.self, callbacks.open_followed, &bell_) {}
+        changes_(callbacks.self, callbacks.open_changed, &bell_) {}
 
   // Takes calls until the client ends the stream, and answers them. Raises what is wrong with a message.
   Status Serve(StreamReader* reader, StreamWriter* writer) {
@@ -81,6 +78,16 @@ class ClientCalls {
     }
     bell_.Ring();
   }
+  // Queues an answer to a subscriber, in order and without copying `payload`, whose size is a multiple of 8. Any thread; never blocks.
+  void TellChanges(const CallAnswer& answer, std::shared_ptr<Buffer> payload) {
+    unsent_bytes_ += payload->size();
+    {
+      const std::lock_guard lock(told_mutex_);
+      feed_.emplace_back(answer, std::move(payload));
+    }
+    bell_.Ring();
+  }
+  int64_t unsent_bytes() const { return unsent_bytes_; }
   // The client is to begin anew, here or elsewhere.
   void Stop() {
     stopping_ = true;
@@ -88,6 +95,8 @@ class ClientCalls {
   }
 
  private:
+  using Answers = std::vector<std::pair<CallAnswer, std::shared_ptr<Buffer>>>;
+
   void Take(std::vector<std::pair<Call, std::shared_ptr<Buffer>>> calls) {
     std::vector<Replicator*> changed;
     std::vector<std::pair<Call, std::shared_ptr<Buffer>>> others;
@@ -98,8 +107,6 @@ class ClientCalls {
         const PartWrite place{call.number, call.session, call.sequence, call.group, call.table, 0, call.begins == 1};
         bytes += payload->size();
         writes.push_back({place, call.kind, nullptr, std::move(payload)});
-      } else if (call.kind == kFollow) {
-        followed_.Take(call, *payload);
       } else if (IsRead(call)) {
         if (!reads_.Take(call, std::move(payload))) Tell(CallAnswer{call.number, 0, kElsewhere, 0, 0}, "");
       } else if (Replicator* group = changes_.Take(call, payload); group == nullptr) {
@@ -122,9 +129,11 @@ class ClientCalls {
       bell_.WaitFor(CalledReads::kKept);
       const bool done = done_;  // first: nothing comes after it
       CallMessage message;
+      Answers feed;
       {
         const std::lock_guard lock(told_mutex_);
         message.heads.swap(told_);
+        feed.swap(feed_);
       }
       std::vector<PartAnswer> written;
       bool owes = lines_.TakeAnswers(&written);
@@ -137,7 +146,11 @@ class ClientCalls {
         AppendCall(answer, std::move(payload), &message);
       };
       owes |= reads_.Answer(tell);
-      for (auto& [answer, payload] : followed_.TakeAnswers()) tell(answer, std::move(payload));
+      for (auto& [answer, payload] : feed) {
+        const int64_t bytes = payload->size();
+        tell(answer, std::move(payload));
+        unsent_bytes_ -= bytes;
+      }
       if (!message.empty()) told = told && message.Write(writer).ok();
       if (!told) break;
       // What one message may tell of a line has an end.
@@ -146,7 +159,6 @@ class ClientCalls {
     }
     lines_.End();
     changes_.End();
-    followed_.End();
     if (stopping_) {
       CallMessage message;
       AppendCall(CallAnswer{kHello, 0, kElsewhere, 0, 0}, "", &message.heads);
@@ -161,11 +173,12 @@ class ClientCalls {
   WriteLines lines_;
   CalledReads reads_;
   CalledChanges changes_;
-  FollowedTables followed_;
   std::atomic<bool> done_ = false, stopping_ = false;
   std::atomic<bool> ended_ = false;  // nothing is answered any more
   std::mutex told_mutex_;  // nobody who has it asks for another
   std::string told_;       // answers that are ready to leave
+  Answers feed_;           // the same, to subscribers
+  std::atomic<int64_t> unsent_bytes_ = 0;  // of `feed_`
 };
 
 }  // namespace marble

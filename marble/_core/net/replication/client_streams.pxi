@@ -36,14 +36,6 @@ cdef extern from "net/replication/partition_writes.hpp" namespace "marble" nogil
 
 
 cdef extern from "net/replication/client_calls.hpp" namespace "marble" nogil:
-    cdef cppclass COpenedTables "marble::OpenedTables":
-        CReplicator* group
-        uint64_t known_at
-        vector[uint32_t] ids
-        cbool plain
-        uint64_t altered
-        cbool reads_all
-
     cdef cppclass CKeyRange "marble::KeyRange":
         string lower
         optional[string] upper
@@ -74,13 +66,14 @@ cdef extern from "net/replication/client_calls.hpp" namespace "marble" nogil:
     cdef cppclass CCallsCallbacks "marble::CallsCallbacks":
         void* self
         COpenedLine (*open_changed)(void* self, const CPartWrite& asked, uint32_t kind) noexcept
-        COpenedTables (*open_followed)(void* self, uint32_t group, const vector[uint32_t]& tables) noexcept
         void (*take)(void* self, const vector[pair[CCall, shared_ptr[CBuffer]]]& calls) noexcept
 
     cdef cppclass CClientCalls "marble::ClientCalls":
         CClientCalls(CCallsCallbacks callbacks, CLineCallbacks lines, CReadCallbacks reads)
         CStatus Serve(CStreamReader* reader, CStreamWriter* writer)
         void Tell(const CCallAnswer& answer, string_view payload)
+        void TellChanges(const CCallAnswer& answer, shared_ptr[CBuffer] payload)
+        int64_t unsent_bytes()
         void Stop()
 
     const uint32_t kGet, kScan, kDefinition, kIndexScan
@@ -166,15 +159,6 @@ cdef CReplicator* on_open_table(void* self, uint32_t group, uint32_t table) noex
     return (<Replicator?>replicator).core.get()
 
 
-cdef COpenedTables on_open_followed(void* self, uint32_t group, const vector[uint32_t]& tables) noexcept with gil:
-    cdef COpenedTables opened
-    found = (<ClientCalls>self).owner.open_followed(group, list(tables))
-    if found is not None:
-        replicator, opened.known_at, opened.ids, opened.plain, opened.altered, opened.reads_all = found
-        opened.group = (<Replicator?>replicator).core.get()
-    return opened
-
-
 cdef CPresentTable on_present(void* self, uint32_t group, uint32_t table, uint64_t index) noexcept with gil:
     cdef CPresentTable present
     found = (<ClientCalls>self).owner.present(group, table, index)
@@ -229,7 +213,7 @@ cdef void on_take(void* self, const vector[pair[CCall, shared_ptr[CBuffer]]]& ca
     taken = []
     for i in range(calls.size()):
         call = calls[i].first
-        taken.append((call.number, call.kind, call.group, call.session, call.sequence, wrap_buffer(calls[i].second)))
+        taken.append((call.number, call.kind, call.group, call.table, call.session, call.sequence, wrap_buffer(calls[i].second)))
     (<ClientCalls>self).owner.take(<ClientCalls>self, taken)
 
 
@@ -246,7 +230,7 @@ cdef class ClientCalls(_ClientStream):
         callbacks.self = lines.self = reads.self = <void*>self
         lines.open, lines.write = on_open, on_write
         reads.open, reads.present, reads.read = on_open_table, on_present, on_read
-        callbacks.open_changed, callbacks.open_followed, callbacks.take = on_open_changed, on_open_followed, on_take
+        callbacks.open_changed, callbacks.take = on_open_changed, on_take
         self.owner = owner
         self.core.reset(new CClientCalls(callbacks, lines, reads))
 
@@ -260,6 +244,15 @@ cdef class ClientCalls(_ClientStream):
         cdef CCallAnswer answer
         answer.number, answer.index, answer.value, answer.outcome = number, index, value, kDone
         self.core.get().Tell(answer, string_view())
+
+    def tell_changes(self, uint64_t number, uint32_t outcome, uint64_t index, payload not None):
+        cdef CCallAnswer answer
+        answer.number, answer.index, answer.value, answer.outcome = number, index, 0, outcome
+        self.core.get().TellChanges(answer, unwrap_buffer(payload).ValueOrDie())
+
+    @property
+    def unsent_bytes(self):
+        return self.core.get().unsent_bytes()
 
     def failed(self, uint64_t number, bytes why not None):
         cdef CCallAnswer answer

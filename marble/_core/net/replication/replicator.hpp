@@ -29,7 +29,6 @@
 #include <vector>
 
 #include "net/replication/client_writes.hpp"
-#include "net/replication/followers.hpp"
 #include "net/replication/peer_streams.hpp"
 #include "raft/frame_appender.hpp"
 #include "raft/fast_path.hpp"
@@ -63,7 +62,6 @@ struct Counts {
   std::vector<Answered> answered;
   std::vector<std::pair<double, int64_t>> confirmed;            // after so many seconds, so many reads
   std::map<uint64_t, std::pair<uint64_t, uint64_t>> messages;  // sent to each node, and received
-  int64_t followed_bytes = 0;                                   // given to who follows tables
 };
 
 class Replicator final : public GroupEnd {
@@ -99,8 +97,6 @@ class Replicator final : public GroupEnd {
     awaited_.clear();
     certain_.clear();
     leader_.emplace(group_, term, last, commit, voters, message_bytes_max, last_question_);
-    if (!followers_.empty()) leader_->recent.Begin(commit);
-    followers_.Call(RecentEntries::kAnyTable);
   }
   void Follow(uint64_t leader, uint64_t term, uint64_t last, uint64_t last_term, uint64_t commit) {
     ++lend_;
@@ -108,7 +104,6 @@ class Replicator final : public GroupEnd {
     follower_.emplace(group_, leader, term, last, last_term, commit, last_question_);
     heard_ = false;
     follows_ = term;
-    followers_.Call(RecentEntries::kAnyTable);
   }
   // Takes nothing in any more. Returns the last entry that the disk was given: its write may be under way yet.
   uint64_t Stop() {
@@ -126,7 +121,6 @@ class Replicator final : public GroupEnd {
     follower_.reset();
     for (auto& [node, way] : ways_) way.stream.reset();  // One that has ended keeps its socket.
     TellReaders();
-    followers_.Call(RecentEntries::kAnyTable);
     while (!unapplied_.empty()) EndChange(unapplied_.begin(), {0, 0, kFailed, 0, 0}, EncodeUnknown(1));
     owed_.clear();
     for (ClientStream* client : clients_) {
@@ -172,7 +166,6 @@ class Replicator final : public GroupEnd {
     is_read_ = false;
     if (leader_) leader_->last_writes = {};
     if (follower_) follower_->log.Forget(follower_->log.last() + 1);
-    if (leader_ && leader_->recent.kept()) leader_->recent.Skip(leader_->commit());
   }
   uint64_t Append(const std::vector<const ProposalData*>& entries, uint64_t time_us) {
     const uint64_t first = leader_->last() + 1;
@@ -205,7 +198,6 @@ class Replicator final : public GroupEnd {
       Advance();
       report->commit = leader_->commit();
       while (!awaited_.empty() && awaited_.front() <= Applicable()) awaited_.pop_front();
-      if (leader_->recent.kept() && followers_.empty() && SteadyUs() > followed_us_ + kFollowedUs) leader_->recent.End();
       report->lost = leader_->TakeSlow();
       for (const auto& peer : leader_->peers()) {
         report->matches.emplace_back(peer.node, peer.match);
@@ -315,51 +307,6 @@ class Replicator final : public GroupEnd {
     lock.unlock();
     Ask();
     if (used) News();
-  }
-
-  // -- who follows tables -------------------------------------------------------------------------------------------------
-
-  // False: `follower` knows tables as they were when entry `known_at` had been applied, and they may be others by now. Else it is called when there is
-  // something for it, or may be, until `EndFollowing`.
-  bool BeginFollowing(Follower* follower, uint64_t known_at) {
-    const std::lock_guard lock(mutex_);
-    // It hears of what changes tables behind its `since`. Of what did so before, only a lent log that goes so far can tell.
-    if (leader_ ? other_ > known_at || follower->since > leader_->last() : follower->since > known_at) return false;
-    if (leader_) leader_->recent.Begin(leader_->commit());
-    followers_.Add(follower);
-    followed_us_ = SteadyUs();
-    return true;
-  }
-  void EndFollowing(Follower* follower) {
-    const std::lock_guard lock(mutex_);
-    followers_.Remove(follower);
-    followed_us_ = SteadyUs();
-  }
-  // What there is for it. `lent`: whether anything is known here.
-  Result<RecentEntries::Found> ChangesFor(Follower* follower, bool* lent) {
-    const std::lock_guard lock(mutex_);
-    follower->called = false;
-    *lent = leader_.has_value();
-    if (!*lent) return RecentEntries::Found{};
-    auto changes = leader_->recent.After(follower->since, follower->tables);
-    if (changes.ok() && changes->entries != nullptr) {
-      follower->since = changes->index;
-      // They end before one that it has to ask for elsewhere.
-      if (changes->index < leader_->recent.last()) follower->Call();
-      answered_ = std::max<uint64_t>(answered_, changes->index);
-      const std::lock_guard counting(counts_mutex_);
-      counts_.followed_bytes += changes->entries->payload_bytes();
-    }
-    return changes;
-  }
-  // Notes in it up to where nothing has happened to its tables. False: that is not known here.
-  bool Reach(Follower* follower) {
-    const std::lock_guard lock(mutex_);
-    if (leader_ && !follower->called) {
-      follower->since = std::max(follower->since, leader_->recent.last());
-      answered_ = std::max<uint64_t>(answered_, leader_->recent.last());
-    }
-    return leader_.has_value();
   }
 
   // -- reads, which anybody may answer from what is applied here -----------------------------------------------------------
@@ -490,7 +437,7 @@ class Replicator final : public GroupEnd {
     watched_us_ = SteadyUs();
   }
 
-  // Up to where clients were told of entries that may not have been applied here: by answers to writes and reads, or as followers. They may come back
+  // Up to where clients were told of entries that may not have been applied here: by answers to writes and reads. They may come back
   // with such an index, and a sole voter asks nobody what is committed.
   uint64_t answered() const { return answered_; }
 
@@ -612,7 +559,6 @@ class Replicator final : public GroupEnd {
   // Commits what a majority has, and lets clients know. Returns whether the engine is to look.
   bool Advance() {
     if (!leader_->Advance()) return false;
-    for (const uint32_t table : leader_->TakeTouched()) followers_.Call(table);
     for (LocalWrite* write : local_) {
       if (write->state != LocalWrite::State::kUnderWay || write->index > leader_->commit()) continue;
       write->state = LocalWrite::State::kCommitted;
@@ -739,8 +685,6 @@ class Replicator final : public GroupEnd {
   // More than these that the core has not heard of are a sign that the engine hangs.
   static constexpr uint64_t kUnappliedMax = 8192;
   static constexpr int64_t kWatchedUs = 1'000'000;
-  // Who follows is away between two calls.
-  static constexpr int64_t kFollowedUs = 10'000'000;
 
   // The time of the log, as the engine last told it: no clock of this node's alone.
   uint64_t NowUs() const { return static_cast<uint64_t>(std::max<int64_t>(0, SteadyUs() + ahead_us_)); }
@@ -1055,8 +999,6 @@ class Replicator final : public GroupEnd {
   std::atomic<bool> is_read_ = false;  // Else nobody needs to know what was written last.
   std::map<uint64_t, std::shared_ptr<AnswerStream>> asked_on_;  // where each follower has asked last
   std::vector<Reply> replies_;                                  // that are still to be sent
-  TableFollowers followers_;
-  int64_t followed_us_ = 0;  // when somebody last began, or ended
   std::atomic<uint64_t> follows_ = 0;  // in which term; 0: this node follows nobody, as far as is known here
   std::vector<LocalWrite*> local_;
   std::vector<uint64_t> left_;

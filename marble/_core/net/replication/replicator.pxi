@@ -228,7 +228,7 @@ cdef class Replicator:
         # Whoever counts holds this lock for a moment only. To let go of Python's for it would take longer, when many threads want that.
         cdef CCounts counts = self.core.get().TakeCounts()
         answered = [(each.seconds, each.writes, each.bytes) for each in counts.answered]
-        return answered, counts.confirmed, counts.messages, counts.followed_bytes
+        return answered, counts.confirmed, counts.messages
 
     def applied(self, uint64_t first, results):
         cdef vector[COutcome] outcomes
