@@ -20,7 +20,8 @@ import pytest
 from marble._core.raft import Proposal, build_entries, encode_payload
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
-from marble.runtime.env import SystemAppendFile, SystemFiles
+from marble.runtime.env import SystemFiles
+from marble.runtime.memory_files import MemoryFiles
 from marble.types import EntryKind, HardState
 
 ROWS = {"1KiB": 128, "64KiB": 8192, "1MiB": 131072}
@@ -86,10 +87,10 @@ def test_floor_write(benchmark: Any, size: str, tmp_path: Path) -> None:
     file.close()
 
 
-def test_append_without_sync(benchmark: Any, size: str, log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All that the log does but the fdatasync: encoding, hashing, the write and the mark's."""
+def test_append_without_sync(benchmark: Any, size: str) -> None:
+    """In memory, where a sync costs nothing: encoding, hashing, the write and the mark's."""
     benchmark.group = f"append without sync {size}"
-    monkeypatch.setattr(SystemAppendFile, "sync", lambda file: None)
+    log = Log.open(MemoryFiles(), LogOptions(segment_bytes_max=256 << 20))
     made = entries(proposal_of(size))
 
     def write(hard_state: HardState, batch: pa.RecordBatch) -> None:

@@ -47,3 +47,4 @@ cdef extern from "raft/frame_appender.hpp" namespace "marble" nogil:
 
 cdef class FrameAppender:
     cdef shared_ptr[CFrameAppender] core
+    cdef object injected, injected_error

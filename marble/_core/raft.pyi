@@ -1,13 +1,14 @@
 """Log entries, log frames, and the steady-state replication rules."""
 
-from collections.abc import Buffer, Iterable, Mapping, Sequence
+from collections.abc import Buffer, Iterable, Mapping, MutableSequence, Sequence
 from types import TracebackType
 from typing import Final, Self, final
 
 import pyarrow as pa
 
 from marble._core.rows import PlainTable
-from marble.types import EntryKind, HardState
+from marble.runtime.env import InjectedSegment
+from marble.types import EntryKind
 
 # raft/term_index.pxi
 
@@ -432,13 +433,6 @@ def frame_runs(batch: pa.RecordBatch) -> list[tuple[int, int, int, int, int]]:
 def terms_and_sizes(batch: pa.RecordBatch, row: int, end: int) -> tuple[bytes, bytes]:
     """Terms and payload sizes of rows ``[row, end)`` as native uint64."""
 
-def clip_entries(batch: pa.RecordBatch, row: int, end: int, bytes_max: int) -> tuple[int, int]:
-    """The largest ``e <= end`` such that the payloads of ``[row, e)`` have at most `bytes_max` bytes, but at least
-    ``row + 1``.
-
-    Returns ``(e, payload bytes of [row, e))``.
-    """
-
 @final
 class EntryGatherer:
     """Makes one batch of the entries of `group` from `first` on, out of many frames: at least one, else `bytes_max` of payloads at most."""
@@ -471,32 +465,73 @@ def rows_of_frame(frame: pa.Buffer) -> pa.RecordBatch:
 
 @final
 class FrameAppender:
-    """Appends frames of entries to the last segment of a log, for `marble.fast_path`; entered by whoever else writes there.
+    """The log's writer: encodes frames, writes them to the last segment and syncs them.
 
-    Segments are to have at most `segment_bytes_max` bytes.
+    Used as a context manager, it locks out all other writers; methods marked "Locked" need that. A `file` is a descriptor, which
+    the appender then owns, or an `InjectedSegment`. `hard_states`, `snapshots` and `ranges` are as in `encode_frame`. A method that
+    writes raises as `raise_failure`, and nothing can be written afterwards.
     """
 
-    def __new__(cls, segment_bytes_max: int) -> Self: ...
-    def __enter__(self) -> FrameAppender:
-        """Keep everybody else from writing."""
-
+    def __new__(cls, segment_bytes_max: int, frame_bytes_max: int) -> Self: ...
+    def __enter__(self) -> FrameAppender: ...
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
+    def open(self, file: int | InjectedSegment, segment: int, offset: int, chain: int, opening: int) -> None:
+        """Locked. Continue `segment` at `offset`. Its opening has `opening` bytes."""
+
+    def create(
+        self,
+        file: int | InjectedSegment,
+        version: str,
+        segment: int,
+        chain: int,
+        hard_states: Sequence[tuple[int, int, int, int]],
+        snapshots: Sequence[tuple[int, int, int, int]],
+    ) -> None:
+        """Locked. Start `segment` over the old contents of `file`: write and sync its header and, if rows are given, its base."""
+
+    def close(self) -> None:
+        """Locked. Close the file. Idempotent."""
+
     def end(self) -> tuple[int, int, int]:
-        """Where the segment ends, its chain, and where its file does; while it is entered."""
+        """Locked. The end of the durable log: segment, offset and the checksum of the last frame."""
 
-    def set_end(self, descriptor: int, segment: int, end: int, chain: int, file_end: int, first_frame: int) -> None:
-        """Go on there, in the file `descriptor`; -1: there is none. While it is entered."""
+    @property
+    def room(self) -> int:
+        """Locked. Preallocated bytes after the end."""
 
-    def take_written(self) -> list[tuple[int, int, int, int, int, int, pa.Buffer]]:
-        """What was written since the last call, in order: (group, first index, end, segment, offset, length, bytes)."""
+    @property
+    def begun(self) -> bool:
+        """Locked. Whether the segment has enough after its opening to be worth sealing."""
 
-    def look(self) -> tuple[list[tuple[int, int, int, int, int, int, pa.Buffer]], tuple[int, int, int]]:
-        """What `take_written` and `end` give between two writes, for who has not entered it."""
+    def write_locked(
+        self,
+        hard_states: Sequence[tuple[int, int, int, int]],
+        snapshots: Sequence[tuple[int, int, int, int]],
+        ranges: Sequence[tuple[pa.RecordBatch, int, int]],
+    ) -> list[tuple[int, tuple[int, int, int, int, int, int], pa.Buffer]] | None:
+        """Locked. Write and sync the rows; None, with nothing written, if they need a new segment.
 
-    def write_states(self, states: Mapping[int, HardState]) -> bool:
-        """Make those of these groups durable, together with entries that wait. False: the segment is full, or there is a `failure`."""
+        Returns for each part of a range: the range's number, (first index, end, segment, offset, length, row), and the frame.
+        """
+
+    def write_entries(self, batches: Sequence[pa.RecordBatch]) -> bool:
+        """Write and sync consecutive entries of one group, as ``Write`` does for native callers. False: they need a new segment."""
+
+    def write_states(self, hard_states: Sequence[tuple[int, int, int, int]]) -> bool:
+        """Write hard states, and sync them together with entries that are waiting. False: they need a new segment."""
+
+    def take_written(
+        self, by_group: Mapping[int, MutableSequence[tuple[tuple[int, ...], int, int, pa.Buffer]]]
+    ) -> None:
+        """Append the frames of ``Write`` since the last call to `by_group`: (place as in `write_locked`, first term, last term, bytes).
+
+        It runs no Python code if `by_group` is a `defaultdict`, so a signal handler cannot make it lose a frame.
+        """
+
+    def durable_end(self) -> tuple[int, int, int]:
+        """As `end`, but takes the lock itself, and does not hold it while it waits for the GIL."""
 
     def wait_for_written(self, seconds: float) -> None:
         """Wait until `take_written` has something to give, or `failure` says why nothing comes; for `seconds` at most."""
@@ -507,6 +542,9 @@ class FrameAppender:
     @property
     def failure(self) -> str:
         """Why nothing can be written any more; empty if that is not so."""
+
+    def raise_failure(self) -> None:
+        """If the log has failed, raise the injected file's exception, OSError for a system call, or else InvariantError."""
 
     def wait_for_space(self, wait: bool) -> None:
         """Whether a write waits from now on while the disk is full, instead of failing."""

@@ -1,5 +1,6 @@
 """The durable files of a node: the log that all its groups share, and their snapshots.
 
-`log` is appended to, synced and read; `segment_writer` writes and syncs, `scan` and `replay` read it when a node starts, `repair` mends its
-torn end. `snapshots` keeps those of a group, `incoming_snapshots` takes in what other nodes send, `contents` has the files they refer to.
+`log` is appended to, synced and read; the native `FrameAppender` writes its frames. `scan` and `replay` read it when a node starts,
+`repair` cuts off its torn end.
+`snapshots` keeps those of a group, `incoming_snapshots` takes in what other nodes send, `contents` has the files they refer to.
 """

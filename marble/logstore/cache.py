@@ -28,25 +28,25 @@ class FrameCache:
     def __init__(self, bytes_max: int) -> None:
         self.nbytes = 0
         self._bytes_max = bytes_max
-        self._frames: OrderedDict[tuple[int, int], tuple[pa.RecordBatch | pa.Buffer, int]] = OrderedDict()
+        self._frames: OrderedDict[tuple[int, int], tuple[pa.Buffer, int]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._frames)
 
-    def recall(self, segment: int, offset: int) -> pa.RecordBatch | pa.Buffer | None:
-        """The rows of the frame at `offset` of `segment`, or its bytes, if they are still here."""
+    def recall(self, segment: int, offset: int) -> pa.Buffer | None:
+        """The frame at `offset` of `segment`, if it is cached."""
         found = self._frames.get((segment, offset))
         if found is None:
             return None
         self._frames.move_to_end((segment, offset))
         return found[0]
 
-    def remember(self, segment: int, offset: int, batch: pa.RecordBatch | pa.Buffer, length: int) -> None:
-        """Keep the rows of a frame of `length` bytes, or its bytes, in place of those that were not used for longest."""
+    def remember(self, segment: int, offset: int, frame: pa.Buffer, length: int) -> None:
+        """Cache a frame of `length` bytes, evicting the least recently used ones."""
         nbytes = length + FRAME_BYTES
         if nbytes > self._bytes_max or (segment, offset) in self._frames:
             return
-        self._frames[segment, offset] = batch, nbytes
+        self._frames[segment, offset] = frame, nbytes
         self.nbytes += nbytes
         while self.nbytes > self._bytes_max:
             self.nbytes -= self._frames.popitem(last=False)[1][1]

@@ -34,11 +34,6 @@ class Pending:
     rows: pa.RecordBatch
     origin: int
 
-    @property
-    def batch(self) -> pa.RecordBatch:
-        """The entries from ``first`` on."""
-        return self.rows if self.first == self.origin else self.rows.slice(self.first - self.origin)
-
 
 class EntryLocation(NamedTuple):
     """Entries ``[first, end)`` lie in the frame at ``offset`` of ``segment``, ``length`` bytes long, from row ``row``
@@ -236,37 +231,17 @@ class Extents:
         else:
             pending.first = place.end
 
-    def settle_frames(
-        self,
-        firsts: Sequence[int],
-        end: int,
-        segments: Sequence[int],
-        offsets: Sequence[int],
-        lengths: Sequence[int],
-    ) -> bool:
-        """As `settle`, of pending entries up to `end`, which have frames for themselves that begin with the entries `firsts`.
-
-        Returns False, and does nothing, if they are not the next ones to settle.
-        """
-        if not self.pending or self.pending[0].first != firsts[0]:
-            return False
-        for column, values in zip(self._columns, (firsts, segments, offsets, lengths, bytes(len(firsts))), strict=True):
-            column.extend(values)
-        while self.pending and self.pending[0].end <= end:
-            self.pending.pop(0)
-        if self.pending:
-            self.pending[0].first = max(self.pending[0].first, end)
-        return True
-
     def recover(self, place: EntryLocation, runs: Sequence[tuple[int, int]]) -> None:
-        """Take in what a scan found: as `add` and `settle` did when it was written."""
+        """Take in entries that are on disk already. They replace everything from ``place.first`` on.
+
+        Idempotent, also if the first call was interrupted.
+        """
         self._extend(place.first, place.end, runs)
         self._push(place)
 
     def _extend(self, first: int, end: int, runs: Sequence[tuple[int, int]]) -> None:
-        if first <= self.last_index:
-            self.truncate(first)
-        check(first == self.last_index + 1, f"entries from {first} on do not follow {self.last_index}")
+        check(first <= self.last_index + 1, f"entries from {first} on do not follow {self.last_index}")
+        self.truncate(first)
         for index, term in runs:
             if not self._terms or self._terms[-1] != term:
                 self._term_firsts.append(index)

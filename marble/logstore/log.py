@@ -22,25 +22,24 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 import pyarrow as pa
 
-from marble._core.raft import FRAME_METADATA_BYTES_MAX, EntryGatherer, FrameAppender, check_entries
+from marble._core.raft import EntryGatherer, FrameAppender, check_entries
 from marble.errors import CorruptionError, InvariantError, UsageError, check
-from marble.logstore.appended_frames import AppendedFrame, AppendedFrames
 from marble.logstore.cache import FrameCache
-from marble.logstore.extents import EntryLocation, Extents, OnDisk, Pending, term_runs
-from marble.logstore.frame_plan import Plan, Work, gather, plan_frames
+from marble.logstore.extents import EntryLocation, Extents, LogStart, OnDisk, Pending, term_runs
 from marble.logstore.options import LogOptions
+from marble.logstore.pending_write import PendingWrite, hard_state_rows
 from marble.logstore.preallocation import SegmentPreallocator
 from marble.logstore.reader import EntryReader
-from marble.logstore.repair import prepare_directory
+from marble.logstore.repair import create_segment, prepare_directory, repair
 from marble.logstore.replay import GroupState, Replay, check_hard_state
 from marble.logstore.rewriting import Rewrite, places_of, read_for_rewrite
-from marble.logstore.scan import RecoveryReport, Scan
-from marble.logstore.segment import WINDOW_BYTES, LogCheckpoint
-from marble.logstore.segment_writer import SegmentWriter
+from marble.logstore.scan import RecoveryReport, Scan, Tail
+from marble.logstore.segment import WINDOW_BYTES, LogCheckpoint, LogEnd, MarkFile, segment_path
+from marble.logstore.written_frames import WrittenFrames
 from marble.runtime.disk_space import DiskSpace
 from marble.runtime.env import Files, SystemFiles
 from marble.types import INDEX_MAX, HardState
@@ -71,12 +70,11 @@ class Log:
         self._states: dict[int, HardState] = {}
         self._starts: set[int] = set()
         self._rewrites: set[int] = set()
-        self._queue: list[tuple[Extents, Pending, int]] = []
+        self._queue: list[tuple[Extents, Pending]] = []
         self._cache = FrameCache(options.cache_bytes_max)
         self._closed = False
         replay = Replay(files, scan)
         self._extents = replay.extents
-        self._appended = AppendedFrames(self._extents, self._cache)
         self._groups = replay.groups
         self._report = scan.report
         self._sealed = scan.sealed
@@ -85,18 +83,22 @@ class Log:
         self._unpurged_bytes = 0
         """How long the sealed segments were when a purge left some for later; 0 if the last one did not."""
         self._space = DiskSpace()
-        written = files.waiting(self._space) if isinstance(files, SystemFiles) else files
-        self.room = SegmentPreallocator(written, options.segment_bytes_max, options.rest_bytes)
+        if isinstance(files, SystemFiles):
+            self._files = files.waiting(self._space)
+        self.room = SegmentPreallocator(self._files, options.segment_bytes_max, options.rest_bytes)
         """Whoever opens the log writable asks `rests` now and then, and calls `purge` if it does."""
-        self._writer = SegmentWriter(written, scan.tail, scan.mark, self.room)
-        """The end of the log. Its ``tail`` is assigned under `_lock`."""
-        self.appender = FrameAppender(options.segment_bytes_max)
-        """Who has it appends entries without Python, if the log is on a real disk; the log hears of them by `extend` before its next
-        `append` of that group, and by itself when it syncs."""
+        self._mark = MarkFile(self._files, scan.mark)
+        self._unrepaired: Tail | None = scan.tail
+        """The end that the scan found, until it is repaired and `appender` has the last segment."""
+        self._end = LogEnd(scan.tail.segment, scan.tail.end, scan.tail.chain)
+        """Assigned under `_lock`. It catches up with direct writes to `appender` at each sync."""
+        self.appender = FrameAppender(options.segment_bytes_max, options.frame_bytes_max)
+        """Writes all frames. Native code appends entries through it directly; they are in the log when its write has returned."""
+        self._written = WrittenFrames(self.appender, self._extents, self._cache)
+        # After a loss of durable bytes the files stay unchanged until the first write.
         if writable and not self._report.lost_durable_bytes:
             with self.appender:
-                self._continue()
-                self._hand_on()
+                self._open_segment()
 
     @classmethod
     def open(cls, files: Files, options: LogOptions | None = None, writable: bool = True) -> Log:
@@ -128,7 +130,7 @@ class Log:
         Returns whether little has been written since the last look, and `purge` has something to tidy up because of that.
         """
         rests = self.room.rests(now, self._is_pause)
-        return rests or (self.room.resting and self._writer.tail.end > self._rest_segment_bytes)
+        return rests or (self.room.resting and self._end.offset > self._rest_segment_bytes)
 
     def _is_pause(self, seconds: float) -> bool:
         return seconds < self._options.pause_s and self.has_space(PAUSE_FREE_SEGMENTS * self._options.segment_bytes_max)
@@ -146,7 +148,7 @@ class Log:
     @property
     def nbytes(self) -> int:
         """Bytes of the log on disk, without the room behind its end (`marble.logstore.preallocation`)."""
-        return self._sealed_bytes + self._writer.tail.end
+        return self._sealed_bytes + self._end.offset
 
     @property
     def cached_bytes(self) -> int:
@@ -161,7 +163,7 @@ class Log:
     def last_index(self, group: int) -> int:
         """Index of the last entry appended to `group`, synced or not; 0 if there is none."""
         with self._lock:
-            extents = self._extents.get(group)
+            extents = self._readable(group)
             return 0 if extents is None else extents.last_index
 
     def first_index(self, group: int) -> int:
@@ -213,12 +215,12 @@ class Log:
         """
         with self._lock:
             self._check_writable()
-            extents = self._extents.get(group)
+            extents = self._readable(group)
             old = HardState() if extents is None else extents.hard_state
             last, purged = (0, 0) if extents is None else (extents.last_index, extents.purged_index)
             end = last
             if entries is not None:
-                first, first_term, last_term, nbytes, largest = check_entries(entries, group)
+                first, first_term, last_term, _, largest = check_entries(entries, group)
                 limit = self._options.entry_bytes_max
                 if largest > limit:
                     raise UsageError(
@@ -246,13 +248,13 @@ class Log:
             if entries is not None:
                 runs = term_runs(entries, first, first_term, last_term)
                 pending = extents.add(first, first + entries.num_rows, runs, entries)
-                self._queue.append((extents, pending, nbytes))
+                self._queue.append((extents, pending))
 
     def extend(self, group: int, entries: pa.RecordBatch) -> None:
         """Take over `entries`, which follow on those of `group` and which `appender` writes, or has written."""
         with self._lock:
             self._check_writable()
-            extents = self._extents.setdefault(group, Extents())
+            extents = self._readable(group) or self._extents.setdefault(group, Extents())
             first, first_term, last_term, _, _ = check_entries(entries, group)
             end = first + entries.num_rows
             known = extents.last_index + 1
@@ -264,28 +266,27 @@ class Log:
     def reclaim(self, group: int, given: int, last: int = INDEX_MAX) -> None:
         """`appender` does not write what follows on entry `given` of `group`, up to `last`: it is for the next `sync`."""
         with self._lock:
-            self._appended.settle()
+            self._written.index(group)
             extents = self._extents.setdefault(group, Extents())
             if given > extents.on_disk.last_index:
-                self._appended.late[group] = given
-            for pending in extents.pending:
-                if given < pending.first <= last:
-                    nbytes = check_entries(pending.batch, group)[3]
-                    self._queue.append((extents, pending, nbytes))
+                self._written.late[group] = given
+            self._queue += [(extents, pending) for pending in extents.pending if given < pending.first <= last]
 
     def roll(self, bytes_min: int = 0, *, full: int | None = None) -> None:
-        """Begin another segment, for `appender`, which finds no room, or so that this one can go when nobody needs it any more.
+        """Start a new segment, unless the current one has at most `bytes_min` bytes or next to nothing.
 
-        Not if it has fewer than `bytes_min`, or is another than the one that was found `full`: several threads find that at once.
-        Raises InvariantError if the disk fails.
+        A caller whose write to `appender` did not fit passes the segment that it tried as `full`. Nothing happens if another
+        thread has replaced that segment already. Raises InvariantError if the disk fails.
         """
-        with self._sync_lock, self._shared():
+        with self._sync_lock, self._exclusive():
             self._check_usable()
-            tail = self._writer.tail
-            has_enough = tail.end > max(tail.opening, FRAME_METADATA_BYTES_MAX, bytes_min)
-            if self._writer.is_open and has_enough and full in (None, tail.segment):
+            if self._unrepaired is None:
+                due = self.appender.begun and self._end.offset > bytes_min and full in (None, self._end.segment)
+            else:
+                due = self._writable and full is not None
+            if due:
                 with self._failing("written"):
-                    self._roll()
+                    self._next_segment()
 
     def start_after(self, group: int, index: int, term: int, hard_state: HardState | None = None) -> None:
         """Forget the entries of `group` up to `index`, whose term is `term`: a durable snapshot holds what they did.
@@ -316,6 +317,7 @@ class Log:
         with self._lock:
             self._check_writable()
             check(0 < index <= INDEX_MAX and 0 < term <= INDEX_MAX, f"no entry is at {index} in term {term}")
+            self._written.index(group)
             extents = self._extents.get(group) or Extents()
             purged, on_disk = extents.purged_index, extents.on_disk
             check(index >= purged, f"the log of group {group} begins behind {purged}, not {index}")
@@ -339,7 +341,7 @@ class Log:
     def end_group(self, group: int) -> None:
         """Nothing of `group` is needed any more, and no group will have its number again. Only its hard state stays."""
         with self._lock:
-            extents = self._extents.get(group)
+            extents = self._readable(group)
             last, term = (0, 0) if extents is None else (extents.last_index, extents.last_term)
             purged = last if extents is None else extents.purged_index
         if last > purged:
@@ -363,7 +365,10 @@ class Log:
             self.appender.wait_for_written(deadline - time.monotonic())
 
     def sync_commits(self) -> None:
-        """As `sync`. If nothing but commit indexes waits, `appender` goes on meanwhile: each step here may wait for Python's lock."""
+        """As `sync`. If only commit indexes are waiting, they join `appender`'s group commit.
+
+        `sync` locks other writers out, and may wait for the GIL meanwhile.
+        """
         with self._sync_lock:
             synced = self._sync_commits()
         if not synced:
@@ -373,18 +378,15 @@ class Log:
         with self._lock:
             self._check_writable()
             states = dict(self._states)
-            others = self._appended.late or self._starts or self._queue or any(map(self._has_new_vote, states))
-            if others or self._writer.place is None:
+            others = self._written.late or self._starts or self._queue or any(map(self._has_new_vote, states))
+            if others or self._unrepaired is not None:
                 return False
-            self._appended.settle_older()
-        if states and not self.appender.write_states(states):
-            return False
         with self._failing("written"):
-            frames, end = self.appender.look()
-            if frames or states:
-                self._take_in(frames, end)
+            if states and not self.appender.write_states(hard_state_rows(states)):
+                return False
+            self._take_in(LogEnd(*self.appender.durable_end()))
         with self._lock:
-            Work(states, [], [], {}).note_durable(self._extents, self._writer.tail.segment)
+            PendingWrite(self._extents, states).note_durable(self._end.segment)
             self._states = {group: state for group, state in self._states.items() if state != states.get(group)}
         return not self.appender.failure
 
@@ -394,26 +396,17 @@ class Log:
 
     def _sync(self) -> bool:
         """As `sync`; False if something must be written before by others."""
-        with self._sync_lock:
-            with self._lock:
-                self._appended.settle_older()
-            return self._sync_shared()
-
-    def _sync_shared(self) -> bool:
-        with self._shared():
+        with self._sync_lock, self._exclusive():
             with self._lock:
                 self._check_writable()
-                if self._appended.late or self._starts or self._queue:
-                    # What follows on these rests on what lies before it.
-                    self._appended.settle()
-                if self._appended.late:
+                if self._written.late:
                     return False
                 if not self._states and not self._starts and not self._queue:
                     return True
-                work = gather(self._states, self._starts, self._queue, self._extents)
+                write = PendingWrite(self._extents, self._states, self._starts, self._queue)
                 self._states, self._starts, self._queue = {}, set(), []
             with self._failing("written"):
-                self._write(work)
+                self._persist(write)
         return True
 
     def close(self) -> None:
@@ -426,9 +419,10 @@ class Log:
         try:
             if self._writable and not self.appender.failure:
                 self.sync()
-                with self._sync_lock, self._shared():
-                    if self._writer.is_open:
-                        self._writer.finish()
+                with self._sync_lock, self._exclusive():
+                    if self._unrepaired is None:
+                        self._cut_room()
+                        self._mark.write(*self._end, both_slots=True)
                         self.room.drop()
         except OSError as error:
             raise InvariantError(f"the log could not be closed in order: {error}") from error
@@ -437,8 +431,7 @@ class Log:
                 # A purge that went on after the files were given back would meet their next owner.
                 self._closed = True
             with self.appender:
-                self.appender.set_end(-1, 0, 0, 0, 0, 0)
-                self._writer.close()
+                self.appender.close()
 
     def _check_writable(self) -> None:
         self._check_usable()
@@ -452,90 +445,98 @@ class Log:
             raise UsageError("the log is closed")
 
     @contextlib.contextmanager
-    def _shared(self) -> Iterator[None]:
-        """Keep `appender` from writing, and hold what it has written. Under ``_sync_lock``."""
+    def _exclusive(self) -> Iterator[None]:
+        """Lock out other users of `appender`, and take in the frames that they have written. Under ``_sync_lock``."""
         with self.appender:
-            with self._failing("written"):  # If these were dropped, the log would go on in front of them.
-                if frames := self.appender.take_written():
-                    self._take_in(frames, self.appender.end())
+            if self._unrepaired is None and not self._closed and not self.appender.failure:
+                with self._failing("written"):
+                    self._take_in(LogEnd(*self.appender.end()))
             yield
-            self._hand_on()
 
-    def _take_in(self, frames: list[AppendedFrame], end: tuple[int, int, int]) -> None:
-        nbytes = sum(length for _, _, _, _, _, length, _ in frames)
-        self.room.wrote(nbytes)
-        tail = self._writer.moved(*end)
+    def _take_in(self, end: LogEnd) -> None:
+        """Catch up with direct writes to `appender`, which are durable up to `end`. Under ``_sync_lock``."""
+        moved = end != self._end
         with self._lock:
-            self._appended.hold(frames, nbytes)
-            self._writer.tail = tail
-        self._writer.mark()
+            self._written.index_all()
+            self._advance(end)
+        if moved:
+            self._mark.write(*end)
 
-    def _hand_on(self) -> None:
-        """Let `appender` go on where this ended."""
-        place = self._writer.place
-        if place is not None:
-            tail = self._writer.tail
-            first_frame = max(tail.opening, FRAME_METADATA_BYTES_MAX)
-            self.appender.set_end(place.descriptor, tail.segment, tail.end, tail.chain, place.end, first_frame)
+    def _advance(self, end: LogEnd) -> None:
+        """The current segment is durable up to `end`. Under ``_lock``."""
+        self.room.wrote(end.offset - self._end.offset)
+        self._end = end
 
-    def _write(self, work: Work) -> None:
-        if not self._writer.is_open:
-            self._continue()
-        plans = plan_frames(work.states, work.starts, work.items, self._options.frame_bytes_max)
-        self._roll_before(plans)
-        written, tail = self._writer.write(plans)
+    def _write(
+        self,
+        states: Mapping[int, HardState],
+        starts: Sequence[LogStart],
+        ranges: Sequence[tuple[pa.RecordBatch, int, int]],
+    ) -> list[tuple[int, EntryLocation, pa.Buffer]]:
+        """Write and sync, in a new segment if need be. Returns for each part of a range: the range's number, its place, its frame."""
+        while (written := self.appender.write_locked(hard_state_rows(states), starts, ranges)) is None:
+            self._next_segment()
+        return [(source, EntryLocation(*place), frame) for source, place, frame in written]
+
+    def _persist(self, write: PendingWrite) -> None:
+        written = self._write(write.states, write.starts, write.ranges)
         with self._lock:
-            self._writer.tail = tail
-            for plan, offset, batch, length in written:
-                at = len(plan.states) + len(plan.starts)
-                for item, row, stop in plan.ranges:
-                    place = EntryLocation(item.first + row, item.first + stop, tail.segment, offset, length, at)
-                    item.extents.settle(item.pending, place)
-                    at += stop - row
-                self._cache.remember(tail.segment, offset, batch, length)
-            work.note_durable(self._extents, tail.segment)
-        self._writer.mark()
-
-    def _roll_before(self, plans: list[Plan]) -> None:
-        tail, estimate = self._writer.tail, sum(plan.nbytes for plan in plans)
-        begun = tail.end > max(tail.opening, FRAME_METADATA_BYTES_MAX)
-        if begun and tail.end + estimate > self._options.segment_bytes_max:
-            self._roll()
+            self._advance(LogEnd(*self.appender.end()))
+            for source, place, frame in written:
+                extents, pending = write.sources[source]
+                extents.settle(pending, place)
+                self._cache.remember(place.segment, place.offset, frame, place.length)
+            write.note_durable(self._end.segment)
+        self._mark.write(*self._end)
 
     def _groups_on_disk(self) -> dict[int, OnDisk]:
         with self._lock:
-            self._appended.settle()
             found = {group: extents.on_disk for group, extents in self._extents.items() if extents.on_disk.known}
         return dict(sorted(found.items()))
 
-    def _roll(self) -> None:
-        """Go on in a new segment. All before it is durable: nothing has been written since the last sync."""
-        old = self._writer.tail
-        tail = self._writer.roll(self._groups_on_disk())
+    def _next_segment(self) -> None:
+        """Give `appender` a segment to write to. Everything before it is durable."""
+        if self._unrepaired is not None:
+            self._open_segment()
+            return
+        old = self._end
+        self._cut_room()
+        self.appender.close()
+        create_segment(self._files, self.appender, old.segment + 1, old.chain, self._groups_on_disk(), self.room)
         with self._lock:
-            self._sealed[old.segment] = old.end
-            self._sealed_bytes += old.end
-            self._writer.tail = tail
-        self._writer.mark()
+            self._sealed[old.segment] = old.offset
+            self._sealed_bytes += old.offset
+            self._end = LogEnd(*self.appender.end())
+        self._mark.write(*self._end)
 
-    def _continue(self) -> None:
-        """Repair the end that the scan found and open it. Put off to the first sync when durable bytes were lost."""
-        self._writer.open(self._groups_on_disk(), mark_is_ahead=self._report.lost_durable_bytes > 0)
+    def _open_segment(self) -> None:
+        """Repair the end that the scan found, and continue there."""
+        assert self._unrepaired is not None
+        lost = self._report.lost_durable_bytes > 0
+        repair(self._files, self.appender, self._unrepaired, self._groups_on_disk(), self.room, mark_is_ahead=lost)
+        with self._lock:
+            self._unrepaired, self._end = None, LogEnd(*self.appender.end())
+        if lost:
+            self._mark = MarkFile(self._files, None)  # Neither slot may refer to the lost bytes any more.
+        self._mark.write(*self._end)
+
+    def _cut_room(self) -> None:
+        if self.appender.room:
+            self._files.truncate(segment_path(self._end.segment), self._end.offset)
 
     @contextlib.contextmanager
     def checkpoint(self) -> Iterator[LogCheckpoint]:
         """Keep the log's files as they are while this is entered: nothing is synced, nothing purged. Raises as `purge`."""
-        with self._purge_lock, self._sync_lock, self._shared():
+        with self._purge_lock, self._sync_lock, self._exclusive():
             self._check_writable()
-            check(self._writer.is_open, "the log has lost what had been durable, and waits for its first sync")
-            yield LogCheckpoint.of(
-                sorted(self._sealed), self._writer.tail.segment, self._writer.tail.end, self._writer.tail.chain
-            )
+            check(self._unrepaired is None, "the log has lost what had been durable, and waits for its first sync")
+            yield LogCheckpoint.of(sorted(self._sealed), *self._end)
 
     def holders(self, segment: int) -> dict[int, int]:
         """The groups of which something that is needed lies in `segment` or before it, ascending, with the last entry that they have there:
         it cannot be purged before a snapshot lets each of them begin behind that."""
         with self._lock:
+            self._written.index_all()
             found = {group: each for group, each in self._extents.items() if 0 < each.on_disk.oldest_segment <= segment}
             return {group: found[group].last_in(segment) for group in sorted(found)}
 
@@ -555,31 +556,29 @@ class Log:
         bytes_left = self.frame_bytes_max
         while self._rewrites and bytes_left > 0:
             with self._lock:
-                self._appended.settle()
                 group = self._rewrites.pop()
+                self._written.index(group)
                 extents = self._extents.get(group) or Extents()
                 places = places_of(extents)
             reader = EntryReader(self._files, WINDOW_BYTES)
             if places and (read := read_for_rewrite(reader, group, extents, places, self.frame_bytes_max)):
                 found.append(read)
-                bytes_left -= read.plan.nbytes
+                bytes_left -= read.nbytes
         return found
 
     def _write_rewrites(self, rewrites: list[Rewrite]) -> None:
-        with self._sync_lock, self._shared():
+        with self._sync_lock, self._exclusive():
             with self._lock:
                 self._check_writable()
-                self._appended.settle()
-                rewrites = [] if self._appended.late else [each for each in rewrites if each.is_current]
-            if plans := [each.plan for each in rewrites]:
+                rewrites = [] if self._written.late else [each for each in rewrites if each.is_current]
+            if rewrites:
                 with self._failing("written"):
-                    self._roll_before(plans)
-                    written, tail = self._writer.write(plans)
+                    written = self._write({}, [], [(each.rows, 0, each.rows.num_rows) for each in rewrites])
                     with self._lock:
-                        self._writer.tail = tail
-                        for each, (_, offset, _, length) in zip(rewrites, written, strict=True):
-                            each.note_durable(tail.segment, offset, length)
-                    self._writer.mark()
+                        self._advance(LogEnd(*self.appender.end()))
+                        for each, (_, place, _) in zip(rewrites, written, strict=True):
+                            each.note_durable(place)
+                    self._mark.write(*self._end)
 
     @property
     def purges_on(self) -> bool:
@@ -607,7 +606,7 @@ class Log:
         with self._purge_lock:
             with self._lock:
                 self._check_writable()
-                if not self._writer.is_open:
+                if self._unrepaired is not None:
                     return 0
                 enough = (self._unpurged_bytes or self._sealed_bytes) - self._options.purge_bytes if partly else 0
             freed = self._delete_unneeded(enough)
@@ -627,7 +626,7 @@ class Log:
         """Up to where the sealed segments have `enough` bytes or fewer."""
         freed = self._unpurged_bytes = 0
         with self._lock:
-            end = self._writer.tail.segment
+            end = self._end.segment
             for extents in self._extents.values():
                 end = min(end, extents.on_disk.oldest_segment or end)
         with self._failing("purged"):
@@ -706,7 +705,7 @@ class Log:
         A frame costs its bytes and `marble.logstore.extents.FRAME_COST`; entries that are in none yet cost nothing.
         """
         with self._lock:
-            extents = self._extents.get(group)
+            extents = self._readable(group)
             return (end, 0) if extents is None else extents.clip(first, end, cost_max)
 
     def replay(self, group: int, first: int, end: int) -> Iterator[pa.RecordBatch]:
@@ -716,8 +715,16 @@ class Log:
             first += batch.num_rows
             yield batch
 
-    def _find(self, group: int, index: int, end: int) -> EntryLocation | pa.RecordBatch:
+    def _readable(self, group: int) -> Extents | None:
+        """The index of `group`, with everything that `appender` has written of it. Under ``_lock``."""
         extents = self._extents.get(group)
+        # Pending entries are the end of the group's log, and are read from memory.
+        if extents is None or not (extents.pending or group in self._written.late):
+            self._written.index(group)
+        return self._extents.get(group)
+
+    def _find(self, group: int, index: int, end: int) -> EntryLocation | pa.RecordBatch:
+        extents = self._readable(group)
         if extents is None or not extents.first_index <= index < end <= extents.last_index + 1:
             have = "nothing" if extents is None else f"{extents.first_index} to {extents.last_index}"
             raise InvariantError(f"entries {index} to {end - 1} of group {group} were asked for; the log has {have}")

@@ -20,9 +20,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from marble._core.raft import zeros_behind as zeros_behind
 from marble.logstore.segment import DIRECTORY, TEMPORARY_SUFFIX, segment_path
-from marble.runtime.env import AppendFile, Files
+from marble.runtime.env import Files
 
 TERMINATOR_BYTES: Final = 64
 """As long as everything in a segment is aligned. Arrow's readers take four zeros for the end of a stream."""
@@ -67,13 +66,8 @@ class SegmentPreallocator:
         self._resting = False
         self._has_retired = False
 
-    def behind(self, end: int, room: int, nbytes: int) -> int:
-        """Note that a frame is written; see `zeros_behind`. By one thread at a time."""
-        self._written += nbytes
-        return zeros_behind(end, room, nbytes, self._segment_bytes_max)
-
     def wrote(self, nbytes: int) -> None:
-        """Note that a frame was written by somebody else. By one thread at a time."""
+        """Count `nbytes` of frames as written. One thread at a time."""
         self._written += nbytes
 
     def rests(self, now: float, is_pause: Callable[[float], bool] = lambda seconds: False) -> bool:
@@ -120,13 +114,13 @@ class SegmentPreallocator:
             with self._lock:
                 self._paths.append(spare)
 
-    def take(self, path: str) -> tuple[AppendFile, str]:
-        """A file that is to become `path`, and the name that it has until then: a spare one, or a new one of that name."""
+    def take(self, path: str) -> str:
+        """The current name of a file that is to become `path`: a spare one, or a new and empty `path`."""
         with self._lock:
-            spare = self._paths.pop() if self._paths else None
-        if spare is None:
-            return self._files.create(path), path
-        return self._files.reuse(spare), spare
+            if self._paths:
+                return self._paths.pop()
+        self._files.create(path).close()
+        return path
 
     def drop(self) -> None:
         """Remove what is kept. Raises OSError."""

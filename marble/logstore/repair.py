@@ -12,23 +12,17 @@ Rule 4: every segment but number 1 opens with the base: of each group that the l
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 
-import pyarrow as pa
-
-from marble._core.raft import encode_frame, encode_header
+from marble._core.raft import FrameAppender
+from marble.errors import check
 from marble.logstore.extents import OnDisk
-from marble.logstore.preallocation import SegmentPreallocator, zeros_behind
+from marble.logstore.pending_write import hard_state_rows
+from marble.logstore.preallocation import SegmentPreallocator
 from marble.logstore.scan import Tail
-from marble.logstore.segment import (
-    DIRECTORY,
-    FORMAT,
-    SYNCED_PATH,
-    TEMPORARY_SUFFIX,
-    WINDOW_BYTES,
-    segment_path,
-)
-from marble.runtime.env import AppendFile, Files
+from marble.logstore.segment import DIRECTORY, FORMAT, SYNCED_PATH, TEMPORARY_SUFFIX, WINDOW_BYTES, segment_path
+from marble.runtime.env import Files
 
 
 def prepare_directory(files: Files) -> None:
@@ -46,101 +40,95 @@ def prepare_directory(files: Files) -> None:
 
 
 def create_segment(
-    files: Files, number: int, chain: int, groups: Mapping[int, OnDisk], room: SegmentPreallocator
-) -> tuple[AppendFile, Tail]:
-    """A new segment, durable with its opening and its name."""
-    opening, tail = _opening(number, chain, groups)
+    files: Files,
+    appender: FrameAppender,
+    number: int,
+    chain: int,
+    groups: Mapping[int, OnDisk],
+    room: SegmentPreallocator,
+) -> None:
+    """Start segment `number` in `appender`, which is locked. Its opening and its name are durable on return."""
     path = segment_path(number)
-    file, name = room.take(path)
-    try:
-        # Never ahead of a new file: it is the frames that tell how much is worth it.
-        file.write(memoryview(opening), zeros_behind(0, file.room, opening.size, 0))
-        file.sync()
-        if name != path:
-            files.rename(name, path)
-        files.sync_directory(DIRECTORY)
-    except BaseException:
-        file.close()
-        raise
-    return file, tail
+    name = room.take(path)
+    _write_opening(files, appender, name, number, chain, groups)
+    if name != path:
+        files.rename(name, path)
+    files.sync_directory(DIRECTORY)
 
 
-def _opening(number: int, chain: int, groups: Mapping[int, OnDisk]) -> tuple[pa.Buffer, Tail]:
-    """What a segment begins with, and where that ends: its header and, unless it is the first, the base."""
-    header, checksum = encode_header(FORMAT, number, chain)
-    if number == 1:
-        return header, Tail(number, header.size, header.size, checksum, header.size, header.size)
-    states = [(group, o.hard_state.term, o.hard_state.vote, o.hard_state.commit) for group, o in groups.items()]
-    starts = [(group, o.purged_index, o.purged_term, o.last_index) for group, o in groups.items()]
-    base, _, checksum = encode_frame(states, [], number, header.size, 0, checksum, starts)
-    end = header.size + base.size
-    return pa.py_buffer(header.to_pybytes() + base.to_pybytes()), Tail(number, end, end, checksum, end, end)
+def _write_opening(
+    files: Files, appender: FrameAppender, path: str, number: int, chain: int, groups: Mapping[int, OnDisk]
+) -> None:
+    """Write and sync the header and, except in the first segment, the base."""
+    base = groups if number > 1 else {}
+    states = hard_state_rows({group: each.hard_state for group, each in base.items()})
+    starts = [(group, each.purged_index, each.purged_term, each.last_index) for group, each in base.items()]
+    appender.create(files.open_segment(path), FORMAT, number, chain, states, starts)
 
 
 def repair(
-    files: Files, tail: Tail, groups: Mapping[int, OnDisk], room: SegmentPreallocator, *, mark_is_ahead: bool
-) -> tuple[AppendFile, Tail]:
-    """Cut what is torn at `tail`, and room, make the rest durable, and open it to be continued.
+    files: Files,
+    appender: FrameAppender,
+    tail: Tail,
+    groups: Mapping[int, OnDisk],
+    room: SegmentPreallocator,
+    *,
+    mark_is_ahead: bool,
+) -> None:
+    """Cut off the torn tail and preallocated space, make the rest durable, and open the last segment in `appender`.
 
     Parameters
     ----------
-    files
-        The node's files.
+    files, appender
+        The node's files, and the log's writer, which is locked.
     tail
         Where the scan ended.
     groups
-        What the log holds of each group, for the base of a segment that has to be made anew.
+        What the log holds of each group, for the base of a segment that has to be recreated.
     room
-        Without spares as yet.
+        Has no spares yet.
     mark_is_ahead
-        The mark speaks of bytes that are no longer there: it goes, after the tail is in order, since it would call
-        whatever is written there next damage.
-
-    Returns
-    -------
-        The last segment, and where it ends now.
+        The mark refers to bytes that are gone. It is removed once the tail is in order, because it would make the next frames
+        look corrupt.
 
     Raises
     ------
     OSError
-        The disk fails; nothing was lost by that.
+        The disk failed. Nothing was lost by that.
     """
-    path = segment_path(tail.segment)
     if tail.segment == 0:
-        return create_segment(files, 1, 0, groups, room)
+        create_segment(files, appender, 1, 0, groups, room)
+        return
+    path = segment_path(tail.segment)
+    temporary = path + TEMPORARY_SUFFIX
     if tail.end == 0:
-        opening, fixed = _opening(tail.segment, tail.chain, groups)
-        file = _replace(files, path, memoryview(opening), 0)
+        files.create(temporary).close()
+        _write_opening(files, appender, temporary, tail.segment, tail.chain, groups)
+        _replace(files, temporary, path)
     else:
         if tail.end > tail.durable:
-            file = _replace(files, path, memoryview(b""), tail.end)
-        else:
-            if tail.size > tail.end:
-                files.truncate(path, tail.end)
-            file = files.open_append(path)
-        fixed = Tail(tail.segment, tail.end, tail.end, tail.chain, tail.end, tail.opening)
+            _copy(files, path, temporary, tail.end)
+            _replace(files, temporary, path)
+        elif tail.size > tail.end:
+            files.truncate(path, tail.end)
+        appender.open(files.open_segment(path), tail.segment, tail.end, tail.chain, tail.opening)
+        check(not appender.room, f"{files.describe(path)} has {appender.room} bytes after the end of the log")
     if mark_is_ahead:
         files.remove(SYNCED_PATH)
         files.sync_directory(DIRECTORY)
-    return file, fixed
 
 
-def _replace(files: Files, path: str, head: memoryview, copy_bytes: int) -> AppendFile:
-    """Put a new file with `head` and the first `copy_bytes` of the old one in its place."""
-    file = files.create(path + TEMPORARY_SUFFIX)
-    try:
-        file.write(head)
-        offset = 0
-        while offset < copy_bytes:
-            data = files.read(path, offset, min(WINDOW_BYTES, copy_bytes - offset))
+def _replace(files: Files, source: str, target: str) -> None:
+    files.rename(source, target)
+    files.sync_directory(DIRECTORY)
+
+
+def _copy(files: Files, source: str, target: str, nbytes: int) -> None:
+    """Copy the first `nbytes` of `source` to the new file `target`, and sync it."""
+    with contextlib.closing(files.create(target)) as file:
+        while file.size < nbytes:
+            data = files.read(source, file.size, min(WINDOW_BYTES, nbytes - file.size))
             if not data:
-                raise OSError(f"{files.describe(path)} became shorter while it was read")
+                raise OSError(f"{files.describe(source)} became shorter while it was read")
             file.write(data)
-            offset += len(data)
         file.sync()
-        files.rename(path + TEMPORARY_SUFFIX, path)
-        files.sync_directory(DIRECTORY)
-    except BaseException:
-        file.close()
-        raise
-    return file

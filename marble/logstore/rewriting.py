@@ -14,8 +14,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from marble._core.raft import FRAME_OVERHEAD_BYTES_MAX, FRAME_ROW_BYTES_MAX, EntryGatherer, check_entries
-from marble.logstore.extents import EntryLocation, Extents, Pending, term_runs
-from marble.logstore.frame_plan import Item, Plan, plan_frames
+from marble.logstore.extents import EntryLocation, Extents, term_runs
 from marble.logstore.reader import EntryReader
 from marble.types import INDEX_MAX
 
@@ -37,26 +36,25 @@ def places_of(extents: Extents) -> list[EntryLocation]:
 
 
 class Rewrite(NamedTuple):
-    """The ``rows`` that were read at ``places``, and the frame that is to have them."""
+    """The ``rows`` that were read at ``places``. Their frame takes at most ``nbytes``."""
 
     extents: Extents
     places: Sequence[EntryLocation]
     rows: pa.RecordBatch
-    plan: Plan
+    nbytes: int
 
     @property
     def is_current(self) -> bool:
         """Whether the group's log is still what was read. Under the log's lock, like `note_durable`."""
         return places_of(self.extents) == self.places
 
-    def note_durable(self, segment: int, offset: int, length: int) -> None:
-        """The frame is there. If the group has gone on meanwhile, its former places stay in use."""
+    def note_durable(self, place: EntryLocation) -> None:
+        """The copy is at `place`. If the group has gone on meanwhile, its former places stay in use."""
         if self.is_current:
             extents = self.extents
-            first, end = extents.first_index, extents.last_index + 1
-            runs = term_runs(self.rows, first, extents.term_at(first), extents.last_term)
-            extents.recover(EntryLocation(first, end, segment, offset, length, 0), runs)
-            extents.on_disk.oldest_segment = segment
+            runs = term_runs(self.rows, place.first, extents.term_at(place.first), extents.last_term)
+            extents.recover(place, runs)
+            extents.on_disk.oldest_segment = place.segment
 
 
 def read_for_rewrite(
@@ -67,7 +65,6 @@ def read_for_rewrite(
     for place in places:
         reader.load(place, entries)
     rows = entries.batch()
-    first, _, _, nbytes, _ = check_entries(rows, group)
-    item = Item(extents, Pending(first, first + rows.num_rows, rows, first), nbytes)
-    plan, *more = plan_frames({}, [], [item], frame_bytes_max)
-    return None if more else Rewrite(extents, places, rows, plan)
+    _, _, _, payload_bytes, _ = check_entries(rows, group)
+    nbytes = frame_bytes(rows.num_rows, payload_bytes)
+    return Rewrite(extents, places, rows, nbytes) if nbytes <= frame_bytes_max else None

@@ -14,7 +14,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from marble._core.raft import FRAME_METADATA_BYTES_MAX, Seal, check_frame
 from marble._core.rows import xxh3_64
@@ -55,6 +55,14 @@ def segment_numbers(files: Files) -> list[int]:
         if len(stem) == _DIGITS and name != stem and stem.isascii() and stem.isdecimal():
             numbers.append(int(stem))
     return sorted(numbers)
+
+
+class LogEnd(NamedTuple):
+    """The durable log ends at ``offset`` of ``segment``, with a frame whose checksum is ``chain``."""
+
+    segment: int
+    offset: int
+    chain: int
 
 
 @dataclass(frozen=True, slots=True)

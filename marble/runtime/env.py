@@ -50,8 +50,6 @@ class AppendFile(Protocol):
     """A file that is written from its beginning to its end. One thread at a time.
 
     - What `write` has returned may be lost by a crash until `sync` has returned.
-    - The file may go on behind `size`: *room*, over which the next writes go. Their sync waits for the data alone, where
-      that of a file that grows waits for the file system's journal as well.
     - A `sync` that raised is never repeated: what it covered may be gone although the next one succeeds.
     """
 
@@ -60,16 +58,8 @@ class AppendFile(Protocol):
         """Bytes written so far, synced or not."""
         ...
 
-    @property
-    def room(self) -> int:
-        """Bytes of the file behind `size`."""
-        ...
-
-    def write(self, data: bytes | memoryview, zeros: int = 0) -> None:
-        """Append all of `data`, and behind it, as room, up to `zeros` zero bytes: fewer if the disk is full.
-
-        Raises OSError; how much of it was written is then unknown.
-        """
+    def write(self, data: bytes | memoryview) -> None:
+        """Append all of `data`. Raises OSError; how much of it was written is then unknown."""
         ...
 
     def sync(self) -> None:
@@ -79,6 +69,20 @@ class AppendFile(Protocol):
     def close(self) -> None:
         """Give the file back without a sync. Idempotent."""
         ...
+
+
+class InjectedSegment(Protocol):
+    """Stands in for the system calls with which `marble._core.raft.FrameAppender` writes a segment. Methods raise OSError."""
+
+    def write(self, parts: Sequence[bytes], offset: int) -> int:
+        """As `os.pwritev`: may write fewer bytes than all, and returns how many."""
+        ...
+
+    def truncate(self, size: int) -> None: ...
+
+    def sync(self) -> None: ...
+
+    def size(self) -> int: ...
 
 
 class Files(Protocol):
@@ -115,8 +119,8 @@ class Files(Protocol):
         """An existing file, to be continued at its end."""
         ...
 
-    def reuse(self, path: str) -> AppendFile:
-        """An existing file, to be written anew from its beginning: all that is in it is room."""
+    def open_segment(self, path: str) -> int | InjectedSegment:
+        """An existing file for the log's writer: a descriptor, which the writer closes, or a replacement for one."""
         ...
 
     def overwrite(self, path: str, data: bytes) -> None:
@@ -189,8 +193,6 @@ class SystemRandom:
 PRIVATE_FILE: Final = 0o600
 PRIVATE_DIRECTORY: Final = 0o700
 LOCK_RETRY_S: Final = 0.05
-_ZEROS: Final = memoryview(bytes(1024 * 1024))
-_DISK_IS_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class SystemAppendFile:
@@ -202,52 +204,31 @@ class SystemAppendFile:
         The file, open for writing.
     size
         Where the first write goes.
-    end
-        Where the file ends.
     space
         Waits where the disk is full, if anything does.
     """
 
-    def __init__(self, descriptor: int, size: int, end: int, space: DiskSpace | None = None) -> None:
+    def __init__(self, descriptor: int, size: int, space: DiskSpace | None = None) -> None:
         self._space = space
         self._descriptor = descriptor
         self._size = size
-        self._end = end
 
     @property
     def size(self) -> int:
         return self._size
 
-    @property
-    def room(self) -> int:
-        return self._end - self._size
-
-    @property
-    def descriptor(self) -> int:
-        """The file, for who writes to it without Python, and then says by `moved` how far."""
-        return self._descriptor
-
-    def moved(self, size: int, end: int) -> None:
-        """The next write goes to `size`, and the file ends at `end`."""
-        self._size, self._end = size, end
-
-    def write(self, data: bytes | memoryview, zeros: int = 0) -> None:
-        view, behind = memoryview(data).cast("B"), _ZEROS[:zeros]
+    def write(self, data: bytes | memoryview) -> None:
+        view = memoryview(data).cast("B")
         while view:
             try:
-                written = os.pwritev(self._descriptor, [view, behind], self._size)
+                written = os.pwritev(self._descriptor, [view], self._size)
             except OSError as error:
-                if behind and error.errno in _DISK_IS_FULL:
-                    behind = behind[:0]
-                elif self._space is None:
+                if self._space is None:
                     raise
-                else:
-                    self._space.wait(error)
+                self._space.wait(error)
                 continue
             if self._space is not None:
                 self._space.found()
-            self._end = max(self._end, self._size + written)
-            written = min(written, len(view))
             self._size += written
             view = view[written:]
 
@@ -367,7 +348,7 @@ class SystemFiles:
 
     def create(self, path: str) -> AppendFile:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-        return SystemAppendFile(self._with_space(lambda: _open(self._path(path), flags)), 0, 0, self._space)
+        return SystemAppendFile(self._with_space(lambda: _open(self._path(path), flags)), 0, self._space)
 
     def _with_space[T](self, step: Callable[[], T]) -> T:
         """What `step` gives, once there is space for it. File systems that copy on write need some for any change."""
@@ -385,17 +366,15 @@ class SystemFiles:
 
     def open_append(self, path: str) -> AppendFile:
         descriptor = _open(self._path(path), os.O_WRONLY)
-        size = os.fstat(descriptor).st_size
-        return SystemAppendFile(descriptor, size, size, self._space)
+        return SystemAppendFile(descriptor, os.fstat(descriptor).st_size, self._space)
 
-    def reuse(self, path: str) -> AppendFile:
-        descriptor = _open(self._path(path), os.O_WRONLY)
-        return SystemAppendFile(descriptor, 0, os.fstat(descriptor).st_size, self._space)
+    def open_segment(self, path: str) -> int | InjectedSegment:
+        return _open(self._path(path), os.O_WRONLY)
 
     def overwrite(self, path: str, data: bytes) -> None:
         descriptor = _open(self._path(path), os.O_WRONLY | os.O_CREAT)
         try:
-            SystemAppendFile(descriptor, 0, 0, self._space).write(data)
+            SystemAppendFile(descriptor, 0, self._space).write(data)
         finally:
             os.close(descriptor)
 

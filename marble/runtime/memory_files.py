@@ -94,9 +94,6 @@ class MemoryFiles:
         with pa.memory_map(f"/proc/self/fd/{file.descriptor}", "r") as mapped:
             return mapped.read_buffer()
 
-    def _opened(self, file: _File, size: int, end: int) -> AppendFile:
-        return SystemAppendFile(os.dup(file.descriptor), size, end)
-
     def _made(self, path: str) -> _File:
         file = _File()
         self._tree.files[self._path(path)] = file
@@ -106,15 +103,15 @@ class MemoryFiles:
         with self._tree.lock:
             if self.exists(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.describe(path))
-            return self._opened(self._made(path), 0, 0)
+            return SystemAppendFile(os.dup(self._made(path).descriptor), 0)
 
     def open_append(self, path: str) -> AppendFile:
         file = self._file(path)
-        return self._opened(file, file.size, file.size)
+        return SystemAppendFile(os.dup(file.descriptor), file.size)
 
-    def reuse(self, path: str) -> AppendFile:
+    def open_segment(self, path: str) -> int:
         file = self._file(path)
-        return self._opened(file, 0, file.size)
+        return os.dup(file.descriptor)
 
     def overwrite(self, path: str, data: bytes) -> None:
         with self._tree.lock:

@@ -98,42 +98,63 @@ class _TreeChange:
         return _NameChange(directory, target, change.node, source)
 
 
-class SimulatedAppendFile:
-    """An `marble.runtime.env.AppendFile` of `SimulatedFiles`."""
-
-    def __init__(self, files: SimulatedFiles, path: str, node: _Node, size: int) -> None:
+class _OpenFile:
+    def __init__(self, files: SimulatedFiles, path: str, node: _Node) -> None:
         self._files = files
         self._path = path
         self._node = node
-        self._size = size
         self._life = files.life
-
-    @property
-    def size(self) -> int:
-        return self._size
-
-    @property
-    def room(self) -> int:
-        return len(self._node.seen) - self._size
-
-    def write(self, data: bytes | memoryview, zeros: int = 0) -> None:
-        self._check_alive()
-        copied = bytes(data) + bytes(min(zeros, max(0, self.room - len(data))) if self._files.full else zeros)
-        with self._files.operation("write" if len(data) > self.room else "write over", self._path) as failing:
-            # A write that fails has come some way nevertheless.
-            self._node.write(self._size, copied[: len(copied) // 2] if failing else copied)
-        self._size += len(data)
 
     def sync(self) -> None:
         self._check_alive()
         self._files.sync_node(self._path, self._node)
 
-    def close(self) -> None:
-        """Nothing to give back."""
+    def _write_at(self, offset: int, data: bytes) -> None:
+        self._check_alive()
+        grows = offset + len(data) > len(self._node.seen)
+        with self._files.operation("write" if grows else "write over", self._path) as failing:
+            # A write that fails has come some way nevertheless.
+            self._node.write(offset, data[: len(data) // 2] if failing else data)
 
     def _check_alive(self) -> None:
         if self._life != self._files.life:
             raise DiskCrash("a file that was opened before the power was lost")
+
+
+class SimulatedAppendFile(_OpenFile):
+    """An `marble.runtime.env.AppendFile` of `SimulatedFiles`."""
+
+    def __init__(self, files: SimulatedFiles, path: str, node: _Node) -> None:
+        super().__init__(files, path, node)
+        self.size = len(node.seen)
+
+    def write(self, data: bytes | memoryview) -> None:
+        copied = bytes(data)
+        self._write_at(self.size, copied)
+        self.size += len(copied)
+
+    def close(self) -> None:
+        """Nothing to give back."""
+
+
+class SimulatedSegment(_OpenFile):
+    """An `marble.runtime.env.InjectedSegment` of `SimulatedFiles`: the log's native writer runs on it."""
+
+    def write(self, parts: Sequence[bytes], offset: int) -> int:
+        # The parts are frames, then zeros. Each frame gets an operation of its own, so that a fault can fall between two.
+        data = b"".join(parts) if len(parts) <= 2 else parts[0]
+        if self._files.full:
+            # A short write fills the blocks that the file has. A write beyond them fails within its first part.
+            data = data[: self.size() - offset] if offset < self.size() else parts[0]
+        self._write_at(offset, data)
+        return len(data)
+
+    def truncate(self, size: int) -> None:
+        self._check_alive()
+        self._files.truncate_node(self._path, self._node, size)
+
+    def size(self) -> int:
+        return len(self._node.seen)
 
 
 class SimulatedFiles:
@@ -301,6 +322,12 @@ class SimulatedFiles:
         self._before_sync("sync", path, node)
         node.sync()
 
+    def truncate_node(self, path: str, node: _Node, size: int) -> None:
+        """Cut one file and sync it."""
+        self._before_sync("truncate", path, node)
+        node.sync()
+        del node.seen[size:], node.stored[size:]
+
     def _before_sync(self, what: str, path: str, node: _Node | None) -> None:
         if self._off:
             raise DiskCrash(f"{what} {path} without power")
@@ -363,13 +390,13 @@ class SimulatedFiles:
             node = _Node()
             if not failing:
                 self._change(_NameChange(_directory(path), path, node))
-        return SimulatedAppendFile(self, path, node, 0)
+        return SimulatedAppendFile(self, path, node)
 
     def open_append(self, path: str) -> SimulatedAppendFile:
-        return SimulatedAppendFile(self, path, self._node(path), self.size(path))
+        return SimulatedAppendFile(self, path, self._node(path))
 
-    def reuse(self, path: str) -> SimulatedAppendFile:
-        return SimulatedAppendFile(self, path, self._node(path), 0)
+    def open_segment(self, path: str) -> SimulatedSegment:
+        return SimulatedSegment(self, path, self._node(path))
 
     def overwrite(self, path: str, data: bytes) -> None:
         has_blocks = path in self._names and len(self._names[path].seen) >= len(data)
@@ -381,10 +408,7 @@ class SimulatedFiles:
             self._names[path].write(0, bytes(data))
 
     def truncate(self, path: str, size: int) -> None:
-        node = self._node(path)
-        self._before_sync("truncate", path, node)
-        node.sync()
-        del node.seen[size:], node.stored[size:]
+        self.truncate_node(path, self._node(path), size)
 
     def rename(self, source: str, target: str) -> None:
         with self.operation("rename", target) as failing:

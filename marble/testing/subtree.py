@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from marble.runtime.env import AppendFile, Files
+from marble.runtime.env import AppendFile, Files, InjectedSegment
 
 
 class Subtree:
@@ -44,8 +44,8 @@ class Subtree:
     def open_append(self, path: str) -> AppendFile:
         return self._files.open_append(self._path(path))
 
-    def reuse(self, path: str) -> AppendFile:
-        return self._files.reuse(self._path(path))
+    def open_segment(self, path: str) -> int | InjectedSegment:
+        return self._files.open_segment(self._path(path))
 
     def overwrite(self, path: str, data: bytes) -> None:
         self._files.overwrite(self._path(path), data)

@@ -69,7 +69,7 @@ def test_writes_that_leave_the_disk_to_others_are_in_the_log(
 
 @pytest.mark.parametrize("call", ["checkpoint", "snapshot"])
 def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    shared, inside = Log._shared, threading.Event()
+    shared, inside = Log._exclusive, threading.Event()
 
     @contextlib.contextmanager
     def interrupted(log: Log) -> Iterator[None]:
@@ -87,7 +87,7 @@ def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.
         table = db.create_table("t", SCHEMA, ["id"])
         table.write(rows(0))
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr(Log, "_shared", interrupted)
+            patch.setattr(Log, "_exclusive", interrupted)
             db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._backend.node.shorten_log(WAIT_S)
             threading.Event().wait(WAIT_S)
         table.write(rows(1))

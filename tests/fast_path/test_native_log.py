@@ -16,9 +16,8 @@ import pytest
 from marble._core.net import Replicator
 from marble._core.raft import Proposal, build_entries, payload_at, verify_entries
 from marble.errors import InvariantError
-from marble.logstore.appended_frames import HELD_SYNCS
 from marble.logstore.log import Log, LogOptions
-from marble.runtime.env import SystemAppendFile, SystemFiles
+from marble.runtime.env import SystemFiles
 from marble.types import EntryKind, HardState
 
 WAIT_S = 30.0
@@ -177,15 +176,14 @@ def test_entries_do_not_wait_for_python_to_note_a_commit_index(tmp_path: Path, m
 def test_frames_of_groups_that_take_turns_settle_by_themselves(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     groups = [Alone(log, group) for group in range(3)]
-    for last in range(1, 3 * HELD_SYNCS):
+    for last in range(1, 24):
         for alone in groups:
             alone.write(command(last))
         groups[0].tell_log()  # The log hears of the others by their frames alone.
         log.sync()
         assert numbers(log, 0, 1, last + 1) == list(range(1, last + 1))
-        assert (log.cached_bytes > 0) == (last >= 2 * HELD_SYNCS)
     for group in (1, 2):
-        assert numbers(log, group, 1, log.last_index(group) + 1) == list(range(1, HELD_SYNCS))
+        assert numbers(log, group, 1, log.last_index(group) + 1) == list(range(1, 24))
     log.close()
 
 
@@ -230,8 +228,7 @@ def test_a_disk_that_fails_is_told_and_ends_the_log(tmp_path: Path) -> None:
     alone = Alone(log)
     alone.write(command(1))
     with log.appender as writer:
-        end, chain, file_end = writer.end()
-        writer.set_end(2**20, 1, end, chain, file_end, 0)  # Nobody has opened so many files.
+        writer.open(os.open(next(tmp_path.rglob("*.arrows")), os.O_RDONLY), *writer.end(), 0)
     alone.replicator.hold()
     alone.replicator.append([command(2)], 5)
     alone.replicator.release()
@@ -369,7 +366,7 @@ def test_a_log_that_has_not_heard_of_frames_writes_nothing_over_them(
     again.close()
 
 
-@pytest.mark.parametrize("step", ["sync_directory", "overwrite", "sync"])
+@pytest.mark.parametrize("step", ["sync_directory", "overwrite", "truncate"])
 def test_nothing_is_appended_to_a_log_that_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -384,9 +381,9 @@ def test_nothing_is_appended_to_a_log_that_has_failed(
         raise OSError(errno.EIO, "broken")
 
     with monkeypatch.context() as patch:
-        patch.setattr(SystemAppendFile if step == "sync" else SystemFiles, step, broken)
+        patch.setattr(SystemFiles, step, broken)
         with pytest.raises(InvariantError, match="broken"):
-            log.sync() if step == "sync" else log.roll()
+            log.roll()
     with contextlib.ExitStack() as stack:
         others = [stack.enter_context((tmp_path / f"other-{number}").open("wb")) for number in range(8)]
         alone.replicator.hold()

@@ -695,10 +695,8 @@ int main() {
   const char* path = "fast-path-threads.log";
   const int file = open(path, O_RDWR | O_CREAT | O_TRUNC, 0600);
   Check(file >= 0, "no file");
-  auto segment = std::make_shared<FrameAppender>(uint64_t{1} << 30);
-  SegmentEnd end;
-  end.descriptor = file;
-  segment->set_end(end);
+  auto segment = std::make_shared<FrameAppender>(uint64_t{1} << 30, 64 << 20);
+  Check(segment->Open(std::make_unique<SystemSegmentFile>(file), {.segment = 1}, 0).ok(), "not opened");
   // What Arrow makes when it is first used, and all threads share: the sanitizer does not see how Arrow guards that.
   ProposalData first;
   PlainTable table{.id = 1, .schema = Row(0)->schema(), .key = {0}};
@@ -729,8 +727,7 @@ int main() {
     Check(frame.offset == at, "frames that do not follow each other");
     at += frame.length;
   }
-  Check(at == segment->end().end && segment->TakeSyncs().first < written.size(), "no two frames shared a sync");
-  close(file);
+  Check(at == segment->end().offset && segment->TakeSyncs().first < written.size(), "no two frames shared a sync");
   std::remove(path);
   std::puts("sound");
 }

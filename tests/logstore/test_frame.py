@@ -17,7 +17,6 @@ from marble._core.raft import (
     Seal,
     check_entries,
     check_frame,
-    clip_entries,
     decode_frame,
     encode_frame,
     encode_header,
@@ -236,14 +235,12 @@ def test_runs_split_by_group_gap_and_rows_that_are_no_entries() -> None:
 
 @given(st.lists(st.sampled_from([0, 1, 64, 1000]), min_size=1, max_size=20), st.data())
 @settings(max_examples=100, deadline=None)
-def test_clip_and_sizes_are_as_their_twin(sizes: list[int], data: st.DataObject) -> None:
+def test_terms_and_sizes_are_those_of_the_rows(sizes: list[int], data: st.DataObject) -> None:
     batch = replaced(entries(1, [1] * len(sizes)), "payload", [bytes(size) for size in sizes])
     skip = data.draw(st.integers(0, len(sizes) - 1))
     batch, sizes = batch.slice(skip), sizes[skip:]
     row = data.draw(st.integers(0, len(sizes) - 1))
     end = data.draw(st.integers(row + 1, len(sizes)))
-    bytes_max = data.draw(st.sampled_from([-1, 0, 1, 63, 64, 65, 1000, 2**63 - 1]))
-    assert clip_entries(batch, row, end, bytes_max) == twin.clip(sizes, row, end, bytes_max)
     terms, found = terms_and_sizes(batch, row, end)
     assert list(memoryview(found).cast("Q")) == sizes[row:end]
     assert list(memoryview(terms).cast("Q")) == [1] * (end - row)
@@ -254,8 +251,6 @@ def test_ranges_outside_a_batch_are_refused() -> None:
     for row, end in ((0, 3), (1, 1), (-1, 1), (2, 3)):
         with pytest.raises(InvariantError):
             encode_frame([], [(batch, row, end)], 1, 0, 0, 0)
-        with pytest.raises(IndexError):
-            clip_entries(batch, row, end, 10)
         with pytest.raises(IndexError):
             terms_and_sizes(batch, row, end)
     with pytest.raises(InvariantError, match="without rows"):

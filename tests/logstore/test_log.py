@@ -323,14 +323,14 @@ def test_failed_sync_ends_the_log_for_ever(operation: int) -> None:
 
 
 def test_failure_while_a_segment_is_started_ends_the_log() -> None:
-    for operation in range(1, 11):
+    for operation in range(1, 12):
         files = disk(operation)
         log = Log.open(files, SMALL)
         log.append(1, None, entries(1, [1] * 5, size=1024))
         log.sync()
         log.append(1, None, entries(6, [1] * 5, size=1024))
         files.fail_at = files.operations + operation
-        if operation == 10:
+        if operation == 11:
             log.sync()
             continue
         with pytest.raises(InvariantError):

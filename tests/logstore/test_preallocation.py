@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import itertools
-import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,11 +11,11 @@ import pytest
 from logstore.recycling import KIB, OPTIONS, read_by_arrow, recycled, write_segments
 from logstore.support import SEGMENT, SMALL, SYNCED, contents, disk, entries, frame_ends, reopened
 
-from marble._core.raft import Seal, check_frame
+from marble._core.raft import FrameAppender, Seal, check_frame, zeros_behind
 from marble.errors import CorruptionError, InvariantError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
-from marble.logstore.preallocation import TERMINATOR_BYTES, zeros_behind
+from marble.logstore.preallocation import TERMINATOR_BYTES
 from marble.logstore.segment import segment_numbers
 from marble.logstore.show import rows as shown
 from marble.runtime.env import Files, SystemFiles
@@ -257,31 +255,6 @@ def test_room_is_used_while_the_disk_is_full() -> None:
     assert len(reopened(files, writable=True)[1][1]) == index - 1
 
 
-@pytest.mark.parametrize("writes_some", [False, True])
-def test_a_frame_that_fits_is_written_although_the_zeros_do_not(
-    writes_some: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    files = SystemFiles(tmp_path)
-    file = files.create("f")
-    written, places = os.pwritev, []
-
-    def full(descriptor: int, buffers: Sequence[Any], offset: int) -> int:
-        places.append(offset)
-        if sum(map(len, buffers)) <= 100:
-            return written(descriptor, buffers, offset)
-        if writes_some and not offset:
-            return written(descriptor, [buffers[0][:40]], offset)
-        raise OSError(errno.ENOSPC, "full")
-
-    monkeypatch.setattr(os, "pwritev", full)
-    file.write(b"x" * 100, 5000)
-    assert (file.size, file.room, files.read("f")) == (100, 0, b"x" * 100)
-    assert places == ([0, 40, 40] if writes_some else [0, 0])
-    with pytest.raises(OSError, match="full"):
-        file.write(b"y" * 101)
-    file.close()
-
-
 # -- readers beside a writer -------------------------------------------------------------------------------------------
 
 
@@ -375,33 +348,22 @@ def test_who_reads_what_is_written_over_meanwhile_hears_that_it_is_not_there() -
 
 
 @pytest.mark.parametrize("kind", ["system", "simulated"])
-def test_both_disks_have_room(kind: str, tmp_path: Path) -> None:
+def test_a_segment_is_written_over_unless_it_has_another_name(kind: str, tmp_path: Path) -> None:
     files: Files = SystemFiles(tmp_path) if kind == "system" else disk()
     files.make_directory("d")
-    file = files.create("d/f")
-    assert (file.size, file.room) == (0, 0)
-    file.write(b"abc", 5)
-    assert (file.size, file.room, files.read("d/f")) == (3, 5, b"abc" + bytes(5))
-    file.write(b"de")
-    assert (file.size, file.room, files.read("d/f")) == (5, 3, b"abcde" + bytes(3))
-    file.write(b"fghi", 2)
-    assert (file.size, file.room, files.read("d/f")) == (9, 2, b"abcdefghi" + bytes(2))
-    file.sync()
-    file.close()
-    again = files.reuse("d/f")
-    assert (again.size, again.room) == (0, 11)
-    again.write(b"AB", 1)
-    assert (again.size, again.room, files.read("d/f")) == (2, 9, b"AB\0defghi" + bytes(2))
-    end = files.open_append("d/f")
-    assert (end.size, end.room) == (11, 0)
+    files.overwrite("d/f", b"o" * 16 * KIB)
+    with FrameAppender(1 << 20, 1 << 20) as appender:
+        appender.create(files.open_segment("d/f"), "1", 1, 0, [], [])
+        _, end, _ = appender.end()
+        assert appender.room == 16 * KIB - end
+        appender.close()
+    assert files.read("d/f", end) == bytes(4 * KIB - end) + b"o" * 12 * KIB
     files.link("d/f", "d/g")
     assert not files.set_aside("d/f", "d/h")
     assert files.list("d") == ["f", "g"]
     files.remove("d/g")
     assert files.set_aside("d/f", "d/h")
     assert files.list("d") == ["h"]
-    again.close()
-    end.close()
 
 
 def test_a_crash_keeps_any_subset_of_the_sectors_that_were_written_over() -> None:
@@ -409,7 +371,7 @@ def test_a_crash_keeps_any_subset_of_the_sectors_that_were_written_over() -> Non
     for seed in range(100):
         files = disk(seed)
         files.put("log/f", b"o" * 2 * SECTOR_BYTES)
-        files.reuse("log/f").write(b"n" * 2 * SECTOR_BYTES)
+        files.open_segment("log/f").write([b"n" * 2 * SECTOR_BYTES], 0)
         files.crash()
         data = files.read("log/f")
         assert len(data) == 2 * SECTOR_BYTES

@@ -11,8 +11,7 @@ from logstore.support import disk, entries, reopened
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.reader import EntryReader
-from marble.logstore.segment_writer import SegmentWriter
-from marble.testing.disk import SimulatedFiles
+from marble.testing.disk import SimulatedFiles, SimulatedSegment
 
 OPTIONS = LogOptions(segment_bytes_max=8192, cache_bytes_max=0, frame_bytes_max=1 << 20)
 OLD = entries(1, [1, 1, 2], size=2048)
@@ -67,7 +66,7 @@ def test_what_a_new_leader_sends_meanwhile_counts(
         if when == "read and synced":
             log.sync()
 
-    before(monkeypatch, *((SegmentWriter, "write") if when == "written" else (EntryReader, "load")), send)
+    before(monkeypatch, *((SimulatedSegment, "write") if when == "written" else (EntryReader, "load")), send)
     log.purge()
     log.sync()
     log.purge()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -18,7 +20,7 @@ from marble.lsm.machine import TableMachine
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.replica.futures import Committed
-from marble.runtime.env import AppendFile, SystemFiles
+from marble.runtime.env import SystemFiles
 from marble.transport.wire.codec import Codec, Envelope
 from marble.types import Change, ChangeKind, EntryKind, Role
 
@@ -114,21 +116,29 @@ class HangingFiles(SystemFiles):
         self.gate = threading.Event()
         self.gate.set()
 
-    def create(self, path: str) -> AppendFile:
-        return self._gated(super().create(path))
+    def open_segment(self, path: str) -> GatedSegment:
+        return GatedSegment(self._path(path), self.gate)
 
-    def open_append(self, path: str) -> AppendFile:
-        return self._gated(super().open_append(path))
 
-    def _gated(self, file: AppendFile) -> AppendFile:
-        sync = file.sync
+class GatedSegment:
+    """A segment whose syncs wait for `gate`."""
 
-        def wait() -> None:
-            assert self.gate.wait(DEADLINE_S)
-            sync()
+    def __init__(self, path: Path, gate: threading.Event) -> None:
+        self._descriptor = os.open(path, os.O_WRONLY)
+        self._gate = gate
+        weakref.finalize(self, os.close, self._descriptor)
 
-        file.sync = wait
-        return file
+    def write(self, parts: Sequence[bytes], offset: int) -> int:
+        return os.pwritev(self._descriptor, parts, offset)
+
+    def truncate(self, size: int) -> None:
+        os.ftruncate(self._descriptor, size)
+
+    def sync(self) -> None:
+        assert self._gate.wait(DEADLINE_S)
+
+    def size(self) -> int:
+        return os.fstat(self._descriptor).st_size
 
 
 def eventually(condition: Callable[[], object], what: str) -> None:

@@ -49,7 +49,7 @@ def test_files_in_memory_are_files() -> None:
     files = MemoryFiles()
     files.make_directory("a/b")
     made = files.create("a/b/one")
-    made.write(b"hello", 3)
+    made.write(b"hello" + bytes(3))
     made.close()
     assert (files.size("a/b/one"), files.read("a/b/one", 1, 3), files.list("a")) == (8, b"ell", ["b"])
     mapped = files.map("a/b/one")
@@ -64,9 +64,7 @@ def test_files_in_memory_are_files() -> None:
     assert files.below("c").list("b") == []
     assert files.list(".") == ["c", "three"]
     files.overwrite("three", b"J")
-    again = files.reuse("three")
-    assert (again.size, again.room, files.read("three")) == (0, 5, b"Jello")
-    again.close()
+    assert files.read("three") == b"Jello"
     files.remove("three")
     files.remove_tree("c")
     assert files.list("") == []

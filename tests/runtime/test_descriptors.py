@@ -30,7 +30,7 @@ for call in (
     lambda: files.create("a").close(),
     lambda: files.overwrite("a", b"abc"),
     lambda: files.open_append("a").close(),
-    lambda: files.reuse("a").close(),
+    lambda: os.close(files.open_segment("a")),
     lambda: files.truncate("a", 2),
     lambda: files.sync_directory("tree"),
     lambda: files.remove_tree("tree"),

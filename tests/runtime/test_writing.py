@@ -20,11 +20,7 @@ class Syncs:
     def size(self) -> int:
         return len(self.content)
 
-    @property
-    def room(self) -> int:
-        return 0
-
-    def write(self, data: bytes | memoryview, zeros: int = 0) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         self.content += bytes(data)
         self.writes.append(len(data))
 

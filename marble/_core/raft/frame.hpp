@@ -39,6 +39,8 @@ constexpr int kColumns = kEntryColumns;
 constexpr int kPayload = kPayloadColumn;  // and so the number of columns of fixed width
 constexpr int kChecksum = 8;              // the column of checksums
 constexpr int kBuffers = 2 * kColumns + 1;
+// Upper bounds of what a frame takes besides payloads: its front with the padding of each buffer, and the fixed-width values of a row.
+constexpr int64_t kFrameOverheadBytesMax = kBatchFrontBytes + (kColumns + 1) * kAlignment, kFrameRowBytesMax = 57;
 
 struct Seal {
   uint64_t length = 0, segment = 0, position = 0, synced = 0, chain = 0, checksum = 0;

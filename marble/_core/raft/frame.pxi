@@ -25,6 +25,8 @@ cdef extern from "raft/frame.hpp" namespace "marble" nogil:
     const int64_t kAlignment
     const int64_t kMetadataBytesMax
     const int64_t kSealBytes
+    const int64_t kFrameOverheadBytesMax
+    const int64_t kFrameRowBytesMax
 
     cdef cppclass CSeal "marble::Seal":
         uint64_t length, segment, position, synced, chain, checksum
@@ -61,8 +63,8 @@ FRAME_ALIGNMENT = kAlignment
 FRAME_METADATA_BYTES_MAX = kMetadataBytesMax
 SEAL_MAGIC = b"marble-seal:"
 SEAL_BYTES = kSealBytes
-FRAME_OVERHEAD_BYTES_MAX = 768 + 11 * 64
-FRAME_ROW_BYTES_MAX = 57
+FRAME_OVERHEAD_BYTES_MAX = kFrameOverheadBytesMax
+FRAME_ROW_BYTES_MAX = kFrameRowBytesMax
 
 
 @cython.final
@@ -110,36 +112,36 @@ def encode_header(str version, uint64_t segment, uint64_t chain):
     return wrap_buffer(out), seal.checksum
 
 
-def encode_frame(list hard_states, list ranges, uint64_t segment, uint64_t position, uint64_t synced, uint64_t chain,
-                 snapshots=()):
-    cdef vector[StateRow] states
-    cdef vector[Entries] rows
-    cdef vector[shared_ptr[CRecordBatch]] held
-    cdef StateRow state
-    cdef CSeal seal
-    cdef shared_ptr[CBuffer] out
-    cdef shared_ptr[CRecordBatch] out_batch
-    cdef CStatus status
-    cdef int64_t nbytes = 0
+cdef vector[StateRow] state_rows(hard_states, snapshots) except *:
+    cdef vector[StateRow] rows
     for group, term, vote, commit in hard_states:
-        state.group, state.kind, state.index, state.term = group, kHardState, commit, term
-        state.session, state.sequence = vote, 0
-        states.push_back(state)
+        rows.push_back(StateRow(group, kHardState, commit, term, vote, 0))
     for group, index, term, last in snapshots:
-        state.group, state.kind, state.index, state.term = group, kSnapshot, index, term
-        state.session, state.sequence = 0, last
-        states.push_back(state)
+        rows.push_back(StateRow(group, kSnapshot, index, term, 0, last))
+    return rows
+
+
+cdef vector[Entries] entry_ranges(ranges, vector[shared_ptr[CRecordBatch]]* held) except *:
+    """The result points into the batches that are added to `held`."""
+    cdef vector[Entries] rows
     for batch, row, end in ranges:
         held.push_back(unwrap(batch))
         if not 0 <= row < end <= held.back().get().num_rows():
             raise InvariantError(f"rows {row} to {end} of a batch of {batch.num_rows}")
         rows.push_back(Entries.Of(held.back().get()[0]).Slice(row, end - row))
-        nbytes += TotalBufferSize(held.back().get()[0])
+    return rows
+
+
+def encode_frame(list hard_states, list ranges, uint64_t segment, uint64_t position, uint64_t synced, uint64_t chain,
+                 snapshots=()):
+    cdef vector[shared_ptr[CRecordBatch]] held
+    cdef vector[StateRow] states = state_rows(hard_states, snapshots)
+    cdef vector[Entries] rows = entry_ranges(ranges, &held)
+    cdef CSeal seal
+    cdef shared_ptr[CBuffer] out
+    cdef shared_ptr[CRecordBatch] out_batch
     seal.segment, seal.position, seal.synced, seal.chain = segment, position, synced, chain
-    cdef PyThreadState* released = release_gil(nbytes)
-    status = EncodeFrame(states, rows, &seal, &out, &out_batch)
-    take_gil(released)
-    raise_unless_encoded(status)
+    raise_unless_encoded(EncodeFrame(states, rows, &seal, &out, &out_batch))
     return wrap_buffer(out), wrap_batch(out_batch), seal.checksum
 
 
@@ -267,16 +269,6 @@ def terms_and_sizes(batch, int64_t row, int64_t end):
         out[i - row] = <uint64_t>(columns.offsets[i + 1] - columns.offsets[i])
     take_gil(released)
     return terms, sizes
-
-
-def clip_entries(batch, int64_t row, int64_t end, int64_t bytes_max):
-    cdef shared_ptr[CRecordBatch] rows = unwrap(batch)
-    cdef EntryColumns columns
-    open_columns(rows, &columns)
-    if not 0 <= row < end <= columns.rows:
-        raise IndexError(f"rows {row} to {end} of {columns.rows}")
-    end = clipped_end(columns, row, end, bytes_max)
-    return end, <int64_t>(columns.offsets[end] - columns.offsets[row])
 
 
 cdef int64_t clipped_end(const Entries& columns, int64_t row, int64_t end, int64_t bytes_max) noexcept:
