@@ -2,5 +2,5 @@
 
 `log` is appended to, synced and read; the native `FrameAppender` writes its frames. `scan` and `replay` read it when a node starts,
 `repair` cuts off its torn end.
-`snapshots` keeps those of a group, `incoming_snapshots` takes in what other nodes send, `contents` has the files they refer to.
+`snapshots` keeps those of a group, `incoming` takes in what other nodes send, `contents` has the files they refer to.
 """

@@ -4,8 +4,7 @@ Files, all in one directory; ``G``, ``I``, ``T`` are group, index and term as 8,
 
 - ``G-I-T.arrows``: a snapshot (`marble.logstore.snapshot_file`). It gets this name when all of it is durable, so a
   file of this name is whole, or damaged.
-- ``G-I-T-C-N.part``: what has arrived so far of one with checksum ``C`` and ``N`` bytes. Nothing in it is trusted after
-  a restart but rows that are sound, and these are written anew: see `marble.logstore.incoming_snapshots`.
+- ``G-I-T-C-N.part``: what has arrived so far of one with checksum ``C`` and ``N`` bytes. See `marble.logstore.incoming`.
 - ``*.tmp``: being written, or left by a crash; never read.
 
 Rule 1: a name that ends in ``.arrows`` is given by a rename after a sync of everything in the file, and relied upon only

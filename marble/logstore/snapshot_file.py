@@ -26,7 +26,7 @@ import pyarrow as pa
 from marble._core.raft import decode_payload
 from marble._core.rows import Xxh3, xxh3_64
 from marble.errors import CorruptionError, ProtocolError
-from marble.model.machine import FILES, FILES_SCHEMA, SNAPSHOT_SCHEMA, FileRef
+from marble.model.machine import FILES, FILES_SCHEMA, SNAPSHOT_SCHEMA, FileRef, file_key
 from marble.runtime.env import Files
 from marble.types import INDEX_MAX, NODE_ID_MAX, PAYLOAD_ALIGNMENT_BYTES, Members, SnapshotMeta
 
@@ -68,6 +68,11 @@ class SnapshotInfo:
     endpoints: Mapping[int, str] = field(hash=False)
     nbytes: int
     checksum: int
+
+    @property
+    def key(self) -> int:
+        """Identifies the file in requests for pieces, as `FileRef.key` does a table file."""
+        return file_key(f"{self.checksum:016x}")
 
     @property
     def meta(self) -> SnapshotMeta:

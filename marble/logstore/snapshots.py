@@ -3,7 +3,7 @@
 Rule 1: the newest snapshot is never removed, nor one that is pinned.
 
 Where they are is `marble.logstore.snapshot_directory`'s to say; one that comes from another node is
-`marble.logstore.incoming_snapshots`'s until all of it is here.
+`marble.logstore.incoming`'s until all of it is here.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import pyarrow as pa
 
-from marble.errors import CorruptionError, ProtocolError, UnavailableError, check
+from marble.errors import CorruptionError, UnavailableError, check
 from marble.logstore.contents import ContentFiles
-from marble.logstore.incoming_snapshots import IncomingSnapshots
+from marble.logstore.incoming import IncomingFiles
 from marble.logstore.snapshot_directory import DIRECTORY, TEMPORARY, SnapshotDirectory, snapshot_path
 from marble.logstore.snapshot_file import Encoder, FileReader, SnapshotInfo
 from marble.model.machine import FileRef
@@ -58,7 +58,7 @@ class SnapshotStore:
         """Whether a removal may not be durable yet: what it refers to must stay so long."""
         self._files_of: dict[SnapshotInfo, tuple[FileRef, ...]] = {}
         self._directory = SnapshotDirectory(files, group, settled)
-        self.incoming = IncomingSnapshots(self._directory, self._adopt)
+        self.incoming = IncomingFiles(self._directory, self.contents, self._adopt)
         """What is on its way from another node."""
         for name, index, term in self._directory.whole():
             self._take_in(self._verified(name, index, term))
@@ -188,27 +188,21 @@ class SnapshotStore:
         """Names of the files that the snapshots here consist of."""
         return {ref.name for info in self.infos() for ref in self.files(info)}
 
-    def piece(self, info: SnapshotInfo, offset: int, bytes_max: int) -> bytes:
-        """Bytes of the file from `offset` on: `bytes_max` of them, or fewer where it ends.
+    def piece(self, key: int, offset: int, bytes_max: int) -> bytes:
+        """Up to `bytes_max` bytes from `offset` of the snapshot or table file with this ``key``.
 
-        Raises
-        ------
-        UnavailableError
-            There is no such snapshot here any more: offer a newer one.
-        ProtocolError
-            `offset` is outside of the file, or `bytes_max` is not positive.
+        Raises UnavailableError if that file is missing, known to be corrupt, unreadable or too short.
         """
-        if not 0 <= offset < info.nbytes or bytes_max <= 0:
-            raise ProtocolError(f"asked for {bytes_max} bytes at {offset} of a snapshot of {info.nbytes} bytes")
-        wanted = min(bytes_max, info.nbytes - offset)
-        path = self._existing(info)
+        path = next((snapshot_path(info) for info in self.infos() if info.key == key), None) or self.contents.find(key)
+        if path is None:
+            raise UnavailableError(f"there is no valid file with key {key:016x} here")
         try:
-            data = self._files.read(path, offset, wanted)
-        except FileNotFoundError:
-            self._existing(info)  # Another thread may have pruned it since: then that is what the caller hears.
-            raise
-        if len(data) < wanted:
-            raise CorruptionError("a snapshot became shorter", self._files.describe(path), offset + len(data))
+            data = self._files.read(path, offset, bytes_max) if offset < self._files.size(path) else b""
+        except OSError as error:
+            # It may have been removed meanwhile. If the disk is failing, a local reader of the file will report that.
+            raise UnavailableError(f"{self._files.describe(path)} could not be read: {error}") from error
+        if not data:
+            raise UnavailableError(f"{self._files.describe(path)} has no bytes at offset {offset}")
         return data
 
     def prune(self, keep_from_index: int) -> int:
@@ -263,17 +257,16 @@ class SnapshotStore:
             check(self._pins[index] > 0, f"the snapshot at {index} is not pinned")
             self._pins[index] -= 1
 
-    def _adopt(self, path: str, info: SnapshotInfo, refs: tuple[FileRef, ...]) -> SnapshotInfo:
+    def _adopt(self, path: str, info: SnapshotInfo, refs: tuple[FileRef, ...]) -> None:
         """Give a file that was received and verified its name. One of this node's own that was made meanwhile is as good, and stays."""
         own = self._infos.get(info.index)
         if own is not None and own.term == info.term:
             # The same state, in other files: each node compacts for itself.
             self._files.remove(path)
-            return own
+            return
         self._directory.publish(path, snapshot_path(info))
         self._files_of[info] = refs
         self._take_in(info)
-        return info
 
     # -- files -------------------------------------------------------------------------------------------------------
 

@@ -48,8 +48,8 @@ class MessageKind(enum.IntEnum):
     QUIESCE = 14
     """A heartbeat that says: the group is idle; stop ticking until anybody has something to say."""
     SNAPSHOT_FETCH = 15
-    """Send the piece that starts at byte ``context`` of the snapshot at ``log_index`` of ``log_term``; or, if ``reject_hint``
-    is not 0, of the file whose name has that key (`marble.model.machine.FileRef.key`), which any node may have."""
+    """Requests the piece at offset ``context`` of the snapshot or table file whose key is ``reject_hint``
+    (`marble.replica.fetcher`). ``log_index`` and ``log_term`` name the snapshot that it is needed for."""
     SNAPSHOT_PIECE = 16
     """That piece; all numbers as in the question. ``reject``: there is no such snapshot any more, or no such file."""
     NODE_BEAT = 17

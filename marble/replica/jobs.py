@@ -10,6 +10,7 @@ Rule 3: an error that a job keeps has no traceback: its frames would hold what t
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -18,7 +19,8 @@ import pyarrow as pa
 
 from marble._core.raft import entry_span, membership_changes, payload_at
 from marble.config.members import decode_members
-from marble.errors import CorruptionError, MarbleError, ProtocolError, UnavailableError, check
+from marble.errors import CorruptionError, ProtocolError, UnavailableError, check
+from marble.logstore.incoming import Piece, RemoteFile
 from marble.logstore.snapshot_file import SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import FileRef, HealingMachine, MachineState, Pace, Result, StateMachine, StoredMachine
@@ -226,108 +228,63 @@ class WriteJob:
 
 
 class ReceiveJob:
-    """One step of receiving: begin or go on with a file, take in pieces, and if they were the last, verify all of it.
+    """Writes `pieces` of `file`, and completes it if they were the last. Without pieces it only finds out how much is there.
 
-    After `run` one of these holds: ``offset`` says where the next piece starts; ``missing`` says which files are needed
-    yet; ``arrived``: the file asked for is here; ``complete``: the snapshot is, with all its files; or ``error`` says why
-    it ended.
+    Afterwards ``error`` says why it failed, or ``missing`` lists the table files that a snapshot still needs, or the file has
+    ``arrived``, or ``offset`` is where the next piece starts.
 
     Parameters
     ----------
-    store
-        Where it goes.
-    info
-        The snapshot that is wanted; None if only `ref` is.
-    ref
-        A file that the snapshot refers to; None for the snapshot's own.
-    pieces
-        Offsets and bytes, in order and without gaps.
     healed
-        Told the name of the file, which stood damaged here, once it has arrived.
-    keep
-        Whether the snapshot becomes one of this node. If not, it can be read with `IncomingSnapshots.received` when it is
-        complete.
+        Called with the name of a table file that has arrived. It may replace a corrupt one that the machine waits for.
+    adopt
+        As in `marble.replica.fetcher.Fetch`.
     """
 
     def __init__(
         self,
         store: SnapshotStore,
-        info: SnapshotInfo | None,
-        ref: FileRef | None = None,
-        pieces: Sequence[tuple[int, pa.Buffer]] = (),
+        file: RemoteFile,
+        pieces: Sequence[Piece] = (),
         healed: Callable[[str], None] | None = None,
         *,
-        keep: bool = True,
+        adopt: bool = True,
     ) -> None:
-        self.info = info
-        self.ref = ref
+        self.group = store.group
+        self.file = file
         self.offset = 0
         self.missing: list[FileRef] = []
         self.arrived = False
-        self.complete = False
         self.error: Exception | None = None
-        self.group = store.group
-        self._store = store
+        self._incoming = store.incoming
         self._pieces = pieces
         self._healed = healed
-        self._keep = keep
+        self._adopt = adopt
 
     def run(self) -> None:
         """Raises nothing that a full disk or a wrong piece could cause."""
         pieces, self._pieces = self._pieces, ()
         try:
-            if self.ref is not None:
-                self._receive_file(self.ref, pieces)
-            else:
-                self._receive_snapshot(pieces)
-        except (OSError, MarbleError) as error:
-            if not isinstance(error, OSError | ProtocolError | CorruptionError | UnavailableError):
-                raise
+            self.offset = self._incoming.receive(self.file, pieces)
+            self.arrived = self.offset == self.file.nbytes and self._complete()
+        except (OSError, ProtocolError, CorruptionError, UnavailableError) as error:
             self.error = error.with_traceback(None)
+        if isinstance(self.error, OSError):
+            with contextlib.suppress(OSError):  # The disk may need the space.
+                self._incoming.discard_snapshot()
 
-    def _receive_snapshot(self, pieces: Sequence[tuple[int, pa.Buffer]]) -> None:
-        check(self.info is not None, "a job receives neither a snapshot nor a file")
-        assert self.info is not None
-        receiver = self._store.incoming.receive(self.info)
-        for offset, data in pieces:
-            receiver.write(offset, memoryview(data))
-        self.offset = receiver.offset
-        if not receiver.complete:
-            return
-        refs = receiver.check()
-        self.missing = self._store.contents.missing(refs) if refs else []
-        if not self.missing:
-            self._store.contents.discard()
-            if self._keep:
-                receiver.finish()
-            self.complete = True
-
-    def _receive_file(self, ref: FileRef, pieces: Sequence[tuple[int, pa.Buffer]]) -> None:
-        receiver = self._store.contents.receive(ref)
-        for offset, data in pieces:
-            receiver.write(offset, memoryview(data))
-        self.offset = receiver.offset
-        if receiver.complete:
-            receiver.finish()
+    def _complete(self) -> bool:
+        if isinstance(self.file, FileRef):
             if self._healed is not None:
-                self._healed(ref.name)
-            self.arrived = True
-
-
-class DiscardJob:
-    """What has arrived of a snapshot is not wanted any more."""
-
-    def __init__(self, group: int, store: SnapshotStore) -> None:
-        self.group = group
-        self.error: Exception | None = None
-        self._store = store
-
-    def run(self) -> None:
-        """Raises nothing that a failing disk could cause: nobody relies on these files."""
-        try:
-            self._store.incoming.discard_partial()
-        except OSError as error:
-            self.error = error.with_traceback(None)
+                self._healed(self.file.name)
+            return True
+        self.missing = self._incoming.missing(self.file)
+        if self.missing:
+            return False
+        self._incoming.discard_tables()
+        if self._adopt:
+            self._incoming.adopt(self.file)
+        return True
 
 
 class CollectJob:
@@ -342,8 +299,8 @@ class CollectJob:
     def run(self) -> None:
         """Raises nothing that a failing disk or a damaged snapshot could cause: then all of them stay."""
         try:
-            self._store.incoming.discard_partial()
-            self._store.contents.discard()
+            self._store.incoming.discard_snapshot()
+            self._store.incoming.discard_tables()
             self._machine.collect(self._store.kept)
         except (OSError, CorruptionError, UnavailableError) as error:
             self.error = error.with_traceback(None)
@@ -403,4 +360,4 @@ class ScrubJob(CompactJob):
 
 
 MachineJob = ApplyJob | RestoreJob | RebuildJob
-FileJob = WriteJob | ReceiveJob | DiscardJob | CollectJob
+FileJob = WriteJob | ReceiveJob | CollectJob

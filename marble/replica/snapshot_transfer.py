@@ -1,255 +1,209 @@
-"""Snapshots, and files that they refer to, on their way between the nodes of one group: the side that hands them out.
+"""Offers snapshots to peers, serves their requests for files, and has the snapshots fetched that the leader offers.
 
-The leader's core decides that a peer needs a snapshot (INSTALL_SNAPSHOT); what travels with that message describes it. The
-peer's driver asks for the pieces (SNAPSHOT_FETCH, each answered by SNAPSHOT_PIECE; `marble.replica.fetcher`), writes them in order to
-files, and only when all are whole and verified does its core see the INSTALL_SNAPSHOT.
+The leader's core decides that a peer needs a snapshot. Its INSTALL_SNAPSHOT carries only a description. The peer fetches the files
+(`marble.replica.fetcher`), and its core sees the message once they are complete and verified.
 
-Rule 1: the receiver drives. A sender keeps nothing of what it has sent.
-Rule 2: a snapshot that is being fetched is pinned at its sender, with all files that it refers to, as is the log behind it, or
-the peer would need another one as soon as it has this one. A peer that asks for nothing any more loses that, and its core is
-told.
-Rule 3: any node hands out any file that it has by its name. What is known to be damaged is handed to nobody.
-
-Messages of drivers carry the sender's term but prove nothing by it: a snapshot is a committed prefix, whoever sends it.
+A snapshot stays pinned, with its table files, while a peer requests pieces of it. The terms in these messages prove nothing and are
+not checked: a snapshot is a committed prefix of the log, whichever node sends it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import CorruptionError, ProtocolError, UnavailableError
+from marble.errors import ProtocolError, UnavailableError
 from marble.logstore.snapshot_file import SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.raft.messages import Message, MessageKind
 from marble.raft.progress import Progress, ProgressState
-from marble.replica.fetcher import Fetcher
-from marble.replica.jobs import DiscardJob, ReceiveJob
-from marble.replica.piece_window import PieceWindow
-from marble.replica.rebuilding import DESCRIPTION, describe
+from marble.replica.fetcher import Fetch, Fetcher, Outcome
+from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.transport.wire.codec import Envelope
-from marble.transport.wire.snapshot_rows import offer_of, offer_row, piece_row
+from marble.transport.wire.snapshot_rows import DESCRIPTION, offer_of, offer_row, piece_row
 from marble.types import Position
+
+PIN_TIMEOUTS: Final = 10
+"""A pin expires after so many request timeouts without a request."""
 
 
 @dataclass(slots=True)
-class _Sending:
-    """A peer fetches `info`, which is pinned. ``ticks`` since it asked for anything of it, or was offered it; whether it ``asked``."""
+class _Pin:
+    """Keeps `info` for a peer. It expires in `ticks`, unless the peer requests a piece."""
 
     info: SnapshotInfo
-    ticks: int = 0
-    asked: bool = False
+    ticks: int
+
+
+def described(group: int, envelope: Envelope) -> SnapshotInfo:
+    """The snapshot that the row of `envelope` describes. Raises ProtocolError if there is none."""
+    if envelope.batch is None:
+        raise ProtocolError(f"node {envelope.message.sender} announces a snapshot and does not describe it")
+    meta, endpoints, nbytes, checksum = offer_of(envelope.batch)
+    return SnapshotInfo(group, meta.index, meta.term, meta.members, endpoints, nbytes, checksum)
+
+
+def sources_of(info: SnapshotInfo, sender: int, node_id: int) -> list[int]:
+    """The peers that may have files of `info`: its `sender`, then the other members except this node."""
+    return [sender, *(node for node in info.members.all if node not in (sender, node_id))]
 
 
 class SnapshotTransfer:
-    """Both sides of one group. The driver's thread owns it.
+    """Both sides of the snapshot transfers of one group. Owned by the driver's thread.
 
     Parameters
     ----------
-    group, node_id
-        Stamped on messages.
-    store
-        The group's snapshots.
+    node_id
+        This node.
+    store, fetcher, policy
+        Those of the group.
     post
         Sends an envelope.
-    piece_bytes_max
-        What one message carries of a snapshot.
-    patience_ticks
-        After so many ticks without an answer a piece is asked for again, three times as a rule; a sender waits ten times
-        as long for its peer, and once as long for the first thing that it asks for.
-    healed
-        Told the name of a damaged file that was fetched anew (`marble.model.machine.HealingMachine`); by a job.
-    window_bytes_max
-        Of pieces that this node has asked for and not written yet.
+    install
+        Called with the leader's INSTALL_SNAPSHOT once the snapshot is here.
     """
 
     def __init__(
         self,
-        group: int,
         node_id: int,
         store: SnapshotStore,
+        fetcher: Fetcher,
+        policy: SnapshotPolicy,
         post: Callable[[Envelope], None],
-        piece_bytes_max: int,
-        patience_ticks: int,
-        healed: Callable[[str], None] | None = None,
-        window_bytes_max: int = 16 << 20,
+        install: Callable[[Message], None],
     ) -> None:
-        self._group = group
+        self._group = store.group
         self._node_id = node_id
         self._store = store
+        self._fetcher = fetcher
+        self._policy = policy
         self._post = post
-        self._piece_bytes_max = piece_bytes_max
-        self._patience_ticks = patience_ticks
-        self._sending: dict[int, _Sending] = {}
-        self._lent: dict[int, _Sending] = {}
-        """Snapshots that peers build from: pinned as well, but the log behind them need not stay."""
-        window = PieceWindow(window_bytes_max, piece_bytes_max)
-        self.fetching = Fetcher(
-            node_id, store, lambda message: post(Envelope(group, message)), patience_ticks, window, healed
-        )
+        self._install = install
+        self._offered: dict[int, _Pin] = {}
+        self._described: dict[int, _Pin] = {}
+        """For peers that rebuild their tables. They replay their own log, so the log here need not stay."""
+        self._offer: Message | None = None
+        """The INSTALL_SNAPSHOT whose snapshot is being fetched."""
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
     @property
     def pinned_index(self) -> int | None:
-        """The oldest snapshot that a peer is fetching: the log behind it must stay. None if nobody is."""
-        return min((sending.info.index for sending in self._sending.values()), default=None)
+        """The oldest snapshot that is on offer, if any. The log after it must stay, or the peer would need another one at once."""
+        return min((pin.info.index for pin in self._offered.values()), default=None)
 
     def offer(self, message: Message) -> Envelope:
-        """What the core's INSTALL_SNAPSHOT becomes: the message with its row. The snapshot is pinned from now on.
-
-        Raises UnavailableError if the snapshot is not here.
-        """
-        info = self._find(message.log_index, message.log_term)
+        """Add the description to the core's INSTALL_SNAPSHOT, and pin the snapshot. Raises UnavailableError if it is not here."""
+        info = self._find(message)
         if info is None:
             raise UnavailableError(f"there is no snapshot at {message.log_index} of term {message.log_term} here")
-        self.release(message.to)
-        self._store.pin(info.index)
-        self._sending[message.to] = _Sending(info)
-        return Envelope(
-            self._group, message, offer_row(self._group, info.meta, info.endpoints, info.nbytes, info.checksum)
-        )
+        # A peer that requests nothing has probably not received the offer, so the core is soon told to repeat it.
+        row = self._pin(self._offered, message.to, _Pin(info, self._policy.patience_ticks))
+        return Envelope(self._group, message, row)
 
-    def serve(self, fetch: Message, term: int) -> None:
-        """Answer a SNAPSHOT_FETCH."""
-        if fetch.context == DESCRIPTION:
-            self._describe(fetch, term)
-            return
-        for sending in (self._sending.get(fetch.sender), self._lent.get(fetch.sender)):
-            # A peer that heals files of its own asks, too, and is no nearer to the snapshot that was offered to it.
-            if sending is not None and (sending.info.index, sending.info.term) == (fetch.log_index, fetch.log_term):
-                sending.ticks, sending.asked = 0, True
-        row = None
-        try:
-            data = self._piece(fetch)
-        except UnavailableError, CorruptionError:
-            pass  # The answer without a row says so: the peer asks for it elsewhere.
-        else:
-            row = piece_row(self._group, Position(fetch.log_index, fetch.log_term), fetch.context, data)
-        self._answer(fetch, term, Position(fetch.log_index, fetch.log_term), row)
+    def release(self, peer: int) -> None:
+        """`peer` no longer needs the snapshot that it was offered."""
+        self._unpin(self._offered, peer)
 
-    def _describe(self, fetch: Message, term: int) -> None:
-        """Tell a peer of the newest snapshot here, and keep that while it is asked for."""
-        self._take_back(fetch.sender)
-        info = self._store.newest()
-        position, row = Position(0, 0), None
-        if info is not None:
-            self._store.pin(info.index)
-            self._lent[fetch.sender] = _Sending(info)
+    def serve(self, request: Message, term: int) -> None:
+        """Answer a SNAPSHOT_FETCH. Raises ProtocolError if it is malformed."""
+        position, row = Position(request.log_index, request.log_term), None
+        if request.context != DESCRIPTION:
+            row = self._piece(request, position)
+        elif (info := self._store.newest()) is not None:
             position = Position(info.index, info.term)
-            row = piece_row(self._group, position, DESCRIPTION, describe(info))
-        self._answer(fetch, term, position, row)
-
-    def _answer(self, fetch: Message, term: int, position: Position, row: pa.RecordBatch | None) -> None:
-        """Send what was asked for; without a `row` it is not to be had here."""
-        answer = Message(
+            row = self._pin(self._described, request.sender, _Pin(info, PIN_TIMEOUTS * self._policy.patience_ticks))
+        response = Message(
             MessageKind.SNAPSHOT_PIECE,
             self._node_id,
-            fetch.sender,
+            request.sender,
             term,
             log_index=position.index,
             log_term=position.term,
             reject=row is None,
-            reject_hint=fetch.reject_hint,
-            context=fetch.context,
+            reject_hint=request.reject_hint,
+            context=request.context,
         )
-        self._post(Envelope(self._group, answer, row))
+        self._post(Envelope(self._group, response, row))
 
-    def _take_back(self, peer: int) -> None:
-        """`peer` asks no longer for what it was lent."""
-        lent = self._lent.pop(peer, None)
-        if lent is not None:
-            self._store.unpin(lent.info.index)
-
-    def _piece(self, fetch: Message) -> bytes:
-        """What is asked for. Raises UnavailableError or CorruptionError if it is not to be had here."""
-        if not fetch.log_index or not fetch.log_term:
-            raise ProtocolError(f"node {fetch.sender} asks for a piece of nothing")
-        if fetch.reject_hint:
-            return self._store.contents.piece(fetch.reject_hint, fetch.context, self._piece_bytes_max)
-        info = self._find(fetch.log_index, fetch.log_term)
-        if info is None:
-            raise UnavailableError("there is no such snapshot here")
+    def _piece(self, request: Message, position: Position) -> pa.RecordBatch | None:
+        if not position.index or not position.term:
+            raise ProtocolError(f"node {request.sender} requests a piece without a log position")
+        for pin in (self._offered.get(request.sender), self._described.get(request.sender)):
+            # Requests for files that the peer repairs do not keep a snapshot pinned.
+            if pin is not None and Position(pin.info.index, pin.info.term) == position:
+                pin.ticks = PIN_TIMEOUTS * self._policy.patience_ticks
         try:
-            return self._store.piece(info, fetch.context, self._piece_bytes_max)
-        except OSError as error:
-            raise UnavailableError(f"a snapshot could not be read: {error}") from error
+            data = self._store.piece(request.reject_hint, request.context, self._policy.piece_bytes_max)
+        except UnavailableError:
+            return None
+        return piece_row(self._group, position, request.context, data)
 
-    def release(self, peer: int) -> None:
-        """`peer` needs its snapshot no longer."""
-        sending = self._sending.pop(peer, None)
-        if sending is not None:
-            self._store.unpin(sending.info.index)
+    def _pin(self, pins: dict[int, _Pin], peer: int, pin: _Pin) -> pa.RecordBatch:
+        """Returns the row that describes the pinned snapshot."""
+        info = pin.info
+        self._unpin(pins, peer)
+        self._store.pin(info.index)
+        pins[peer] = pin
+        return offer_row(self._group, info.meta, info.endpoints, info.nbytes, info.checksum)
 
-    def _find(self, index: int, term: int) -> SnapshotInfo | None:
-        return next((info for info in self._store.infos() if (info.index, info.term) == (index, term)), None)
+    def _unpin(self, pins: dict[int, _Pin], peer: int) -> None:
+        if (pin := pins.pop(peer, None)) is not None:
+            self._store.unpin(pin.info.index)
+
+    def _find(self, message: Message) -> SnapshotInfo | None:
+        position = (message.log_index, message.log_term)
+        return next((info for info in self._store.infos() if (info.index, info.term) == position), None)
 
     # -- receiving ---------------------------------------------------------------------------------------------------
 
     @property
     def receiving(self) -> SnapshotInfo | None:
-        """What is being fetched."""
-        return self.fetching.info
+        """The snapshot that is being fetched, for installation or for rebuilding."""
+        return self._fetcher.snapshot
 
-    def offered(self, envelope: Envelope) -> Message | None:
-        """A leader's INSTALL_SNAPSHOT: fetch what it offers.
+    def offered(self, envelope: Envelope) -> None:
+        """Fetch the snapshot of a leader's INSTALL_SNAPSHOT, in place of any other fetch. Raises ProtocolError."""
+        message, current = envelope.message, self._offer
+        info = described(self._group, envelope)
+        if self._find(message) is not None:
+            self._install(message)
+        elif current is None or current.log_index <= message.log_index or current.term < message.term:
+            self._offer = message
+            self._fetcher.start(Fetch(info, sources_of(info, message.sender, self._node_id), self._fetched))
 
-        Returns the message if the core may see it now, because the snapshot is here already.
-        """
-        message = envelope.message
-        if envelope.batch is None:
-            raise ProtocolError(f"node {message.sender} offers a snapshot and does not describe it")
-        if self._find(message.log_index, message.log_term) is not None:
-            return message
-        offer = offer_of(envelope.batch)
-        info = SnapshotInfo(
-            self._group,
-            offer.meta.index,
-            offer.meta.term,
-            offer.meta.members,
-            offer.endpoints,
-            offer.nbytes,
-            offer.checksum,
-        )
-        self.fetching.want(message, info)
-        return None
-
-    def arrived(self, envelope: Envelope) -> Message | None:
-        """A SNAPSHOT_PIECE. Returns an answer for the leader if there is nothing to be fetched any more."""
-        return self.fetching.arrived(envelope)
-
-    def take_job(self) -> ReceiveJob | DiscardJob | None:
-        """What is to be done with files next; `finish_job` follows."""
-        return self.fetching.take_job()
-
-    def finish_job(self, job: ReceiveJob | DiscardJob) -> Message | None:
-        """`job` has run. Returns a message for the core: that of the leader if all is here, or a refusal to be sent."""
-        return self.fetching.finish_job(job)
+    def _fetched(self, outcome: Outcome) -> None:
+        offer, self._offer = self._offer, None
+        assert offer is not None
+        if outcome is Outcome.FETCHED:
+            self._install(offer)
+        elif outcome is Outcome.FAILED:  # The leader may have a newer snapshot.
+            kind = MessageKind.INSTALL_SNAPSHOT_RESPONSE
+            refusal = Message(kind, self._node_id, offer.sender, offer.term, log_index=offer.log_index, reject=True)
+            self._post(Envelope(self._group, refusal))
 
     # -- time --------------------------------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
-        """Whether a peer fetches something here, or this node something there."""
-        return bool(self._sending or self._lent) or self.fetching.busy
+        """Whether a snapshot is pinned for a peer."""
+        return bool(self._offered or self._described)
 
     def tick(self, progress: Mapping[int, Progress]) -> list[int]:
-        """A tick has passed. `progress` is the core's. Returns the peers that have fallen silent."""
-        silent = []
-        for peer, sending in sorted(self._sending.items()):
-            sending.ticks += 1
-            state = progress.get(peer)
-            if state is None or state.state is not ProgressState.SNAPSHOT:
+        """A tick has passed. `progress` is the core's. Returns the peers that have stopped fetching what they were offered."""
+        for peer in list(self._offered):
+            if peer not in progress or progress[peer].state is not ProgressState.SNAPSHOT:
                 self.release(peer)
-            # Who has not asked at all has most likely not heard the offer. It is made again, and changes nothing where it was heard.
-            elif sending.ticks > (10 if sending.asked else 1) * self._patience_ticks:
-                self.release(peer)
-                silent.append(peer)
-        for peer, lent in list(self._lent.items()):
-            lent.ticks += 1
-            if lent.ticks > 10 * self._patience_ticks:
-                self._take_back(peer)
-        self.fetching.tick()
-        return silent
+        self._expire(self._described)
+        return self._expire(self._offered)
+
+    def _expire(self, pins: dict[int, _Pin]) -> list[int]:
+        for pin in pins.values():
+            pin.ticks -= 1
+        expired = sorted(peer for peer, pin in pins.items() if pin.ticks < 0)
+        for peer in expired:
+            self._unpin(pins, peer)
+        return expired

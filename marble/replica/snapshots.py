@@ -20,13 +20,15 @@ from marble.lsm.machine import TableMachine
 from marble.model.machine import HealingMachine, Pace, StateMachine, StoredMachine
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
+from marble.replica.fetcher import Fetcher
 from marble.replica.jobs import ApplyJob, CollectJob, Due, FileJob, Log, RebuildJob, RestoreJob, WriteJob
 from marble.replica.log_purger import LogPurger
-from marble.replica.rebuilding import DESCRIPTION
+from marble.replica.piece_window import PieceWindow
 from marble.replica.repair import Repair
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.replica.snapshot_transfer import SnapshotTransfer
 from marble.transport.wire.codec import Envelope
+from marble.transport.wire.snapshot_rows import DESCRIPTION
 from marble.types import SnapshotMeta
 
 GARBAGE_ASLEEP_BYTES: Final = 256 * 1024
@@ -69,17 +71,11 @@ class Snapshots:
         pace: Pace | None,
     ) -> None:
         self._healing = machine if isinstance(machine, HealingMachine) else None
-        self.transfer = SnapshotTransfer(
-            group,
-            raft.id,
-            store,
-            post,
-            policy.piece_bytes_max,
-            policy.patience_ticks,
-            None if self._healing is None else self._healing.healed,
-            policy.window_bytes_max,
-        )
-        self.repair = Repair(group, raft, log, self._healing, store, self.transfer, post, policy.patience_ticks)
+        window = PieceWindow(policy.window_bytes_max, policy.piece_bytes_max)
+        healed = None if self._healing is None else self._healing.healed
+        self._fetcher = Fetcher(raft.id, store, post, policy.patience_ticks, window, healed)
+        self.transfer = SnapshotTransfer(raft.id, store, self._fetcher, policy, post, self._fetched)
+        self.repair = Repair(raft, log, self._healing, store, self._fetcher, post, policy.patience_ticks)
         self.purger = LogPurger(group, raft, log, store, self._healing, policy, self._pinned_index)
         self.renewing = False
         """Whether the newest snapshot is of no use to others, and is being replaced."""
@@ -91,7 +87,6 @@ class Snapshots:
         self._stored = machine if isinstance(machine, StoredMachine) else None
         self._store = store
         self._policy = policy
-        self._post = post
         self._pace = pace
         self._wanted = False
         self._not_before = 0
@@ -210,7 +205,7 @@ class Snapshots:
             return None
         # Receiving goes first: without what is being received this node is of no use.
         # Removing goes before writing: snapshots may follow each other for as long as somebody writes.
-        self._out = self.transfer.take_job() or self._take_collect() or self._write
+        self._out = self._fetcher.job or self._take_collect() or self._write
         return self._out
 
     @property
@@ -246,13 +241,7 @@ class Snapshots:
                 # The disk may be full: not at once again.
                 self._not_before = self._raft.applied_index + max(1, self._policy.distance // 4)
             return
-        answer, fetching = self.transfer.finish_job(job), self.transfer.fetching
-        if fetching.built_from is not None:
-            self.repair.source, fetching.built_from = fetching.built_from, None
-        if answer is not None and answer.kind is MessageKind.INSTALL_SNAPSHOT:
-            self._install = answer
-        elif answer is not None:
-            self._post(Envelope(self._group, answer))
+        self._fetcher.finish_job(job)
 
     # -- the log -----------------------------------------------------------------------------------------------------
 
@@ -290,20 +279,21 @@ class Snapshots:
                     self._collect = False
                 return None
             case MessageKind.SNAPSHOT_PIECE:
-                refusal = self.transfer.arrived(envelope)
-                if refusal is not None:
-                    self._post(Envelope(self._group, refusal))
+                self._fetcher.arrived(envelope)
                 return None
             case _:
                 pass
         useless = message.log_index <= raft.commit_index or raft.log.matches(message.log_index, message.log_term)
         if message.term < raft.term or useless:
             return message
-        self._install = self.transfer.offered(envelope) or self._install
+        self.transfer.offered(envelope)
         self._collect = False
         if isinstance(self._out, WriteJob):
             self._out.give_up()
         return None
+
+    def _fetched(self, offer: Message) -> None:
+        self._install = offer
 
     def offer(self, message: Message) -> Envelope:
         """What offers a peer the snapshot that the core chose for it. Raises UnavailableError if that is not to be had."""
@@ -385,12 +375,13 @@ class Snapshots:
     @property
     def busy(self) -> bool:
         """Whether somebody's patience is counted in ticks: a peer is sent something, or asked for something."""
-        return self.transfer.busy or self.repair.busy
+        return self.transfer.busy or self._fetcher.busy or self.repair.busy
 
     def tick(self, ticks: int = 1) -> list[int]:
         """So many ticks have passed, only the last while this was `busy`. Returns peers that fetch no longer what they were offered."""
         self.repair.tick(installing=self.installing)
         self.age(ticks)
+        self._fetcher.tick()
         return self.transfer.tick(self._raft.progress)
 
     def age(self, ticks: int) -> None:

@@ -17,6 +17,7 @@ from marble.errors import CorruptionError
 from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import DIRECTORY, TableFiles
 from marble.lsm.store import StorePolicy
+from marble.model.machine import FileRef
 from marble.model.schema import TableInfo
 from marble.replica.jobs import (
     CollectJob,
@@ -198,8 +199,9 @@ class NodeTables:
             raise error
         changed = isinstance(job, RestoreJob | RebuildJob | WriteJob | CollectJob)
         changed |= isinstance(job, CompactJob) and self._loop.chance(0.5)
-        changed |= isinstance(job, ReceiveJob) and (job.arrived or job.complete)
-        if isinstance(job, ReceiveJob) and job.info is None and job.arrived:
+        changed |= isinstance(job, ReceiveJob) and job.arrived
+        installing = replica.driver.snapshots is not None and replica.driver.snapshots.expects_files
+        if isinstance(job, ReceiveJob) and job.arrived and isinstance(job.file, FileRef) and not installing:
             self._context.injected["healed files"] += 1
         with self._files.undisturbed():
             if changed:

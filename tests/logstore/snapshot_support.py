@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import pyarrow as pa
 
-from marble.logstore.incoming_snapshots import SnapshotReceiver
+from marble.errors import CorruptionError
+from marble.logstore.incoming import Piece, RemoteFile
 from marble.logstore.snapshot_file import SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
-from marble.model.machine import SNAPSHOT_SCHEMA
+from marble.model.machine import SNAPSHOT_SCHEMA, FileRef
+from marble.replica.jobs import ReceiveJob
 from marble.runtime.env import Files
 from marble.types import Members, SnapshotMeta
 
@@ -53,6 +56,38 @@ def check_whole(files: Files, indexes: Sequence[int]) -> SnapshotStore:
     return store
 
 
-def transfer(source: SnapshotStore, info: SnapshotInfo, receiver: SnapshotReceiver, size: int = 400) -> None:
-    while not receiver.complete:
-        receiver.write(receiver.offset, source.piece(info, receiver.offset, size))
+def transfer(source: SnapshotStore, file: RemoteFile, target: SnapshotStore, size: int = 400) -> int:
+    """Bring `file` from `source` to `target`. Returns how many bytes of it were missing."""
+    start = offset = target.incoming.receive(file)
+    while offset < file.nbytes:
+        offset = target.incoming.receive(file, [(offset, source.piece(file.key, offset, size))])
+    return file.nbytes - start
+
+
+def fetch_file(source: SnapshotStore, file: RemoteFile, target: SnapshotStore, size: int, **options: Any) -> ReceiveJob:
+    """Run the jobs for one file as the fetcher does. Returns the last one."""
+    pieces: list[Piece] = []
+    resumed = True
+    while True:
+        job = ReceiveJob(target, file, pieces, **options)
+        job.run()
+        if isinstance(job.error, CorruptionError) and resumed:  # What a crash had left of it was torn.
+            pieces, resumed = [], False
+        elif job.error is not None:
+            raise job.error
+        elif job.arrived or job.missing:
+            return job
+        else:
+            pieces = [(job.offset, source.piece(file.key, job.offset, size))]
+            resumed &= job.offset > 0
+
+
+def fetch_snapshot(
+    source: SnapshotStore, info: SnapshotInfo, target: SnapshotStore, size: int = 400, **options: Any
+) -> list[FileRef]:
+    """`fetch_file` for `info` and the table files that `target` lacks. Returns those."""
+    missing = fetch_file(source, info, target, size, **options).missing
+    for ref in missing:
+        fetch_file(source, ref, target, size, **options)
+    assert not missing or fetch_file(source, info, target, size, **options).arrived
+    return missing

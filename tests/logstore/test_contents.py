@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from logstore.snapshot_support import ENDPOINTS, meta, state
+from logstore.snapshot_support import ENDPOINTS, fetch_snapshot, meta, state, transfer
 from logstore.support import disk
 from node.file_machine import content_name, files_batch
 
@@ -16,7 +16,6 @@ from marble.errors import CorruptionError, InvariantError, ProtocolError, Unavai
 from marble.logstore.contents import ContentFiles
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import FileRef
-from marble.replica.jobs import ReceiveJob
 from marble.runtime.env import Files, SystemFiles
 from marble.testing.disk import DiskCrash, SimulatedFiles
 
@@ -32,16 +31,6 @@ def put(files: SimulatedFiles, data: bytes) -> FileRef:
     ref = FileRef(content_name(data), len(data))
     files.put(path_of(ref), data)
     return ref
-
-
-def receive(contents: ContentFiles, source: ContentFiles, ref: FileRef) -> int:
-    """Fetch a file; returns how many bytes were asked for."""
-    receiver = contents.receive(ref)
-    asked = ref.nbytes - receiver.offset
-    while not receiver.complete:
-        receiver.write(receiver.offset, source.piece(ref.key, receiver.offset, PIECE))
-    receiver.finish()
-    return asked
 
 
 @pytest.fixture
@@ -74,10 +63,8 @@ def test_a_snapshot_that_refers_to_what_cannot_be_is_refused(ref: FileRef) -> No
     info = store.write(meta(3), {}, [files_batch([ref])])
     with pytest.raises(CorruptionError, match="refers to a file"):
         store.files(info)
-    receiver = SnapshotStore(disk(), 1).incoming.receive(info)
-    receiver.write(0, store.piece(info, 0, info.nbytes))
     with pytest.raises(CorruptionError, match="refers to a file"):
-        receiver.check()
+        transfer(store, info, SnapshotStore(disk(), 1))
 
 
 def test_one_file_has_one_length() -> None:
@@ -117,28 +104,27 @@ def test_what_is_missing(files: SimulatedFiles) -> None:
 
 
 def test_pieces_are_the_file() -> None:
-    source = ContentFiles(SOURCE_FILES, 1)
     for ref, data in zip(REFS, CONTENTS, strict=True):
-        parts = [source.piece(ref.key, at, PIECE) for at in range(0, ref.nbytes, PIECE)]
+        parts = [SOURCE.piece(ref.key, at, PIECE) for at in range(0, ref.nbytes, PIECE)]
         assert b"".join(parts) == data
-        for offset, size in ((-1, 5), (ref.nbytes, 5), (0, 0)):
-            with pytest.raises(ProtocolError, match="asked for"):
-                source.piece(ref.key, offset, size)
+        for offset in (ref.nbytes, 2**63 - 1):
+            with pytest.raises(UnavailableError, match="no bytes at offset"):
+                SOURCE.piece(ref.key, offset, 5)
 
 
 def test_no_piece_of_what_is_not_there_or_damaged(files: SimulatedFiles) -> None:
-    contents = ContentFiles(files, 1)
+    store = SnapshotStore(files, 1)
     with pytest.raises(UnavailableError):
-        contents.piece(REFS[0].key, 0, 10)
+        store.piece(REFS[0].key, 0, 10)
     put(files, CONTENTS[0])
-    assert contents.piece(REFS[0].key, 0, 10) == CONTENTS[0][:10]
-    contents.blame([REFS[0].name])
+    assert store.piece(REFS[0].key, 0, 10) == CONTENTS[0][:10]
+    store.contents.blame([REFS[0].name])
     with pytest.raises(UnavailableError):
-        contents.piece(REFS[0].key, 0, 10)
-    contents.blame([])
+        store.piece(REFS[0].key, 0, 10)
+    store.contents.blame([])
     files.remove(path_of(REFS[0]))
     with pytest.raises(UnavailableError, match="could not be read"):
-        contents.piece(REFS[0].key, 0, 10)
+        store.piece(REFS[0].key, 0, 10)
 
 
 def test_verify(files: SimulatedFiles) -> None:
@@ -164,112 +150,75 @@ def test_verify(files: SimulatedFiles) -> None:
 
 
 def test_received_on_a_real_disk(tmp_path: Path) -> None:
-    contents = ContentFiles(SystemFiles(tmp_path), 1)
+    store = SnapshotStore(SystemFiles(tmp_path), 1)
     for ref in REFS:
-        assert receive(contents, SOURCE.contents, ref) == ref.nbytes
-        contents.verify(ref)
+        assert transfer(SOURCE, ref, store) == ref.nbytes
+        store.contents.verify(ref)
     assert sorted(path.name for path in (tmp_path / "tables").iterdir()) == sorted(
         path_of(ref).split("/")[1] for ref in REFS
     )
 
 
 def test_pieces_arrive_doubled_overlapping_and_with_gaps(files: SimulatedFiles) -> None:
-    contents, ref = ContentFiles(files, 1), REFS[2]
-    receiver = contents.receive(ref)
-    receiver.write(0, CONTENTS[2][:100])
-    receiver.write(0, CONTENTS[2][:100])
-    receiver.write(50, CONTENTS[2][50:200])
-    assert contents.receive(ref) is receiver
-    assert receiver.offset == 200
+    store, ref, data = SnapshotStore(files, 1), REFS[2], CONTENTS[2]
+    assert store.incoming.receive(ref, [(0, data[:100]), (0, data[:100]), (50, data[50:200]), (0, data[:10])]) == 200
     for offset, size in ((201, 5), (-1, 2), (200, ref.nbytes)):
         with pytest.raises(ProtocolError, match="of which 200 are there"):
-            receiver.write(offset, b"x" * size)
-    with pytest.raises(ProtocolError, match="missing"):
-        receiver.finish()
-    assert not contents.has(ref)
-    assert receive(contents, SOURCE.contents, ref) == ref.nbytes - 200
-    with pytest.raises(InvariantError, match="after it was closed"):
-        receiver.write(0, b"x")
+            store.incoming.receive(ref, [(offset, b"x" * size)])
+    assert not store.contents.has(ref)
+    assert transfer(SOURCE, ref, store) == ref.nbytes - 200
+    store.contents.verify(ref)
 
 
 def test_what_is_not_as_its_name_says_gets_no_name(files: SimulatedFiles) -> None:
-    contents, ref = ContentFiles(files, 1), REFS[1]
-    receiver = contents.receive(ref)
-    receiver.write(0, b"?" + CONTENTS[1][1:])
-    with pytest.raises(CorruptionError, match="fetched anew"):
-        receiver.finish()
+    store, ref = SnapshotStore(files, 1), REFS[1]
+    with pytest.raises(CorruptionError, match="fetched again"):
+        store.incoming.receive(ref, [(0, b"?" + CONTENTS[1][1:])])
     assert files.list("tables") == []
-    assert receive(contents, SOURCE.contents, ref) == ref.nbytes
+    assert transfer(SOURCE, ref, store) == ref.nbytes
 
 
 def test_another_process_goes_on_and_several_files_wait(files: SimulatedFiles) -> None:
-    contents = ContentFiles(files, 1)
-    contents.receive(REFS[3]).write(0, CONTENTS[3][:2000])
-    contents.receive(REFS[2]).write(0, CONTENTS[2][:1000])
-    again = ContentFiles(files, 1)
-    assert again.receive(REFS[3]).offset == 2000
-    assert again.receive(REFS[2]).offset == 1000
-    again.discard([REFS[3]])
-    third = ContentFiles(files, 1)
-    assert receive(third, SOURCE.contents, REFS[3]) == REFS[3].nbytes - 2000
-    assert receive(third, SOURCE.contents, REFS[2]) == REFS[2].nbytes
-    third.discard()
+    incoming = SnapshotStore(files, 1).incoming
+    for number, size in ((3, 2000), (2, 1000), (1, 500)):
+        incoming.receive(REFS[number], [(0, CONTENTS[number][:size])])
+    again = SnapshotStore(files, 1)
+    assert transfer(SOURCE, REFS[3], again) == REFS[3].nbytes - 2000
+    assert transfer(SOURCE, REFS[2], again) == REFS[2].nbytes - 1000
+    again.incoming.discard_tables()
     assert all(name.endswith(".arrow") for name in files.list("tables"))
+    assert transfer(SOURCE, REFS[1], again) == REFS[1].nbytes
 
 
 def test_a_part_that_is_too_long_is_not_gone_on_with(files: SimulatedFiles) -> None:
     files.put(path_of(REFS[0]).replace(".arrow", ".part"), bytes(REFS[0].nbytes + 1))
-    assert receive(ContentFiles(files, 1), SOURCE.contents, REFS[0]) == REFS[0].nbytes
+    assert transfer(SOURCE, REFS[0], SnapshotStore(files, 1)) == REFS[0].nbytes
 
 
 def test_groups_share_the_directory(files: SimulatedFiles) -> None:
-    one, two = ContentFiles(files, 1), ContentFiles(files, 2)
-    one.receive(REFS[0]).write(0, CONTENTS[0][:100])
-    two.receive(REFS[0]).write(0, CONTENTS[0][:200])
-    one.discard()
-    assert ContentFiles(files, 2).receive(REFS[0]).offset == 200
-    assert one.receive(REFS[0]).offset == 0
+    one, two = SnapshotStore(files, 1).incoming, SnapshotStore(files, 2).incoming
+    one.receive(REFS[0], [(0, CONTENTS[0][:100])])
+    two.receive(REFS[0], [(0, CONTENTS[0][:200])])
+    one.discard_tables()
+    assert SnapshotStore(files, 2).incoming.receive(REFS[0]) == 200
+    assert one.receive(REFS[0]) == 0
 
 
 def test_a_healed_file_takes_the_place_of_the_damaged_one(files: SimulatedFiles) -> None:
-    contents = ContentFiles(files, 1)
+    store = SnapshotStore(files, 1)
     ref = put(files, CONTENTS[1])
     files.flip_bit(path_of(ref), 99)
-    contents.blame([ref.name])
-    receive(contents, SOURCE.contents, ref)
-    assert contents.damaged == frozenset()
-    contents.verify(ref)
+    store.contents.blame([ref.name])
+    transfer(SOURCE, ref, store)
+    assert store.contents.damaged == frozenset()
+    store.contents.verify(ref)
 
 
 # -- crashes -------------------------------------------------------------------------------------------------------------
 
 
-def run(store: SnapshotStore, ref: FileRef | None) -> ReceiveJob:
-    """Receive one file, the snapshot's own if `ref` is None, as the jobs of a follower do."""
-    job = ReceiveJob(store, INFO, ref)
-    job.run()
-    while job.error is None and not (job.arrived or job.complete or job.missing):
-        data = (
-            SOURCE.piece(INFO, job.offset, PIECE) if ref is None else SOURCE.contents.piece(ref.key, job.offset, PIECE)
-        )
-        job = ReceiveJob(store, INFO, ref, [(job.offset, data)])
-        job.run()
-    if job.error is not None:
-        raise job.error
-    return job
-
-
 def receive_all(files: Files) -> None:
-    store = SnapshotStore(files, 1)
-    job = run(store, None)
-    for ref in job.missing:
-        # What is left of a torn part may be wrong once.
-        with contextlib.suppress(CorruptionError):
-            run(store, ref)
-        if not store.contents.has(ref):
-            run(store, ref)
-    if job.missing:
-        assert run(store, None).complete
+    fetch_snapshot(SOURCE, INFO, SnapshotStore(files, 1), PIECE)
 
 
 def check_whole(files: SimulatedFiles) -> SnapshotStore:

@@ -17,6 +17,7 @@ from logstore.snapshot_support import (
     check_whole,
     content,
     expected,
+    fetch_snapshot,
     meta,
     state,
     transfer,
@@ -24,7 +25,7 @@ from logstore.snapshot_support import (
 )
 from logstore.support import disk
 
-from marble.errors import CorruptionError, InvariantError, ProtocolError, UnavailableError
+from marble.errors import CorruptionError, InvariantError, UnavailableError
 from marble.logstore.snapshot_file import FILE_SCHEMA, SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.machine import SNAPSHOT_SCHEMA
@@ -67,9 +68,7 @@ def test_on_a_real_disk(tmp_path: Path) -> None:
     info = write(store, 10, 8, 300_000)
     assert content(store, info) == expected(10, 8, 300_000)
     target = SnapshotStore(SystemFiles(tmp_path / "other"), 1)
-    receiver = target.incoming.receive(info)
-    transfer(store, info, receiver, 1 << 20)
-    assert receiver.finish() == info
+    fetch_snapshot(store, info, target, 1 << 20)
     reopened = SnapshotStore(SystemFiles(tmp_path / "other"), 1)
     assert content(reopened, info) == expected(10, 8, 300_000)
     assert [path.name for path in (tmp_path / "other" / "snapshots").iterdir()] == [NAME(10).split("/")[1]]
@@ -90,9 +89,9 @@ def test_groups_share_the_directory(files: SimulatedFiles) -> None:
     one, two = SnapshotStore(files, 1), SnapshotStore(files, 2)
     info = write(one, 10)
     other = two.write(meta(30), {}, state(30))
-    two.incoming.receive(SnapshotInfo(2, 40, 2, MEMBERS, {}, 500, 1)).write(0, b"x" * 100)
+    two.incoming.receive(SnapshotInfo(2, 40, 2, MEMBERS, {}, 500, 1), [(0, b"x" * 100)])
     one.incoming.receive(SnapshotInfo(1, 40, 2, MEMBERS, {}, 500, 1))
-    one.incoming.discard_partial()
+    one.incoming.discard_snapshot()
     files.put("snapshots/00000002-x.tmp", b"x")
     files.put("snapshots/README", b"x")
     assert SnapshotStore(files, 1).infos() == [info]
@@ -137,8 +136,7 @@ def test_received_in_small_synced_parts() -> None:
     source = SnapshotStore(disk(), 1)
     info = write(source, 10, 5, 700_000)
     files = Watched()
-    receiver = SnapshotStore(files, 1).incoming.receive(info)
-    transfer(source, info, receiver, 3 << 20)
+    transfer(source, info, SnapshotStore(files, 1), 3 << 20)
     assert max(files.synced) == SYNC_BYTES
     assert sum(files.synced) == info.nbytes
 
@@ -203,8 +201,8 @@ def test_what_was_pruned_is_unavailable(files: SimulatedFiles) -> None:
     old = write(store, 10)
     write(store, 20)
     store.prune(20)
-    with pytest.raises(UnavailableError, match="no snapshot at 10 of term 2 here any more"):
-        store.piece(old, 0, 10)
+    with pytest.raises(UnavailableError, match="no valid file"):
+        store.piece(old.key, 0, 10)
     with pytest.raises(UnavailableError, match="no snapshot at 10"):
         store.read(old)
 
@@ -222,8 +220,8 @@ def test_a_piece_of_what_is_pruned_while_it_is_asked_for_is_unavailable(
         return type(files).read(files, path, offset, size)
 
     monkeypatch.setattr(files, "read", read)
-    with pytest.raises(UnavailableError, match="no snapshot at 10 of term 2 here any more"):
-        store.piece(old, 0, 10)
+    with pytest.raises(UnavailableError, match="could not be read"):
+        store.piece(old.key, 0, 10)
 
 
 # -- pieces --------------------------------------------------------------------------------------------------------------
@@ -233,53 +231,37 @@ def test_pieces_are_the_file(files: SimulatedFiles) -> None:
     store = SnapshotStore(files, 1)
     info = write(store, 10)
     whole = files.read(NAME(10))
-    assert b"".join(store.piece(info, at, 77) for at in range(0, info.nbytes, 77)) == whole
-    assert store.piece(info, 5, 1 << 30) == whole[5:]
-    for offset, size in ((-1, 5), (info.nbytes, 5), (0, 0), (0, -1)):
-        with pytest.raises(ProtocolError, match="asked for"):
-            store.piece(info, offset, size)
-    files.cut(NAME(10), 100)
-    with pytest.raises(CorruptionError, match="offset 100"):
-        store.piece(info, 90, 20)
+    assert b"".join(store.piece(info.key, at, 77) for at in range(0, info.nbytes, 77)) == whole
+    assert store.piece(info.key, 5, 1 << 30) == whole[5:]
+    with pytest.raises(UnavailableError, match="no bytes at offset"):
+        store.piece(info.key, info.nbytes, 5)
 
 
-def test_pieces_arrive_doubled_overlapping_and_with_gaps(files: SimulatedFiles) -> None:
+def test_a_snapshot_counts_only_once_it_is_adopted(files: SimulatedFiles) -> None:
     source = SnapshotStore(disk(), 1)
     info = write(source, 10)
     store = SnapshotStore(files, 1)
-    receiver = store.incoming.receive(info)
-    assert receiver.offset == 0
-    receiver.write(0, source.piece(info, 0, 100))
-    receiver.write(0, source.piece(info, 0, 100))
-    receiver.write(50, memoryview(source.piece(info, 50, 150)))
-    assert receiver.offset == 200
-    for offset, size in ((201, 5), (-1, 2), (200, info.nbytes)):
-        with pytest.raises(ProtocolError, match="of which 200 are there"):
-            receiver.write(offset, b"x" * size)
-    with pytest.raises(ProtocolError, match="missing"):
-        receiver.finish()
-    assert store.incoming.receive(info) is receiver
-    transfer(source, info, receiver)
+    store.incoming.receive(info, [(0, source.piece(info.key, 0, 100))])
+    with pytest.raises(UnavailableError, match="incomplete"):
+        store.incoming.adopt(info)
+    transfer(source, info, store)
     assert store.infos() == []
-    assert receiver.finish() == info
+    assert [row for batch in store.incoming.received(info) for row in batch.to_pylist()] == expected(10)
+    store.incoming.adopt(info)
     assert store.infos() == [info]
     assert content(store, info) == expected(10)
-    with pytest.raises(InvariantError, match="after it was closed"):
-        receiver.write(0, b"x")
 
 
 def test_another_snapshot_takes_the_place_of_the_one_under_way(files: SimulatedFiles) -> None:
     source = SnapshotStore(disk(), 1)
     old, new = write(source, 10), write(source, 20)
     store = SnapshotStore(files, 1)
-    store.incoming.receive(old).write(0, source.piece(old, 0, 1000))
-    receiver = store.incoming.receive(new)
-    assert receiver.offset == 0
+    store.incoming.receive(old, [(0, source.piece(old.key, 0, 1000))])
+    assert store.incoming.receive(new) == 0
     assert len(files.list("snapshots")) == 1
-    transfer(source, new, receiver)
-    receiver.finish()
-    assert store.incoming.receive(old).offset == 0
-    store.incoming.discard_partial()
+    fetch_snapshot(source, new, store)
+    assert store.incoming.receive(old) == 0
+    store.incoming.discard_snapshot()
     assert files.list("snapshots") == [NAME(20).split("/")[1]]
 
 
@@ -288,11 +270,10 @@ def test_one_that_was_made_here_while_it_was_on_its_way_stays(files: SimulatedFi
     source = SnapshotStore(disk(), 1)
     theirs = write(source, 10, count=4)
     store = SnapshotStore(files, 1)
-    receiver = store.incoming.receive(theirs)
-    transfer(source, theirs, receiver)
+    transfer(source, theirs, store)
     own = write(store, 10)
     assert own != theirs
-    assert receiver.finish() == own
+    store.incoming.adopt(theirs)
     assert store.infos() == [own]
     assert content(store, own) == expected(10)
     assert files.list("snapshots") == [NAME(10).split("/")[1]]
@@ -320,15 +301,15 @@ def test_what_was_damaged_on_its_way_is_fetched_anew(files: SimulatedFiles) -> N
     source = SnapshotStore(disk(), 1)
     info = write(source, 10)
     store = SnapshotStore(files, 1)
-    receiver = store.incoming.receive(info)
-    receiver.write(0, b"?" + source.piece(info, 1, info.nbytes))
-    with pytest.raises(CorruptionError, match="damaged on its way"):
-        receiver.finish()
-    assert files.list("snapshots") == []
-    receiver = store.incoming.receive(info)
-    assert receiver.offset == 0
-    transfer(source, info, receiver)
-    assert receiver.finish() == info
+    for at in range(0, info.nbytes, 97):
+        data = bytearray(source.piece(info.key, 0, info.nbytes))
+        data[at] ^= 1
+        with pytest.raises(CorruptionError, match="fetched again"):
+            store.incoming.receive(info, [(0, bytes(data))])
+        assert files.list("snapshots") == []
+    assert transfer(source, info, store) == info.nbytes
+    store.incoming.adopt(info)
+    assert store.infos() == [info]
 
 
 @pytest.mark.parametrize(
@@ -346,10 +327,8 @@ def test_a_file_that_is_not_what_was_announced(
     source = SnapshotStore(disk(), 1)
     info = write(source, 10)
     store = SnapshotStore(files, 1)
-    receiver = store.incoming.receive(claim(info))
-    transfer(source, info, receiver)
     with pytest.raises(CorruptionError, match="instead of"):
-        receiver.finish()
+        transfer(source, claim(info), store)
     assert store.infos() == []
     assert files.list("snapshots") == []
 
@@ -411,9 +390,7 @@ INFO = SOURCE.write(meta(20), ENDPOINTS, state(20))
 
 
 def receive_all(files: SimulatedFiles) -> None:
-    receiver = SnapshotStore(files, 1).incoming.receive(INFO)
-    transfer(SOURCE, INFO, receiver, 900)
-    receiver.finish()
+    fetch_snapshot(SOURCE, INFO, SnapshotStore(files, 1), 900)
 
 
 @pytest.mark.long(sample=4)
@@ -438,29 +415,28 @@ def test_a_crash_at_every_operation_of_receiving(seed: int, fault: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_receiving_goes_on_after_a_crash_with_what_is_sound(seed: int) -> None:
+def test_receiving_goes_on_after_a_crash(seed: int) -> None:
     files = disk(seed)
-    receiver = SnapshotStore(files, 1).incoming.receive(INFO)
+    incoming = SnapshotStore(files, 1).incoming
     half = INFO.nbytes // 2
-    receiver.write(0, SOURCE.piece(INFO, 0, half))
+    incoming.receive(INFO, [(0, SOURCE.piece(INFO.key, 0, half))])
     files.sync_directory("snapshots")
     files.lose_power_at = files.operations + 1
     with pytest.raises(DiskCrash):
-        receiver.write(half, SOURCE.piece(INFO, half, 1000))
+        incoming.receive(INFO, [(half, SOURCE.piece(INFO.key, half, 1000))])
     files.crash()
-    receiver = SnapshotStore(files, 1).incoming.receive(INFO)
-    assert half - 1500 < receiver.offset <= half + 1000, "only whole messages are kept, and of those all"
-    transfer(SOURCE, INFO, receiver)
-    receiver.finish()
+    store = SnapshotStore(files, 1)
+    assert half <= store.incoming.receive(INFO) <= half + 1000
+    fetch_snapshot(SOURCE, INFO, store)
     check_whole(files, (20,))
 
 
 def test_what_an_earlier_process_was_receiving_makes_room_for_another(files: SimulatedFiles) -> None:
     source = SnapshotStore(disk(), 1)
     old = write(source, 10)
-    SnapshotStore(files, 1).incoming.receive(old).write(0, source.piece(old, 0, 1000))
+    SnapshotStore(files, 1).incoming.receive(old, [(0, source.piece(old.key, 0, 1000))])
     store = SnapshotStore(files, 1)
-    assert store.incoming.receive(INFO).offset == 0
+    assert store.incoming.receive(INFO) == 0
     (name,) = files.list("snapshots")
     assert f"{INFO.checksum:016x}" in name
 
@@ -470,24 +446,21 @@ def test_a_part_that_is_longer_than_announced_is_not_gone_on_with(files: Simulat
     (name,) = files.list("snapshots")
     longer = SnapshotStore(disk(), 1)
     info = write(longer, 20, 9)
-    files.put(f"snapshots/{name}", longer.piece(info, 0, info.nbytes))
-    assert SnapshotStore(files, 1).incoming.receive(INFO).offset == 0
+    files.put(f"snapshots/{name}", longer.piece(info.key, 0, info.nbytes))
+    assert SnapshotStore(files, 1).incoming.receive(INFO) == 0
 
 
 def test_receiving_goes_on_after_a_failed_sync_with_what_is_written_anew(files: SimulatedFiles) -> None:
     """What a failed sync has marked clean looks sound and is nowhere: syncing that file again would prove nothing."""
     store = SnapshotStore(files, 1)
-    receiver = store.incoming.receive(INFO)
-    receiver.write(0, SOURCE.piece(INFO, 0, 1000))
+    store.incoming.receive(INFO, [(0, SOURCE.piece(INFO.key, 0, 1000))])
     files.fail_at = files.operations + 2
     with pytest.raises(OSError, match="simulated"):
-        receiver.write(1000, SOURCE.piece(INFO, 1000, INFO.nbytes))
-    with pytest.raises(InvariantError, match="closed"):
-        receiver.finish()
-    receiver = store.incoming.receive(INFO)
-    assert receiver.offset > 2000, "all of it looks sound"
-    transfer(SOURCE, INFO, receiver)
-    receiver.finish()
+        store.incoming.receive(INFO, [(1000, SOURCE.piece(INFO.key, 1000, INFO.nbytes))])
+    with pytest.raises(UnavailableError):
+        store.incoming.adopt(INFO)
+    assert transfer(SOURCE, INFO, store) == 0, "all of it can be read"
+    store.incoming.adopt(INFO)
     files.crash()
     assert check_whole(files, (20,)).newest() == INFO
 

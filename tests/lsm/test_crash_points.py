@@ -16,6 +16,7 @@ from functools import cache
 from typing import Any, Final
 
 import pytest
+from logstore.snapshot_support import fetch_file, fetch_snapshot
 from lsm.harness import GROUP, Harness, Noting
 from lsm.test_crashes import LOG
 from node.ring import Ring
@@ -32,7 +33,6 @@ from marble.logstore.snapshots import SnapshotStore
 from marble.lsm.machine import TableMachine
 from marble.model.machine import FileRef
 from marble.replica.identity import IDENTITY_FILE, seal
-from marble.replica.jobs import ReceiveJob
 from marble.runtime.env import SystemRandom
 from marble.testing.disk import DiskCrash, SimulatedFiles
 
@@ -180,39 +180,11 @@ def littered(seed: int) -> Life:
     return life
 
 
-def receive(life: Life, info: SnapshotInfo | None, ref: FileRef | None, **more: Any) -> ReceiveJob:
-    """Fetch one file, piece by piece, as `marble.replica.fetcher` has it done."""
-    source = peer()
-
-    def run(pieces: list[Any]) -> ReceiveJob:
-        job = ReceiveJob(life.harness.snapshots, info, ref, pieces, **more)
-        job.run()
-        if job.error is not None:
-            raise job.error
-        return job
-
-    job = run([])
-    while not (job.arrived or job.complete or job.missing):
-        if ref is None:
-            assert info is not None
-            data = source.snapshots.piece(info, job.offset, PIECE_BYTES)
-        else:
-            data = source.snapshots.contents.piece(ref.key, job.offset, PIECE_BYTES)
-        job = run([(job.offset, memoryview(data))])
-    return job
-
-
-def fetch(life: Life, **more: Any) -> SnapshotInfo:
+def fetch(life: Life, **options: Any) -> SnapshotInfo:
     info = peer().snapshots.newest()
     assert info is not None
-    while not (job := receive(life, info, None, **more)).complete:
-        assert life.lacks is None or {ref.name for ref in job.missing} <= life.lacks
-        for ref in job.missing:
-            try:
-                receive(life, info, ref, **more)
-            except CorruptionError:
-                # It went on from what the crash had left of it, and that was at fault: it is thrown away, and fetched whole.
-                receive(life, info, ref, **more)
+    missing = fetch_snapshot(peer().snapshots, info, life.harness.snapshots, PIECE_BYTES, **options)
+    assert life.lacks is None or {ref.name for ref in missing} <= life.lacks
     return info
 
 
@@ -249,7 +221,10 @@ def damaged(seed: int) -> Life:
 
 def heal(life: Life) -> None:
     machine = life.harness.machine
-    assert receive(life, None, life.damaged, healed=machine.healed).arrived
+    assert life.damaged is not None
+    assert fetch_file(
+        peer().snapshots, life.damaged, life.harness.snapshots, PIECE_BYTES, healed=machine.healed
+    ).arrived
     assert machine.damaged() == []
     life.check()
 
@@ -267,9 +242,9 @@ def rebuild(life: Life) -> None:
     """The machine is built from the peer's snapshot, which does not become one of this node, and then writes its own."""
     harness = life.harness
     harness.snapshots.contents.blame([ref.name for ref in harness.machine.damaged()])
-    info = fetch(life, keep=False, healed=harness.machine.healed)
+    info = fetch(life, adopt=False, healed=harness.machine.healed)
     harness.machine.rebuild(info.index, harness.snapshots.incoming.received(info), [])
-    harness.snapshots.incoming.discard_partial()
+    harness.snapshots.incoming.discard_snapshot()
     harness.snapshot()
     assert harness.machine.damaged() == []
     life.end = info.index

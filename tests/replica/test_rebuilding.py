@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import itertools
 
 import pytest
 from node.ring import ELECTION_TICKS, Ring, expected, write
@@ -16,12 +17,13 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.raft.messages import Message, MessageKind
-from marble.replica.rebuilding import ASK_AGAIN_FACTOR, DESCRIPTION, Rebuilder, describe, described
+from marble.replica.repair import RETRY_TIMEOUTS
+from marble.replica.snapshot_transfer import described
 from marble.replica.snapshots import GARBAGE_TICKS
 from marble.testing.disk import SimulatedFiles
-from marble.transport.wire.codec import Envelope
-from marble.transport.wire.snapshot_rows import piece_row
-from marble.types import Change, ChangeKind, Members, Position, Role
+from marble.transport.wire.codec import Codec, Envelope
+from marble.transport.wire.snapshot_rows import DESCRIPTION
+from marble.types import Change, ChangeKind, Members, Role
 
 TICKS = 400
 """More than the files, the wait after the last peer, and a snapshot take."""
@@ -200,15 +202,22 @@ def test_a_peer_that_is_silent_is_passed_over() -> None:
 
 
 def test_a_peer_that_takes_a_snapshot_is_asked_again_soon_and_then_ever_more_seldom() -> None:
-    questions: list[Message] = []
-    rebuilder, asked_at = Rebuilder(1, questions.append, patience_ticks=2), []
-    for tick in range(80):
-        rebuilder.tick(term=1)
-        rebuilder.ask([2], term=1, first_index=10)
-        if len(questions) > len(asked_at):
-            asked_at.append(tick)
-            rebuilder.too_old(term=1)
-    assert asked_at == [0, 2, 6, 14, 30, 50, 70]
+    ring = apart(57, 2)
+    with pytest.raises(CorruptionError):
+        ring[2].rows()
+    ring.drop = lambda sender, to, envelope: envelope.message.context == DESCRIPTION
+    asked_at: list[int] = []
+    for tick in range(TICKS):
+        ring[2].sent.clear()
+        ring.tick()
+        for question in [message for message in ring[2].sent if message.context == DESCRIPTION]:
+            asked_at += [tick] * (question.to == 1)
+            refusal = Message(MessageKind.SNAPSHOT_PIECE, question.to, 2, 1, reject=True, context=DESCRIPTION)
+            ring[2].driver.receive(Envelope(0, refusal))
+    pauses = [later - earlier for earlier, later in itertools.pairwise(asked_at)]
+    longest = RETRY_TIMEOUTS * RING_POLICY.patience_ticks
+    assert len(pauses) > 6
+    assert pauses == [min(2 << number, longest) for number in range(len(pauses))]
 
 
 def test_nobody_to_ask_costs_a_question_now_and_then() -> None:
@@ -218,7 +227,7 @@ def test_nobody_to_ask_costs_a_question_now_and_then() -> None:
     ring.drop = lambda sender, to, envelope: envelope.message.kind is MessageKind.SNAPSHOT_PIECE
     ring.tick(TICKS)
     questions = [message for message in ring[2].sent if message.context == DESCRIPTION]
-    assert 2 <= len(questions) <= 2 * (1 + TICKS // (ASK_AGAIN_FACTOR * 10))
+    assert 2 <= len(questions) <= 2 * (1 + TICKS // (RETRY_TIMEOUTS * RING_POLICY.patience_ticks))
     assert ring[2].machines[0].damaged()
 
 
@@ -231,17 +240,11 @@ def test_a_description_is_what_was_described_or_refused() -> None:
     transfer = ring[1].driver.snapshots.transfer
     transfer._post = sent.append
     transfer.serve(fetch, 1)
-    (answer,) = sent
+    (packet,) = Codec("c", 1, 1 << 20).encode(2, sent)
+    (answer,) = Codec("c", 2, 1 << 20).decode(1, *packet)
     assert described(0, answer) == info
-    assert describe(info)
-    for data in (b"", b"x" * 16, b"x" * 64):
-        with pytest.raises(ProtocolError):
-            described(0, forged(answer, data))
-
-
-def forged(answer: Envelope, data: bytes) -> Envelope:
-    position = Position(answer.message.log_index, answer.message.log_term)
-    return Envelope(0, answer.message, piece_row(0, position, DESCRIPTION, data) if data else None)
+    with pytest.raises(ProtocolError):
+        described(0, answer._replace(batch=None))
 
 
 def test_files_that_only_an_old_snapshot_needs_do_not_pile_up() -> None:

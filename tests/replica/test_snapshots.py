@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from logstore.snapshot_support import fetch_snapshot
 from node.ring import POLICY, Ring, expected, write
 
 from marble.errors import CorruptionError, InvariantError
@@ -246,10 +247,7 @@ def bring(ring: Ring) -> int:
     """Put the leader's newest snapshot at node 3, whole, and let the leader's offer of it come; returns its index."""
     leader, follower = ring[1].driver, ring[3].driver
     info = ring[1].stores[0].newest()
-    receiver = ring[3].stores[0].incoming.receive(info)
-    while not receiver.complete:
-        receiver.write(receiver.offset, ring[1].stores[0].piece(info, receiver.offset, 4096))
-    receiver.finish()
+    fetch_snapshot(ring[1].stores[0], info, ring[3].stores[0], 4096)
     message = Message(
         MessageKind.INSTALL_SNAPSHOT,
         1,

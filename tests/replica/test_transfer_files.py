@@ -54,8 +54,9 @@ def test_a_follower_fetches_the_files_that_it_lacks_and_no_others() -> None:
     sent = pieces(ring, 1)
     refs = {ref.key: ref for ref in ring[1].stores[0].files(ring[3].stores[0].newest())}
     assert len(had & refs.keys()) > 3
-    assert sent.keys() - {0} == refs.keys() - had
-    for key in sent.keys() - {0}:
+    del sent[ring[3].stores[0].newest().key]
+    assert sent.keys() == refs.keys() - had
+    for key in sent:
         assert sent[key] == -(-refs[key].nbytes // POLICY.piece_bytes_max)
     assert ring[1].raft.progress[3].state is ProgressState.REPLICATE
     # And it goes on from these files after a restart.
@@ -105,8 +106,7 @@ def test_what_had_arrived_before_a_restart_does_not_come_again() -> None:
     ring.tick(11 * POLICY.patience_ticks + 5)
     assert ring[3].rows() == expected(110)
     again = [piece for piece, count in Counter(arrived).items() if count > 1 and piece in written]
-    # The end of the snapshot's own file, which is read anew.
-    assert len(again) <= 1
+    assert again == []
 
 
 def test_another_leader_goes_on_where_the_first_one_ended() -> None:
@@ -133,7 +133,8 @@ def test_another_leader_goes_on_where_the_first_one_ended() -> None:
     ring.elect(2)
     ring.tick(11 * POLICY.patience_ticks + 5)
     assert ring[3].rows() == expected(110)
-    files = [(key, offset) for key, offset, _ in arrived if key]
+    tables = {ref.key for ref in ring[3].machines[0].refs}
+    files = [(key, offset) for key, offset, _ in arrived if key in tables]
     assert len(files) <= len(set(files)) + 1
     assert {sender for _, _, sender in arrived} == {1, 2}
 
@@ -149,7 +150,7 @@ def test_a_damaged_file_of_the_leader_comes_from_another_peer() -> None:
     ring.tick(8)
     assert ring[3].rows() == expected(110)
     assert pieces(ring, 2)[ref.key] > 0
-    assert 0 not in pieces(ring, 2)
+    assert info.key not in pieces(ring, 2)
 
 
 def test_a_file_that_is_nowhere_to_be_had_refuses_the_snapshot() -> None:

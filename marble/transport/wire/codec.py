@@ -35,7 +35,7 @@ from marble._core.raft import (
 from marble._core.rows import xxh3_64
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
-from marble.transport.wire.snapshot_rows import offer_of, piece_of
+from marble.transport.wire.snapshot_rows import DESCRIPTION, offer_of, piece_of
 from marble.types import NO_NODE, NODE_ID_MAX, Members, Position
 
 NO_PEER_OF: Final = "cannot be the id of a peer of node"
@@ -300,7 +300,7 @@ class Codec:
             if kind is MessageKind.APPEND_ENTRIES:
                 entries, changes = entry_span(batch), membership_changes(batch)
             elif kind is not MessageKind.PROPOSAL:
-                members = _check_snapshot(kind, batch, Position(log_index, log_term), term)
+                members = _check_snapshot(kind, batch, Position(log_index, log_term), term, context)
         elif kind is MessageKind.APPEND_ENTRIES:
             entries = EntrySpan.of(log_index + 1, [])
         message = Message(
@@ -333,15 +333,20 @@ def _rows_of(message: Message) -> int:
     return 1 if message.kind in (MessageKind.INSTALL_SNAPSHOT, MessageKind.PROPOSAL) else 0
 
 
-def _check_snapshot(kind: MessageKind, batch: pa.RecordBatch, position: Position, term: int) -> Members | None:
+def _check_snapshot(
+    kind: MessageKind, batch: pa.RecordBatch, position: Position, term: int, offset: int
+) -> Members | None:
     """Check that `batch` fits a message about the snapshot at `position`; the members that an offer brings."""
-    if kind is MessageKind.INSTALL_SNAPSHOT:
-        meta = offer_of(batch).meta
-        found, members = Position(meta.index, meta.term), meta.members
-        if meta.term > term:
-            raise ProtocolError(f"the offer of a snapshot of term {meta.term} by a leader of term {term}")
+    members = None
+    if kind is MessageKind.SNAPSHOT_PIECE and offset != DESCRIPTION:
+        found = piece_of(batch).position
     else:
-        found, members = piece_of(batch).position, None
+        meta = offer_of(batch).meta
+        found = Position(meta.index, meta.term)
+        if kind is MessageKind.INSTALL_SNAPSHOT:
+            members = meta.members
+            if meta.term > term:
+                raise ProtocolError(f"the offer of a snapshot of term {meta.term} by a leader of term {term}")
     if found != position:
         raise ProtocolError(f"a {kind.name} of {position} with a row of {found}")
     return members

@@ -18,7 +18,7 @@ Rule 2: a row from a peer is judged by the same functions that read it, so there
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 
@@ -26,6 +26,9 @@ from marble._core.raft import payload_at, snapshot_row
 from marble.config.members import decode_members, encode_members
 from marble.errors import InvariantError, ProtocolError, check
 from marble.types import INDEX_MAX, PAYLOAD_ALIGNMENT_BYTES, EntryKind, Position, SnapshotMeta
+
+DESCRIPTION: Final = 2**62
+"""As the offset in a SNAPSHOT_FETCH, asks for the newest snapshot. The SNAPSHOT_PIECE that answers carries the row of an offer."""
 
 
 class Offer(NamedTuple):
