@@ -95,7 +95,7 @@ def test_no_module_imports_itself_in_a_circle() -> None:
 def test_decisions_are_pure_and_kernels_compute() -> None:
     raft = {used for name, all_used in MODULES.items() if room_of(name) == "raft" for used in all_used}
     assert {used for used in raft - PURE if room_of(used) != "raft"} == set()
-    core = {used for name in ("rows", "lsm", "raft") for used in MODULES[f"marble._core.{name}"]}
+    core = {used for name in ("rows", "lsm", "raft", "apply") for used in MODULES[f"marble._core.{name}"]}
     assert {used for used in core if re.fullmatch(WORLD, used)} == set()
 
 

@@ -47,6 +47,9 @@ cdef class Snapshot:
     cdef shared_ptr[CState] state
 
 
+cdef Snapshot snapshot_of(const shared_ptr[CState]& state)
+
+
 cdef extern from "lsm/sstable.hpp" namespace "marble" nogil:
     cdef cppclass CIndexHead "marble::IndexHead":
         uint64_t blocks, rows, tombstones, first_index, last_index, has_ttl
@@ -80,6 +83,10 @@ cdef extern from "lsm/sstable.hpp" namespace "marble" nogil:
         CStatus ReadZones(shared_ptr[CRecordBatch]* out) noexcept
         CStatus CheckZones() noexcept
         CStatus Verify(string* name) noexcept
+
+
+# As `raise_status`, but a corrupt file raises CorruptionError.
+cdef int raise_read_status(const CStatus& status) except -1
 
 
 cdef class BlockCache:

@@ -1,4 +1,4 @@
-"""Memtables, sstables, reads across them, and the application of small changes."""
+"""Memtables, sstables, reads across them, and the payloads of transactions."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -10,8 +10,7 @@ from libcpp cimport bool as cbool
 from libcpp.memory cimport make_shared, shared_ptr, unique_ptr
 from libcpp.string cimport string
 from libcpp.string_view cimport string_view
-from libcpp.unordered_set cimport unordered_set
-from libcpp.utility cimport move, pair
+from libcpp.utility cimport move
 from libcpp.vector cimport vector
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CArray, CArrayData, CBuffer, CRecordBatch, CSchema
@@ -35,4 +34,4 @@ cdef object _MAKER = object()
 include "lsm/memtable.pxi"
 include "lsm/sstable.pxi"
 include "lsm/reader.pxi"
-include "apply/small_changes.pxi"
+include "apply/change_parts.pxi"

@@ -22,6 +22,7 @@ cdef extern from "raft/entry_columns.hpp" namespace "marble" nogil:
 
     cdef cppclass OwnedEntries(Entries):
         shared_ptr[CRecordBatch] Batch()
+        shared_ptr[CBuffer] Payload(int64_t row) except +
 
 
 cdef extern from "raft/entry_batch.hpp" namespace "marble" nogil:

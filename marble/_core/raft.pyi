@@ -273,18 +273,6 @@ def group_of_entries(batch: pa.RecordBatch) -> int:
 def payload_at(batch: pa.RecordBatch, row: int) -> pa.Buffer:
     """The payload of row `row`, sharing the batch's memory. Raises IndexError."""
 
-def write_run(
-    batch: pa.RecordBatch, row: int, table: PlainTable
-) -> tuple[list[int], pa.RecordBatch | None, pa.Buffer | None]:
-    """The small writes into `table` that `batch` has from row `row` on, put together.
-
-    Returns
-    -------
-    list of int, pyarrow.RecordBatch, pyarrow.Buffer
-        How many rows each of the writes has; all of them; and for each row the index of its entry, as uint64. It ends before the
-        first entry that is another one, large, or wrong.
-    """
-
 def followed_runs(
     batch: pa.RecordBatch, tables: dict[int, PlainTable | None], refused: Iterable[int]
 ) -> list[int | tuple[int, int, pa.RecordBatch, bytes]]:

@@ -214,7 +214,12 @@ class Catalog:
 
     def revised(self, info: TableInfo) -> Catalog:
         """This catalog when the group takes something else into the table `info`, which has the same columns as before."""
-        return self._with({**self.by_name, info.name: info}, self.next_id)
+        # Not by `_with`, which looks at each table: every step of a distributed transaction comes here.
+        by_name, by_id = self.by_name | {info.name: info}, self.by_id | {info.id: info}
+        former = self.by_former_id
+        if info.lineage is not None:
+            former = MappingProxyType({**former, **{each.id: info for each in info.definitions if each is not info}})
+        return Catalog(self.next_id, MappingProxyType(by_name), MappingProxyType(by_id), former)
 
     def passed(self, id_: int) -> Catalog:
         """This catalog when no table can get this id any more."""

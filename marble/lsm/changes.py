@@ -20,15 +20,14 @@ from marble._core.plain import checked_table
 from marble._core.raft import entry_heads, followed_runs, payload_at
 from marble._core.rows import KeyCodec
 from marble.lsm import payload
-from marble.lsm.apply import stamped
-from marble.lsm.kept_rows import RowsInOrder
-from marble.lsm.merge import first_places, merge
+from marble.lsm.kept_rows import RowsInOrder, null_rows
+from marble.lsm.merge import count_keys, merge
 from marble.lsm.outcomes import KnownOutcomes
-from marble.lsm.replaced import null_rows
 from marble.model.alteration import carried, column_numbers, default_of
 from marble.model.changes import ALTER, DELETE, DELETE_RANGE, DROP, WRITE, change_schema
 from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows
+from marble.model.table_options import stamped
 from marble.types import EntryKind
 
 _INDEX_TYPE: Final = pa.int64()
@@ -93,7 +92,7 @@ class TableChanges:
         if operation.kind is EntryKind.WRITE:
             written = self.info.as_of(operation.table)
             rows = carried(payload.decode_rows(operation.payload, written), written, self.info)
-            rows = stamped(rows, self.info, time_us)
+            rows = stamped(rows, self.info.options, time_us)
             if replaced is not None:
                 self._add_written(rows, index, replaced)
                 return
@@ -113,7 +112,7 @@ class TableChanges:
     def _add_written(self, rows: pa.RecordBatch, index: int, replaced: RowsInOrder) -> None:
         """`rows` were written as they are, or merged with those that they `replaced`."""
         if self.info.options.merge and rows.num_rows:
-            there = replaced.take(len(first_places(rows.select(list(self.info.key)))))
+            there = replaced.take(count_keys(rows.select(list(self.info.key))))
             rows = merge(self.info, filter_rows(there, there.column(self.info.key[0]).is_valid()), rows)
             self._add(WRITE, rows, index, there)
         else:

@@ -1,80 +1,54 @@
-"""Which rows somebody wants of a table of which transactions hold some: see `marble.model.joint_changes`."""
+"""Which keys an entry needs, and the errors for keys that a distributed transaction has locked. See `marble.model.joint_changes`."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 import pyarrow as pa
 
-from marble._core.lsm import keys_of_parts
+from marble._core.apply import keys_of_parts
+from marble._core.plain import checked_table
 from marble._core.rows import KeyCodec, PlainTable
 from marble.errors import UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
-from marble.model.joint_changes import ALL_KEYS, Keys, StepKind, holders
+from marble.model.joint_changes import ALL_KEYS, Keys, StepKind
 from marble.model.leases import LEASES
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
-
-def check_free(part: payload.Condition | payload.Operation, info: TableInfo) -> None:
-    """Raise UnavailableError if a transaction holds some of the rows of `info` that `part` is about."""
-    if info.held and holders(info.held, info.origin, keys_of(part, info)):
-        raise held(info.name)
+Described = Callable[[int], PlainTable | None]
+"""Returns the native description of a table, if one is cached."""
 
 
-def wanted_by(
-    kind: int, table: int, data: pa.Buffer | None, catalog: Catalog, checked: Callable[[int], PlainTable | None]
-) -> dict[int, Keys]:
-    """The keys that nobody else may hold when an entry is applied, by the first ids of their tables.
+def wanted_by(kind: int, table: int, data: pa.Buffer | None, catalog: Catalog, checked: Described) -> dict[int, Keys]:
+    """The keys that must not be locked when an entry is applied, by the original id of their table.
 
-    None at all if it is wrong, which is for apply to say. `checked` gives what kernels know of a table.
+    A malformed entry needs none: the applier will refuse it.
     """
     try:
         if kind == EntryKind.JOINT and payload.decode_step(data).kind not in (StepKind.HOLD, StepKind.DECIDE):
             return {}
-        if data is not None and (found := keys_of_parts(kind, table, data, checked)) is not None:
-            return by_origin(found, catalog.get)
-        if kind in payload.TOGETHER:
-            conditions, operations = payload.decode_together(kind, data)
-            return keys_by_table([*conditions, *operations], catalog.get)
-        if kind in payload.OPERATION_KINDS:
-            return keys_by_table([payload.Operation(EntryKind(kind), table, data)], catalog.get)
+        if kind in payload.TOGETHER or kind in payload.OPERATION_KINDS:
+            return keys_of_entry(kind, table, data, catalog, checked)
         return {catalog.get(table).origin: ALL_KEYS} if table and catalog.has(table) else {}
     except UsageError:
         return {}
 
 
-def by_origin(found: Iterable[tuple[int, Iterable[bytes]]], table: Callable[[int], TableInfo]) -> dict[int, Keys]:
-    """Keys that kernels have `found`, each with its table, by the first ids of these."""
-    keys: dict[int, Keys] = {}
-    for id_, each in found:
-        origin = table(id_).origin
-        keys[origin] = keys.get(origin, Keys()) | Keys(frozenset(each))
-    return keys
+def keys_of_entry(kind: int, table: int, data: pa.Buffer, catalog: Catalog, checked: Described) -> dict[int, Keys]:
+    """The keys that a data entry reads or changes, by the original id of their table. Raises UsageError if it is malformed."""
 
+    def described(id_: int) -> PlainTable:
+        return checked(id_) or checked_table(LEASES if id_ == LEASES.id else catalog.get(id_).as_of(id_))
 
-def keys_by_table(
-    parts: Sequence[payload.Condition | payload.Operation], table: Callable[[int], TableInfo]
-) -> dict[int, Keys]:
-    """The keys that these `parts` look at or change, by the first ids of their tables."""
-    together = payload.gathered(parts)
-    if together is not parts:
-        with contextlib.suppress(UsageError):
-            return _keys_by_table(together, table)
-    return _keys_by_table(parts, table)
-
-
-def _keys_by_table(
-    parts: Iterable[payload.Condition | payload.Operation], table: Callable[[int], TableInfo]
-) -> dict[int, Keys]:
-    found: dict[int, Keys] = {}
-    for part in parts:
-        info = LEASES if part.table == LEASES.id else table(part.table)
-        found[info.origin] = found.get(info.origin, Keys()) | keys_of(part, info)
-    return found
+    found: dict[int, tuple[list[bytes], list[tuple[bytes, bytes | None]]]] = {}
+    for id_, keys, ranges in keys_of_parts(kind, table, data, described):
+        all_keys, all_ranges = found.setdefault(id_ if id_ == LEASES.id else catalog.get(id_).origin, ([], []))
+        all_keys += keys
+        all_ranges += ranges
+    return {origin: Keys(frozenset(keys), tuple(ranges)) for origin, (keys, ranges) in found.items()}
 
 
 def check_whole_free(info: TableInfo) -> None:
@@ -89,25 +63,6 @@ HELD: Final = "a transaction over several partitions that concerns these rows ha
 def held(table: str) -> UnavailableError:
     """What somebody is told who has to wait for a transaction."""
     return UnavailableError(f"table {table!r}: {HELD}")
-
-
-def keys_of(part: payload.Condition | payload.Operation, info: TableInfo) -> Keys:
-    """The keys that `part`, which is about the table `info`, looks at or changes."""
-    if part.table == LEASES.id:
-        names = payload.decode_condition(part, LEASES)[0].column(0).to_pylist()  # type: ignore[arg-type]
-        return Keys(frozenset(name.encode() for name in names))
-    written = info.as_of(part.table)
-    if isinstance(part, payload.Condition):
-        rows = payload.decode_condition(part, written)[0]
-    elif part.kind is EntryKind.WRITE:
-        rows = payload.decode_rows(part.payload, written).select(list(written.key))
-    elif part.kind is EntryKind.ADD:
-        rows = payload.decode_addition(part, written)[0]
-    elif part.kind is EntryKind.DELETE:
-        rows = payload.decode_keys(part.payload, written)
-    else:
-        return Keys(ranges=(payload.decode_range(part.payload),))
-    return encoded_keys(rows, info)
 
 
 def encoded_keys(keys: pa.RecordBatch, info: TableInfo) -> Keys:

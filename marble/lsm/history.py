@@ -15,9 +15,12 @@ from marble.lsm.tree import TableData
 from marble.lsm.view import TableView
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PublishedState:
-    """All tables after one entry. ``tables`` has an item for each table of ``catalog``, by id."""
+    """All tables after one entry. It is never changed; a frozen dataclass would take three times as long to make.
+
+    ``tables`` has an item for each table of ``catalog``, by id.
+    """
 
     applied_index: int = 0
     time_us: int = 0
@@ -39,7 +42,7 @@ class StateHistory:
         The machine's.
     """
 
-    def __init__(self, retention: int, lock: threading.Lock) -> None:
+    def __init__(self, retention: int, lock: threading.RLock) -> None:
         self.present = PublishedState()
         """What readers see."""
         self._retention = retention

@@ -40,9 +40,6 @@ KEYS_MAX: Final = 1 << 20
 STALE_MIN: Final = 1 << 16
 """Entries of a memtable's index after which it is worth looking how many rows there are."""
 
-ENTRY_BYTES: Final = 48
-"""About what one takes in memory besides its row."""
-
 
 @dataclass(frozen=True, slots=True)
 class IndexShape:
@@ -89,19 +86,20 @@ def _shape(info: TableInfo, index: tuple[str, ...]) -> IndexShape:
 
 
 class MemoryIndex:
-    """The entries of what is written into one memtable. For the applying thread.
+    """The entries for one memtable or file. The applier adds those of new rows to ``entries``.
 
     Attributes
     ----------
     shape
         Assigned when columns get other names.
+    room
+        After so many more rows, most entries may be obsolete, and it is rebuilt.
     """
 
     def __init__(self, shape: IndexShape) -> None:
         self.shape = shape
-        self._entries = Memtable(shape.schema, shape.schema.names)
-        self._added = 0
-        self._enough = STALE_MIN
+        self.entries = Memtable(shape.schema, shape.schema.names)
+        self.room = STALE_MIN
 
     @staticmethod
     def of(shape: IndexShape, rows: Snapshot) -> MemoryIndex:
@@ -109,25 +107,18 @@ class MemoryIndex:
         made = MemoryIndex(shape)
         for batch in rows.scan(columns=list(dict.fromkeys(shape.columns))):
             made.add(batch, rows.index)
-        made._enough += 2 * made._added
+            made.room += batch.num_rows
         return made
 
-    def add(self, rows: pa.RecordBatch, index: int) -> int:
-        """Entry `index` of the log has written `rows`. Returns about how much memory their entries take."""
+    def add(self, rows: pa.RecordBatch, index: int) -> None:
+        """Add the entries of `rows`, which the log entry at `index` wrote."""
         entries = self.shape.entries(rows)
         if entries.num_rows:
-            self._entries.upsert(entries, index)
-        self._added += entries.num_rows
-        return ENTRY_BYTES * int(entries.num_rows)
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether most entries may be of rows that have changed since."""
-        return self._added > self._enough
+            self.entries.upsert(entries, index)
 
     def snapshot(self) -> Snapshot:
         """The entries by now."""
-        return self._entries.snapshot()
+        return self.entries.snapshot()
 
 
 def entries_for(filter: pc.Expression, table: TableInfo, shapes: Sequence[IndexShape]) -> list[EntryRanges]:  # noqa: A002

@@ -8,8 +8,9 @@ again under the same number.
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -18,11 +19,12 @@ import pyarrow as pa
 from marble._core.raft import decode_payload
 from marble.errors import CorruptionError, LimitError, UnavailableError, UsageError
 from marble.lsm import payload
-from marble.lsm.apply import plan_all
-from marble.lsm.held_keys import keys_by_table
+from marble.lsm.catalog import Catalog
+from marble.lsm.held_keys import keys_of_entry
 from marble.lsm.tree import Frozen, ImmutableLayers, TableData, Tree
+from marble.lsm.working_state import WorkingState
 from marble.model.joint_changes import DECIDE_US, HELD_MAX, HeldPart, JointStep, Keys, StepKind
-from marble.model.leases import LEASES
+from marble.model.leases import LEASES, Leases
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
@@ -52,38 +54,26 @@ class Decision:
 
 @dataclass(slots=True)
 class JointChanges:
-    """Those of one machine, whose applying thread owns it; others may read it.
+    """The two-phase commit steps of one group. The applying thread changes it; other threads may read it."""
 
-    - ``tree``, ``judge``, ``do``: the machine's: find a table, check conditions, do operations as an entry.
-    - ``look``, ``do_at_once``: its quick ways with the payload of a JOINT: the keys of a part that can be made, by the first ids of their
-      tables; and to judge it and make it as an entry. None: it is to be looked at part by part.
-    - ``show``: has readers and writers of a table know what is held.
-    - ``note_idle``: has who follows changes know that an entry did nothing, although it was not refused.
-    """
-
-    tree: Callable[[int], Tree]
-    judge: Callable[[Sequence[payload.Condition]], None]
-    do: Callable[[Sequence[payload.Operation], int], int]
-    look: Callable[[pa.Buffer], dict[int, Keys] | None]
-    do_at_once: Callable[[pa.Buffer, int], int | None]
-    show: Callable[[TableInfo], object]
-    note_idle: Callable[[int], None]
+    working: WorkingState
     held: dict[int, HeldPart] = field(default_factory=dict)
     """By transaction. Another dict whenever it changes."""
     decided: dict[int, Decision] = field(default_factory=dict)
     """By transaction. Others copy it before they go through it."""
     _ended: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=ENDED_MAX))
+    _expiry_us: float = 0
+    """No record of an aborted transaction expires before this timestamp."""
 
     def take(self, index: int, time_us: int, data: pa.Buffer) -> int:
         """Entry `index` takes a step at `time_us`. Returns what it answers."""
         step = payload.decode_step(data)
-        late = [number for number, known in self.decided.items() if not known.groups and known.time_us < time_us]
-        for number in late:
-            del self.decided[number]
+        if self._expiry_us < time_us:
+            self._expire(time_us)
         if step.kind not in (StepKind.DECIDE, StepKind.MAKE):
-            self.note_idle(index)
+            self.working.applier.note_idle(index)
         if step.kind is StepKind.HOLD:
-            return self._hold(step, data, time_us)
+            return self._hold(step, data, index, time_us)
         if step.kind is StepKind.DECIDE:
             return self._decide(step, data, index, time_us)
         if step.kind is StepKind.MAKE:
@@ -93,6 +83,7 @@ class JointChanges:
             return 0
         if step.kind is StepKind.ASK:
             known = self.decided.setdefault(step.transaction, Decision(time_us + DECIDE_US, ()))
+            self._expiry_us = min(self._expiry_us, time_us + DECIDE_US)
             return known.time_us if known.groups else 0
         if step.kind is StepKind.FORGET:
             for number in step.numbers:
@@ -100,38 +91,28 @@ class JointChanges:
             return 0
         raise UsageError(f"a group takes no step {step.kind.name}")
 
-    def _hold(self, step: JointStep, data: pa.Buffer, time_us: int) -> int:
+    def _expire(self, time_us: int) -> None:
+        aborted = {number: known.time_us for number, known in self.decided.items() if not known.groups}
+        for number, until_us in aborted.items():
+            if until_us < time_us:
+                del self.decided[number]
+        self._expiry_us = min((each for each in aborted.values() if each >= time_us), default=math.inf)
+
+    def _hold(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
         if step.transaction in self.held:
             return self.held[step.transaction].time_us
         if len(self.held) >= HELD_MAX:
             raise LimitError.of(
                 "joint_transactions", f"{HELD_MAX} transactions over several partitions are under way here: retry"
             )
-        keys = self.look(data)
-        if keys is None:
-            keys = self._look(data, time_us)
+        self.working.applier.prepare(data, index, self.working)
         # As it is in the log: what shares the memory of many entries would keep all of them.
-        part = HeldPart(step.transaction, step.group, time_us, pa.py_buffer(data.to_pybytes()), keys)
+        part = HeldPart(step.transaction, step.group, time_us, pa.py_buffer(data.to_pybytes()), self._keys(data))
         self._keep({**self.held, step.transaction: part})
         return time_us
 
-    def _look(self, data: pa.Buffer, time_us: int) -> dict[int, Keys]:
-        """As `look`. Raises what is wrong with the part."""
-        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-        self.judge(conditions)
-        for operation in operations:
-            info = self.tree(operation.table).info
-            if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
-                raise UsageError(
-                    f"table {info.name!r}: a transaction over several partitions cannot add to rows that expire, nor change any "
-                    "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
-                    "same values there"
-                )
-        plan_all(operations, self.tree, time_us)
-        return self._keys([*conditions, *operations])
-
-    def _keys(self, parts: Sequence[payload.Condition | payload.Operation]) -> dict[int, Keys]:
-        return keys_by_table(parts, lambda table: self.tree(table).info)
+    def _keys(self, data: pa.Buffer) -> dict[int, Keys]:
+        return keys_of_entry(EntryKind.JOINT, 0, data, self.working.catalog, self.working.checked)
 
     def _keep(self, held: dict[int, HeldPart]) -> None:
         """Have these parts held from now on."""
@@ -139,24 +120,22 @@ class JointChanges:
         self.held = held
         for table in {table for each in changed for table in each.keys} - {LEASES.id}:
             parts = tuple(each for each in held.values() if table in each.keys)
-            self.show(self.tree(table).info.holding(parts))
+            self.working.set_locks(table, parts)
 
     def _decide(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
         known = self.decided.get(step.transaction)
         if known is not None:
-            self.note_idle(index)
+            self.working.applier.note_idle(index)
             return known.time_us if known.groups else 0
         first, last = step.times
         _check_time(time_us, last)
         if time_us > first + DECIDE_US:
-            self.note_idle(index)
+            self.working.applier.note_idle(index)
             return 0
-        if self.do_at_once(data, index) is None:
-            conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-            self.judge(conditions)
-            if operations:
-                self.do(operations, index)
+        self.working.applier.commit_step(data, index, self.working, prepared=False)
         self.decided[step.transaction] = Decision(time_us, step.numbers)
+        if not step.numbers:
+            self._expiry_us = min(self._expiry_us, time_us)
         return time_us
 
     def _make(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
@@ -170,10 +149,7 @@ class JointChanges:
         held = self.held
         self._release(step.transaction, decided)
         try:
-            done = self.do_at_once(data, index)
-            if done is None and (operations := payload.decode_together(EntryKind.JOINT, data)[1]):
-                return self.do(operations, index)
-            return done or 0
+            return self.working.applier.commit_step(data, index, self.working, prepared=True)
         except CorruptionError:
             self._keep(held)  # It will be done again when the file is healed.
             raise
@@ -198,6 +174,10 @@ class JointChanges:
         key = Keys(frozenset([name.encode()]))
         return any(LEASES.id in part.keys and part.keys[LEASES.id].meets(key) for part in self.held.values())
 
+    def adopt(self, other: JointChanges) -> None:
+        """Continue from `other`, whose tables this group has taken over."""
+        self.held, self.decided, self._expiry_us = other.held, other.decided, 0
+
     def state(self) -> Iterator[pa.RecordBatch]:
         """Rows of `STATE_SCHEMA`, a few at a time."""
         pieces = [[JointRow(number, known.time_us, known.groups, None) for number, known in self.decided.items()]]
@@ -208,17 +188,14 @@ class JointChanges:
 
     def restore(self, rows: Iterable[JointRow]) -> None:
         """Begin from what `decode_state` found. The tables are those of that state."""
-        self.held, self.decided = {}, {}
+        self.held, self.decided, self._expiry_us = {}, {}, 0
         held: dict[int, HeldPart] = {}
         for row in rows:
             if row.part is None:
                 self.decided[row.transaction] = Decision(row.time_us, row.groups)
                 continue
-            conditions, operations = payload.decode_together(EntryKind.JOINT, row.part)
             decides = payload.decode_step(row.part).group
-            held[row.transaction] = HeldPart(
-                row.transaction, decides, row.time_us, row.part, self._keys([*conditions, *operations])
-            )
+            held[row.transaction] = HeldPart(row.transaction, decides, row.time_us, row.part, self._keys(row.part))
         self._keep(held)
 
 
@@ -261,11 +238,13 @@ def with_parts(data: object, info: TableInfo, parts: Iterable[HeldPart], index: 
         tree.below = ImmutableLayers((top, *data.below.frozen), data.below.levels)
     else:
         tree.below = ImmutableLayers((Frozen(data, 0),))  # type: ignore[arg-type]
+    working = WorkingState()
+    working.reset(Catalog.of(info.id + 1, [tree.info]), {info.id: tree}, working.sessions, Leases(), time_us)
     ids = {each.id for each in info.definitions}
     for part in parts:
-        operations = payload.decode_together(EntryKind.JOINT, part.part)[1]
-        for step in plan_all([each for each in operations if each.table in ids], lambda _: tree, time_us):
-            step.run(index, time_us)
+        operations = [each for each in payload.decode_together(EntryKind.JOINT, part.part)[1] if each.table in ids]
+        step = payload.encode_step(JointStep(StepKind.MAKE), operations)
+        working.applier.commit_step(step, index, working, prepared=True)
     found = tree.data()
     assert isinstance(found, TableData)
     return found

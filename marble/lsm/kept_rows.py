@@ -37,22 +37,21 @@ class KeptRows:
         """The last entry of which it has a row; 0 if it has none."""
         return self._indexes[-1] if self._indexes else 0
 
-    def add(self, index: int, rows: pa.RecordBatch) -> None:
-        """Keep `rows` of entry `index`, which is not before the last."""
-        self.add_run(array("Q", [index]) * rows.num_rows, rows)
-
-    def add_run(self, indexes: pa.Buffer | array[int], rows: pa.RecordBatch) -> None:
-        """The same of several entries: `indexes` has that of each row."""
+    def add_run(self, indexes: pa.Buffer | array[int], rows: pa.RecordBatch) -> int:
+        """Keep `rows`, whose log `indexes` are not before the last one. Returns their size in bytes."""
         if self._loose and (self._loose_rows >= PACKED_ROWS or not rows.schema.equals(self._loose[0].schema)):
             parts = _packed(self._loose)
             self.nbytes += _nbytes(parts) - _nbytes(self._loose)
             self._parts += parts
             self._loose, self._loose_rows = [], 0
-        if rows.num_rows:
-            self._indexes.frombytes(memoryview(indexes).cast("B"))
-            self._loose.append(rows)
-            self._loose_rows += rows.num_rows
-            self.nbytes += rows.nbytes
+        if not rows.num_rows:
+            return 0
+        nbytes: int = rows.nbytes
+        self._indexes.frombytes(memoryview(indexes).cast("B"))
+        self._loose.append(rows)
+        self._loose_rows += rows.num_rows
+        self.nbytes += nbytes
+        return nbytes
 
     def copy(self) -> KeptRows:
         """What there is now, for somebody else; rows are shared."""
@@ -126,6 +125,11 @@ def _packed(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
 
 def _nbytes(batches: list[pa.RecordBatch]) -> int:
     return sum(each.nbytes for each in batches)
+
+
+def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:
+    """The before-images of `count` rows that did not exist."""
+    return pa.RecordBatch.from_arrays([pa.nulls(count, field.type) for field in schema], schema=schema)
 
 
 class RowsInOrder:

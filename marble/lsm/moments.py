@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final
 
+from marble._core.apply import TimeGate
 from marble.errors import LimitError, UnavailableError, UsageError
 from marble.lsm.history import PublishedState
 from marble.model.requests import MOMENT_OVER
@@ -37,7 +38,8 @@ class Moments:
         self._lock = threading.Lock()
         self._awaited: list[Moment] = []
         self._announced: dict[int, Moment] = {}
-        self._reached_us = 0
+        self.gate = TimeGate()
+        """Stops the native applier before an entry that ends an awaited moment."""
 
     def announce(self, time_us: int) -> None:
         """Keep the state at `time_us` for one `wait_for`, which may come after it. Raises as that, or UnavailableError."""
@@ -57,22 +59,29 @@ class Moments:
         with self._lock:
             if time_us in self._announced:
                 return self._announced.pop(time_us)
-            if time_us <= self._reached_us:
-                raise UsageError(f"{MOMENT_OVER}: the log's time is {self._reached_us}, and {time_us} was asked for")
+            if time_us <= (reached_us := self.gate.hold(time_us)):
+                raise UsageError(f"{MOMENT_OVER}: the log's time is {reached_us}, and {time_us} was asked for")
             self._awaited.append(moment)
         return moment
 
     def begin(self, time_us: int) -> list[Moment]:
         """Entries are about to be applied, the latest of them of `time_us`: the moments that end before one of them, in their order."""
         with self._lock:
-            self._reached_us = max(self._reached_us, time_us)
             if self._announced:
                 self._expire(time_us)
             if not self._awaited:
+                self.gate.advance(time_us, ())
                 return []
             ended = sorted((each for each in self._awaited if each.time_us < time_us), key=lambda each: each.time_us)
             self._awaited = [each for each in self._awaited if each.time_us >= time_us]
+            self.gate.advance(time_us, [each.time_us for each in self._awaited])
         return ended
+
+    def expire(self, time_us: int) -> None:
+        """The log's time is `time_us`: release the announced states that no reader has come for."""
+        if self._announced:
+            with self._lock:
+                self._expire(time_us)
 
     def _expire(self, time_us: int) -> None:
         for old in [self._announced.pop(each) for each in [*self._announced] if each + KEPT_US < time_us]:

@@ -30,7 +30,6 @@ from marble.lsm import payload
 from marble.lsm.kept_rows import KeptRows
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.sealed import seal, unseal
-from marble.model.machine import Result
 from marble.model.schema import TableInfo
 
 MARK_US: Final = 10_000_000
@@ -137,20 +136,17 @@ class Outcomes:
         self._dropped: dict[int, tuple[int, TableInfo]] = {}
         self._sums: dict[int, KeptRows] = {}
         """By the first id of their table."""
-        self._sums_last = self._sums_bytes = 0
+        self._sums_bytes = 0
         """Of all of them, which may be thousands."""
 
     # -- the machine -------------------------------------------------------------------------------------------------
 
-    def note(self, index: int, result: Result, time_us: int, latest_us: int) -> None:
-        """Entry `index` of `time_us` gave `result`, when the highest time of any entry was `latest_us`. A repeat does no harm."""
-        if result.error_code is not None or result.index:
-            self.note_idle(index)
-        if time_us < latest_us:
-            with self._news:
-                if not self._late or self._late[-1] < index:
-                    self._late.append(index)
-                    self._times.append(latest_us)
+    def note_late(self, index: int, time_us: int) -> None:
+        """Entry `index` ran at `time_us`, which is later than its own timestamp. A repeat does no harm."""
+        with self._news:
+            if not self._late or self._late[-1] < index:
+                self._late.append(index)
+                self._times.append(time_us)
 
     def note_idle(self, index: int) -> None:
         """Entry `index` did nothing. A repeat does no harm."""
@@ -163,20 +159,14 @@ class Outcomes:
         with self._news:
             self._dropped[table.id] = index, table
 
-    def note_sums(self, first: int, left: Sequence[tuple[int, pa.Buffer | array[int], pa.RecordBatch]]) -> None:
-        """Additions of entries from `first` on left these rows, behind the first id of their table and the entry of each.
-
-        A repeat does no harm.
-        """
+    def note_sums(self, left: Sequence[tuple[int, pa.Buffer | array[int], pa.RecordBatch]]) -> None:
+        """Additions of new entries left these rows. Each item has a table's original id, the log index of each row, and the rows."""
         with self._news:
-            if self._sums_last >= first:
-                return
             for table, indexes, rows in left:
                 kept = self._sums.setdefault(table, KeptRows())
                 self._sums_bytes -= kept.nbytes
                 kept.add_run(indexes, rows)
                 self._sums_bytes += kept.nbytes
-                self._sums_last = max(self._sums_last, kept.last)
             while self._sums_bytes > SUMS_BYTES_MAX:
                 self.floor = max(self.floor, max(self._sums.values(), key=lambda each: each.nbytes).early())
                 self._forget_sums(self.floor)
@@ -189,7 +179,6 @@ class Outcomes:
 
     def _set_sums(self, sums: dict[int, KeptRows]) -> None:
         self._sums = sums
-        self._sums_last = max((each.last for each in sums.values()), default=0)
         self._sums_bytes = sum(each.nbytes for each in sums.values())
 
     def reached(self, last: int, time_us: int) -> None:

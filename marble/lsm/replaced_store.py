@@ -1,4 +1,10 @@
-"""Keeps the rows that changes replaced (`marble.lsm.replaced`) for as long as the log has their entries.
+"""Keeps before-images, the rows that changes replaced, for as long as the log has their entries.
+
+Tables with ``keep_before`` have them, in the columns of `TableInfo.lookup_schema`. A null key means that there was no row.
+
+- A write or a delete has one for each of its rows. A repeated key has what its previous row left.
+- A merging write has one for each distinct key: first those that existed, then nulls.
+- A range delete has all rows of the range, and then one null.
 
 They lie in *parts*, each of a range of entries. A part is written to a file of its own before a snapshot that covers it, as
 `marble.lsm.outcomes` are, and read again when somebody asks for it. So a snapshot writes what is new, and memory holds little more.
@@ -26,7 +32,10 @@ PART_BYTES: Final = 4 * 1024 * 1024
 """A part that has so much is followed by another one."""
 
 MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Of parts that are not in files."""
+"""Of parts that are not in files, and of the before-images of one operation. More never refuse a change: they are not kept."""
+
+RANGE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Of the before-images of one range delete."""
 
 BYTES_MAX: Final = 1024 * 1024 * 1024
 """Of all parts of a Raft group."""
@@ -85,25 +94,20 @@ class ReplacedStore:
 
     # -- the machine -------------------------------------------------------------------------------------------------
 
-    def note(self, index: int, rows: Sequence[tuple[int, pa.RecordBatch | None]]) -> None:
-        """Entry `index` replaced `rows`, each batch of the table with this first id; None: too many to be kept. A repeat does no harm."""
+    def note(self, replaced: Sequence[tuple[int, pa.Buffer, pa.RecordBatch]]) -> None:
+        """New entries replaced these rows. Each item has a table's original id, the log index of each row, and the rows."""
         with self._lock:
-            if index <= self._parts[-1].last:
-                return
-            if any(batch is None for _, batch in rows):
-                self._begin(index)
-                return
-            for table, batch in rows:
-                self._kept(table).add(index, batch)
-            self._added(index, sum(batch.nbytes for _, batch in rows if batch is not None))
+            last, nbytes = self._parts[-1].last, 0
+            for table, indexes, rows in replaced:
+                kept = self._kept(table)
+                nbytes += kept.add_run(indexes, rows)
+                last = max(last, kept.last)
+            self._added(last, nbytes)
 
-    def note_run(self, last: int, replaced: Sequence[tuple[int, pa.Buffer, pa.RecordBatch]]) -> None:
-        """The same of entries up to `last`: of each table its first id, which entry replaced each row, and the rows."""
+    def note_lost(self, index: int) -> None:
+        """Entry `index` replaced more rows than can be kept, so nothing is known up to it."""
         with self._lock:
-            if last > self._parts[-1].last:
-                for table, indexes, rows in replaced:
-                    self._kept(table).add_run(indexes, rows)
-                self._added(last, sum(rows.nbytes for _, _, rows in replaced))
+            self._begin(index)
 
     def capture(self, index: int, *, used: bool) -> list[Unwritten]:
         """What `write` is to write before a snapshot of entry `index`. `used`: there is a table that keeps such rows."""

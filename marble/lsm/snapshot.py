@@ -55,6 +55,7 @@ from marble.lsm.catalog import Catalog
 from marble.lsm.files import TableFile, TableFiles, encode_files
 from marble.lsm.joint_changes import JointRow, decode_state
 from marble.lsm.levels import Levels
+from marble.lsm.sessions import Sessions
 from marble.lsm.tree import TableData, Tree, memtable_versions
 from marble.model.alteration import Alteration
 from marble.model.features import LATEST_LEVEL
@@ -62,7 +63,7 @@ from marble.model.leases import STATE_SCHEMA, Leases
 from marble.model.machine import FILES, FILES_SCHEMA, SNAPSHOT_SCHEMA, FileRef, Pace
 from marble.model.schema import TableInfo, check_index
 from marble.model.selection import filter_rows, take_rows
-from marble.model.sessions import SESSIONS_SCHEMA, Sessions
+from marble.model.sessions import SESSIONS_SCHEMA
 from marble.model.whole_numbers import FloatPromise
 from marble.types import NO_NODE
 

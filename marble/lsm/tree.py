@@ -1,7 +1,7 @@
 """One table's rows: a memtable, frozen ones on their way to files, and the files.
 
-Rule 1: `Tree.write`, `Tree.delete` and `Tree.freeze` on the applying thread only. What lies below the memtable is one
-immutable value, `ImmutableLayers`, replaced as a whole under the machine's lock.
+Rule 1: the memtable is changed and frozen by the applying thread only. What lies below it is one immutable value, `ImmutableLayers`,
+replaced as a whole under the machine's lock.
 Rule 2: where a row is stored changes nothing that a reader can see: a flush puts a file in the place of frozen memtables,
 a compaction files in the place of files.
 Rule 3: a tombstone is kept for as long as something below may have its key.
@@ -18,7 +18,6 @@ A table without files (`TableFiles` is None) is its memtable, and nothing lies b
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -26,27 +25,25 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.lsm import ChangedTable, Memtable, Reader, Snapshot, SSTable, TableOutcome
-from marble._core.plain import checked_table, is_as_given
-from marble._core.rows import PlainTable
+from marble._core.apply import TableWriter
+from marble._core.lsm import Memtable, Reader, Snapshot, SSTable
+from marble._core.plain import checked_table
 from marble.errors import CorruptionError
+from marble.lsm import replaced_store
 from marble.lsm.compaction import Plan
 from marble.lsm.files import TableFile, Versions
 from marble.lsm.indexes import IndexShape, MemoryIndex, entries_for, keys_in, shapes_of
-from marble.lsm.keyrange import KeyRange
 from marble.lsm.levels import Levels
-from marble.lsm.view import TableView, find_living
+from marble.lsm.view import TableView
 from marble.model.alteration import mapping
 from marble.model.requests import EntryRanges
-from marble.model.schema import TableInfo, expired_rows
+from marble.model.schema import TableInfo
 from marble.model.table_options import expired_until
+from marble.model.whole_numbers import whole_max
 
 _log = logging.getLogger("marble.lsm")
 
 _MISSING: Final = object()
-
-RANGE_ROWS: Final = 65536
-"""Rows that a range delete takes at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +150,11 @@ class TableData:
         self._reader: Reader | None = None
         self._nbytes: int | None = None
 
+    def with_memtables(self, snapshots: Sequence[Snapshot]) -> TableData:
+        """A later state with the same layers: that of the memtable, and then of the entries of each index."""
+        entries = dict(zip(self.entries, snapshots[1:], strict=True)) if self.entries else self.entries
+        return TableData(snapshots[0], self.below, self.shapes, entries)
+
     @property
     def nbytes(self) -> int:
         """About how much it takes, in memory and in files. Each status asks that of all tables."""
@@ -203,10 +205,13 @@ class TableData:
 
 
 def files_reader(levels: Levels) -> Reader:
-    """All files merged, of which there is at least one; each of level 0 is a run of its own."""
-    runs = [[file.opened] for file in levels[0]]
-    runs += [[file.opened for file in files] for files in levels.levels[1:] if files]
-    return Reader([], runs)
+    """All files merged, of which there is at least one."""
+    return Reader([], [[file.opened for file in run] for run in _runs(levels)])
+
+
+def _runs(levels: Levels) -> list[Sequence[TableFile]]:
+    """The sorted runs, newest first. Each file of level 0 is a run of its own."""
+    return [*((file,) for file in levels[0]), *filter(None, levels.levels[1:])]
 
 
 def memtable_versions(memtables: Sequence[Snapshot], drop_tombstones: bool) -> Iterator[Versions]:
@@ -228,36 +233,77 @@ class Tree:
 
     Attributes
     ----------
-    checked, plain
-        What kernels must know to change it, and to take several small writes at once; None if they can't.
-    below
-        What lies below the memtable; assigned under the machine's lock, by `edit`, `freeze` and `settle`.
-    memory_bytes
-        About how much the memtable holds.
+    writer
+        Through which the applier changes it.
+    checked
+        Its native description.
     """
 
     def __init__(self, info: TableInfo, stored: bool, levels: Levels | None = None) -> None:
-        self._take(info)
-        self.below = ImmutableLayers(levels=levels or Levels())
-        self.memory_bytes = 0
-        self._stored = stored
-        self._memtable = self._new_memtable()
-        self.shapes = shapes_of(info)
-        self._indexes = {shape.id: MemoryIndex(shape) for shape in self.shapes}
-        self._lock = threading.Lock()
-        """Held while ``below`` or ``_emptied`` is assigned."""
+        self.writer = TableWriter()
+        self.info = info.holding(())
+        self._define(info)
         self._emptied: frozenset[str] = frozenset()
         """Files whose rows an entry has deleted that is not published yet: see rule 4."""
-        self._rest: tuple[ImmutableLayers, ImmutableLayers] | None = None
-        """``below`` as it was, and what of it is not emptied."""
-        self._changed: tuple[Memtable, ImmutableLayers, PlainTable, ChangedTable] | None = None
-        """What `changed` gave last, and what it was made of."""
+        self.below = ImmutableLayers(levels=levels or Levels())
+        self._stored = stored
+        self.shapes = shapes_of(info)
+        self._use(self._new_memtable(), {shape.id: MemoryIndex(shape) for shape in self.shapes})
 
-    def _take(self, info: TableInfo) -> None:
-        """Be the table `info`."""
+    @property
+    def below(self) -> ImmutableLayers:
+        """What lies below the memtable. Assigned under the machine's lock."""
+        return self._below
+
+    @below.setter
+    def below(self, below: ImmutableLayers) -> None:
+        rest = below.without(self._emptied) if self._emptied else below
+        self.writer.set_layers([each.snapshot for each in rest.frozen], _runs(rest.levels))
+        self._below, self._rest = below, rest
+
+    @property
+    def memory_bytes(self) -> int:
+        """About how much the memtable holds."""
+        return self.writer.memory_bytes
+
+    def _define(self, info: TableInfo) -> None:
+        self.set_locks(info)
+        self.checked = checked_table(info)
+        schema, span = info.schema, info.span
+        limits = [
+            (schema.get_field_index(floats.name), most)
+            for floats in (() if info.promised is None else info.promised.columns)
+            if (most := whole_max(schema.field(floats.name), floats)) is not None
+        ]
+        before_limits = replaced_store.MEMORY_BYTES_MAX, replaced_store.RANGE_BYTES_MAX
+        self.writer.define(
+            self.checked,
+            info.origin,
+            info.lookup_schema,
+            readable=None if span is None else (span.lower, span.lower if span.closed else span.upper),
+            integer_limits=limits,
+            before_limits=before_limits if info.options.keep_before else None,
+        )
+
+    def set_locks(self, info: TableInfo) -> None:
+        """Become `info`, which differs at most in what distributed transactions have locked."""
+        before, after = ({part.transaction: part for part in each.held} for each in (self.info, info))
+        for parts, others, locked in ((before, after, False), (after, before, True)):
+            for transaction in parts.keys() - others.keys():
+                keys = parts[transaction].keys[info.origin]
+                self.writer.set_locked(keys.single, keys.ranges, locked)
         self.info = info
-        self.checked = checked_table(info) if info.promised is None else None
-        self.plain = self.checked if is_as_given(info) and not info.held else None
+
+    def accept(self, previous: TableInfo) -> None:
+        """Let the applier convert entries that were proposed for this `previous` schema version."""
+        self.writer.add_previous(checked_table(previous), *mapping(previous, self.info))
+
+    def _use(self, memtable: Memtable, indexes: dict[str, MemoryIndex]) -> None:
+        """Write to this memtable from now on. `indexes` has an item for each of ``shapes``, in their order."""
+        self._memtable, self._indexes = memtable, indexes
+        position = self.info.schema.get_field_index
+        described = [(each.entries, [*map(position, each.shape.columns)]) for each in indexes.values()]
+        self.writer.set_memtable(memtable, described, max((each.room for each in indexes.values()), default=0))
 
     def _new_memtable(self) -> Memtable:
         info = self.info
@@ -270,19 +316,10 @@ class Tree:
         snapshot = self._memtable.snapshot()
         if not self._stored and not self._indexes:
             return snapshot
-        return TableData(snapshot, self._below_now(), self.shapes, self._entries())
+        return TableData(snapshot, self._rest, self.shapes, self._entries())
 
     def _entries(self) -> dict[str, Snapshot]:
         return {id_: index.snapshot() for id_, index in self._indexes.items()}
-
-    def _below_now(self) -> ImmutableLayers:
-        """``below`` without the files that are emptied."""
-        below = self.below
-        if not self._emptied:
-            return below
-        if self._rest is None or self._rest[0] is not below:
-            self._rest = below, below.without(self._emptied)
-        return self._rest[1]
 
     def view(self, index: int, time_us: int | None) -> TableView:
         """The rows as of now, called the state after entry `index`, that live at `time_us`; None: all."""
@@ -290,186 +327,44 @@ class Tree:
         until = None if time_us is None else expired_until(self.info.schema, self.info.options, time_us)
         return TableView(index, self.info, data.reader if isinstance(data, TableData) else data, until)
 
-    def changed(self) -> ChangedTable | None:
-        """This for kernels that change it, until something else does; None if there is more to changes than they know."""
-        plain, memtable, below = self.checked, self._memtable, self._below_now()
-        if plain is None:
-            return None
-        held = [part.keys[self.info.origin] for part in self.info.held]
-        if any(keys.ranges for keys in held):
-            return None
-        known = self._changed
-        if known is None or known[0] is not memtable or known[1] is not below or known[2] is not plain:
-            files = files_reader(below.levels) if below.levels else None
-            keys = [key for each in held for key in each.single]
-            before = self.info.lookup_schema if self.info.options.keep_before else None
-            until = max((file.last_index for file in below.levels), default=0)
-            frozen = [each.snapshot for each in below.frozen]
-            table = ChangedTable(plain, memtable, frozen, files, until, keys, before)
-            known = self._changed = memtable, below, plain, table
-        return known[3]
+    def write(self, rows: pa.RecordBatch, index: int) -> int:
+        """Load `rows` as they are, from a snapshot or another partition. Returns their number."""
+        self.writer.memory_bytes += rows.get_total_buffer_size()
+        for each in self._indexes.values():
+            each.add(rows, index)
+        return self._memtable.upsert(rows, index)
 
-    def took(self, done: TableOutcome) -> int:
-        """Kernels have changed it. Returns by how much ``memory_bytes`` has grown."""
-        before = self.memory_bytes
-        self.memory_bytes += done.nbytes if self._stored else 0
-        if self._indexes and (written := done.written):
-            self._add_entries(written[1], done.last)
-        return self.memory_bytes - before
-
-    def write(self, rows: pa.RecordBatch, index: int, indexes: pa.Buffer | None = None) -> int:
-        """Insert or replace `rows`, of entry `index`, or of those that `indexes` names one by one. Returns how many they are."""
-        if self._stored:
-            self.memory_bytes += rows.get_total_buffer_size()
-        written = self._memtable.upsert(rows, index, indexes)
-        self._add_entries(rows, index)
-        return written
-
-    def _add_entries(self, rows: pa.RecordBatch, index: int) -> None:
-        """Let the indexes know of `rows`, which the memtable has."""
-        for id_, found in self._indexes.items():
-            took = found.add(rows, index)
-            self.memory_bytes += took if self._stored else 0
-            if found.is_stale:
-                self._indexes[id_] = MemoryIndex.of(found.shape, self._memtable.snapshot())
-
-    def delete(self, keys: pa.RecordBatch, index: int, time_us: int) -> int:
-        """Delete by `keys`. Returns how many rows were there, at `time_us`, and are no longer."""
-        if not self._stored and self.info.options.ttl_column is None:
-            return self._memtable.delete(keys, index)
-        found = self._found(keys, expired_until(self.info.schema, self.info.options, time_us))
-        gone = found.true_count
-        if gone > 1:
-            # A key that stands twice counts once.
-            distinct = Memtable(self.info.key_schema, self.info.key)
-            distinct.upsert(keys.filter(found), index)
-            gone = distinct.snapshot().row_count
-        self.memory_bytes += keys.get_total_buffer_size()
+    def bury(self, keys: pa.RecordBatch, index: int) -> None:
+        """Load tombstones for `keys`."""
+        self.writer.memory_bytes += keys.get_total_buffer_size()
         self._memtable.delete(keys, index)
-        return int(gone)
 
-    def touch(self, keys: pa.RecordBatch) -> None:
-        """Read what `delete` would, and change nothing: raises CorruptionError for a damaged file before anything was done."""
-        if self.below.levels:
-            self._found(keys, None)
+    def has_files(self, names: Collection[str]) -> bool:
+        """Whether no compaction has replaced any of these files. Under the machine's lock."""
+        return {file.name for file in self._below.levels}.issuperset(names)
 
-    def _found(self, keys: pa.RecordBatch, until: int | None) -> pa.BooleanArray:
-        data = self.data()
-        return find_living(data.reader if isinstance(data, TableData) else data, self.info, keys, until)
-
-    def delete_range(self, keys: KeyRange, index: int, time_us: int) -> int:
-        """Delete all rows whose keys lie in `keys`. Returns how many were there, at `time_us`, and are no longer.
-
-        Raises CorruptionError before anything was done: a file that would have to be read is damaged.
-        """
-        while True:
-            below = self._below_now()
-            inside = [file for file in below.levels if file.first_key in keys and file.last_key in keys]
-            gone, parts = self._count(below, inside, keys, time_us)
-            memtable = self._new_memtable() if self._holds_only(keys) else self._memtable
-            if inside or memtable is not self._memtable:
-                kept = below.without({file.name for file in inside}) if inside else below
-                active = memtable.snapshot()
-                parts = list(self._keys_in(kept, keys, active)) if self._meets(kept, keys, active) else []
-            if not inside or self._empty(inside):
-                break
-        if memtable is not self._memtable:
-            self._memtable, self.memory_bytes = memtable, 0
-        for part in parts:
-            self.bury(part, index)
-        return gone
-
-    def _holds_only(self, keys: KeyRange) -> bool:
-        """Whether all that the memtable has lies in `keys`, tombstones too."""
-        memory = Reader([self._memtable.snapshot()], [])
-        outside = [KeyRange(b"", keys.lower), *([] if keys.upper is None else [KeyRange(keys.upper)])]
-        return all(next(memory.scan_versions(1, each.lower, each.upper), None) is None for each in outside)
-
-    def _count(
-        self, below: ImmutableLayers, inside: Sequence[TableFile], keys: KeyRange, time_us: int
-    ) -> tuple[int, list[pa.RecordBatch]]:
-        """How many rows with `keys` live at `time_us`; and the keys of those that had to be read to tell.
-
-        A file of `inside` whose keys nothing else has tells it of itself.
-        """
-        until, active = expired_until(self.info.schema, self.info.options, time_us), self._memtable.snapshot()
-        alone = {file.name: living for file in inside if (living := self._told(below, file, until)) is not None}
-        gone, parts = sum(alone.values()), []
-        left = below.without(alone)
-        if self._meets(left, keys, active):
-            timed = [] if until is None else [self.info.options.ttl_column or ""]
-            columns = [*dict.fromkeys([*self.info.key, *timed])]
-            for batch in self._keys_in(left, keys, active, columns):
-                expired = 0 if until is None else expired_rows(batch, self.info, until).true_count
-                gone += batch.num_rows - expired
-                parts.append(batch.select(list(self.info.key)))
-        return gone, parts
-
-    def _told(self, below: ImmutableLayers, file: TableFile, until: int | None) -> int | None:
-        """How many rows of `file` live, if it alone has keys where it lies, and all of them live or none; else None."""
-        levels, ends = below.levels, (file.first_key, file.last_key)
-        met = sum(len(levels.overlapping(level, *ends)) for level in range(len(levels.levels)))
-        if met > 1 or self._in_memory(
-            below, KeyRange(file.first_key, file.last_key + b"\0"), self._memtable.snapshot()
-        ):
-            return None
-        if until is None:
-            return file.rows - file.tombstones
-        if file.ttl_min is None or file.ttl_max is None or file.ttl_min <= until < file.ttl_max:
-            return None
-        return 0 if file.ttl_max <= until else file.rows - file.tombstones
-
-    def _meets(self, below: ImmutableLayers, keys: KeyRange, active: Snapshot) -> bool:
-        """Whether `active`, a memtable, or `below` has anything in `keys`, be it a tombstone. Of files only the ends are looked at."""
-        if any(
-            file.first_key < (keys.upper or file.last_key + b"\0") and file.last_key >= keys.lower
-            for file in below.levels
-        ):
-            return True
-        return self._in_memory(below, keys, active)
-
-    def _in_memory(self, below: ImmutableLayers, keys: KeyRange, active: Snapshot) -> bool:
-        """Whether a memtable has anything in `keys`, be it a tombstone."""
-        memory = [active, *(frozen.snapshot for frozen in below.frozen)]
-        return next(Reader(memory, []).scan_versions(1, keys.lower, keys.upper), None) is not None
-
-    def _keys_in(
-        self, below: ImmutableLayers, keys: KeyRange, active: Snapshot, columns: Sequence[str] | None = None
-    ) -> Iterator[pa.RecordBatch]:
-        return below.behind(active).scan(RANGE_ROWS, list(columns or self.info.key), keys.lower, keys.upper)
-
-    def _empty(self, files: Sequence[TableFile]) -> bool:
-        """Pass `files` over from now on; False if one of them is not here any more, and nothing changed."""
-        names = {file.name for file in files}
-        with self._lock:
-            if not names <= {file.name for file in self.below.levels}:
-                return False
-            self._emptied |= names
-            self._rest = None
-        return True
+    def drop_files(self, names: Collection[str]) -> None:
+        """Hide these files from the applier now, and from readers after `settle`. Under the machine's lock."""
+        self._emptied |= {*names}
+        self.below = self._below
 
     def edit(self, change: Callable[[ImmutableLayers], ImmutableLayers | None]) -> ImmutableLayers | None:
-        """Replace ``below``, and return it. None if there is nothing to be replaced any more, or from files that are emptied."""
-        with self._lock:
-            below = change(self.below)
-            if below is None or not self._emptied <= {file.name for file in below.levels}:
-                return None
-            self.below = below
+        """Replace ``below``, and return it. Under the machine's lock.
+
+        Returns None if there is nothing to be replaced any more, or if the new files were made from dropped ones.
+        """
+        below = change(self._below)
+        if below is None or not self._emptied <= {file.name for file in below.levels}:
+            return None
+        self.below = below
         return below
 
     def settle(self) -> bool:
-        """Let go of files that are emptied. False if there are none. Under the machine's lock, with what readers see."""
-        with self._lock:
-            if not self._emptied:
-                return False
-            self.below = self._below_now()
-            self._emptied, self._rest = frozenset(), None
+        """Let go of dropped files. False if there are none. Under the machine's lock, with what readers see."""
+        if not self._emptied:
+            return False
+        self._below, self._emptied = self._rest, frozenset()
         return True
-
-    def bury(self, keys: pa.RecordBatch, index: int) -> None:
-        """Delete by `keys`, of which none is in the memtable, without looking whether there are such rows."""
-        self.memory_bytes += keys.get_total_buffer_size()
-        self._memtable.delete(keys, index)
 
     def altered(self, info: TableInfo) -> Tree:
         """The same rows in the columns of `info`, the next definition. This tree gets no more of them. Under the machine's lock.
@@ -477,14 +372,14 @@ class Tree:
         Rows in memory are copied only where a column is new or wider; of files nothing is read.
         """
         places, defaults = mapping(self.info, info)
-        below, tree = self._below_now(), Tree(info, self._stored)
+        below, tree = self._rest, Tree(info, self._stored)
 
         def shown(snapshot: Snapshot) -> Snapshot:
             return snapshot.mapped(info.schema, places, defaults)
 
         active = shown(self._memtable.snapshot())
         tree._memtable = Memtable.resumed(active, keep_tombstones=self._stored)
-        tree.memory_bytes = self.memory_bytes and max(self.memory_bytes, active.bytes_about)
+        tree.writer.memory_bytes = self.memory_bytes and max(self.memory_bytes, active.bytes_about)
         frozen = [(shown(each.snapshot), each.nbytes) for each in below.frozen]
         tree.below = ImmutableLayers(
             tuple(
@@ -499,26 +394,30 @@ class Tree:
 
     def reshaped(self, info: TableInfo) -> None:
         """The group answers for other keys from now on, as `info` says, which is else the same. Under the machine's lock."""
-        self._take(info)
+        self._define(info)
         if info.indexes or self._indexes:
             self._index()
 
     def _index(self) -> None:
         """Have entries of what is in memory for the indexes that there are now, and no others."""
-        self.shapes, known, self._indexes = shapes_of(self.info), self._indexes, {}
+        self.shapes, indexes = shapes_of(self.info), {}
         for shape in self.shapes:
-            found = known.get(shape.id) or MemoryIndex.of(shape, self._memtable.snapshot())
+            found = indexes[shape.id] = self._indexes.get(shape.id) or MemoryIndex.of(shape, self._memtable.snapshot())
             found.shape = shape
-            self._indexes[shape.id] = found
             for frozen in self.below.frozen:
                 if shape.id not in frozen.entries:
                     frozen.entries[shape.id] = MemoryIndex.of(shape, frozen.snapshot).snapshot()
+        self._use(self._memtable, indexes)
+
+    def rebuild_indexes(self) -> None:
+        """Drop the memtable's index entries for rows that have changed since."""
+        rows = self._memtable.snapshot()
+        self._use(self._memtable, {shape.id: MemoryIndex.of(shape, rows) for shape in self.shapes})
 
     def freeze(self) -> None:
         """Begin another memtable, if there is anything in this one. Under the machine's lock."""
         if self.memory_bytes:
             frozen = Frozen(self._memtable.snapshot(), self.memory_bytes, self._entries())
-            with self._lock:
-                self.below = replace(self.below, frozen=(frozen, *self.below.frozen))
-            self._indexes = {shape.id: MemoryIndex(shape) for shape in self.shapes}
-            self._memtable, self.memory_bytes = self._new_memtable(), 0
+            self.below = replace(self.below, frozen=(frozen, *self.below.frozen))
+            self._use(self._new_memtable(), {shape.id: MemoryIndex(shape) for shape in self.shapes})
+            self.writer.memory_bytes = 0

@@ -140,10 +140,6 @@ class TableView:
         self._check_within(keys)
         return find_living(self.snapshot, self.info, keys, self.expired_until)
 
-    def values_of(self, keys: pa.RecordBatch, columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """These columns of the rows of `keys`, all of which it `has`, in pieces of any size."""
-        return self._rows_of([keys], columns, ROWS_BYTES)
-
     @staticmethod
     def get_each(asked: Sequence[tuple[TableView, pa.RecordBatch]]) -> list[pa.RecordBatch]:
         """As `get_many` of each view with its keys, but nobody is told of damage."""

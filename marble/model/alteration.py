@@ -15,7 +15,7 @@ Rule 3: the key stays as it is: files are sorted by it, and find their rows by i
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -302,31 +302,6 @@ def _repeated(default: pa.Scalar, count: int) -> pa.Array:
     if default.is_valid and default.type in (pa.string(), pa.binary()) and count * len(default.as_buffer()) >= 2**31:
         raise UsageError(f"the default of a column takes more than 2 GiB in {count:,} rows: write fewer at a time")
     return pa.repeat(default, count)
-
-
-def renamed(
-    values: pa.RecordBatch,
-    written: TableInfo,
-    table: TableInfo,
-    type_of: Callable[[pa.DataType], pa.DataType] = lambda type_: type_,
-) -> pa.RecordBatch:
-    """`values` of some columns of the definition `written` under their names in `table`, a later one, and of the types of then.
-
-    `type_of`: which type the values for a column have, if not the column's own.
-
-    Raises UsageError if a column has been dropped.
-    """
-    if written.id == table.id:
-        return values
-    places = dict(zip(column_numbers(table), table.schema, strict=True))
-    numbers = dict(zip(written.schema.names, column_numbers(written), strict=True))
-    gone = [name for name in values.schema.names if numbers[name] not in places]
-    if gone:
-        raise UsageError(f"table {table.name!r}: column {gone[0]!r} has been dropped: look the table up again")
-    found = [places[numbers[name]] for name in values.schema.names]
-    fields = [pa.field(field.name, type_of(field.type)) for field in found]
-    columns = [_as(column, field.type) for column, field in zip(values.columns, fields, strict=True)]
-    return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
 
 
 def _as(column: pa.Array, type_: pa.DataType) -> pa.Array:

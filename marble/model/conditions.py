@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.errors import ConditionError
-from marble.model.decimals import decimal_of, unscaled
+from marble.model.decimals import decimal_of
 from marble.model.schema import TableInfo
 from marble.model.selection import without_nulls
 
@@ -67,12 +67,6 @@ def has_bounds(type_: pa.DataType) -> bool:
         or (pt.is_temporal(type_) and not pt.is_interval(type_))
         or type_ in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
     )
-
-
-def within_bound(kind: ConditionKind, found: pa.Array, bound: pa.Array) -> bool:
-    """Whether each value of `found` is as a condition of `kind`, one of `BOUNDS`, wants it."""
-    compare = pa.compute.greater_equal if kind is ConditionKind.AT_LEAST else pa.compute.less_equal
-    return bool(compare(unscaled(found), unscaled(bound)).fill_null(False).true_count == len(found))
 
 
 def same_values(one: pa.Array, other: pa.Array) -> bool:

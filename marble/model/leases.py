@@ -111,6 +111,13 @@ class Leases:
     def __init__(self) -> None:
         self._held: dict[str, HeldLease] = {}
 
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def __iter__(self) -> Iterator[HeldLease]:
+        """All that `get` finds."""
+        return iter(self._held.values())
+
     def get(self, name: str) -> HeldLease | None:
         """The lease as the last entry about it left it; its time may be over."""
         return self._held.get(name)

@@ -175,6 +175,15 @@ def time_value(type_: pa.DataType, time_us: int) -> pa.Scalar:
     return pa.scalar(value, pa.int32() if bits == 32 else pa.int64()).cast(type_)
 
 
+def stamped(batch: pa.RecordBatch, options: TableOptions, time_us: int) -> pa.RecordBatch:
+    """`batch`, rows of a table with these `options`, as an entry with this timestamp stores them."""
+    if not options.ttl_stamped:
+        return batch
+    position = batch.schema.get_field_index(options.ttl_column)
+    column = batch.schema.field(position)
+    return batch.set_column(position, column, pa.repeat(time_value(column.type, time_us), batch.num_rows))
+
+
 def unit_ns(type_: pa.DataType) -> int:
     """How many nanoseconds one unit of such a column has; 0 if it cannot be a TTL column."""
     if pt.is_timestamp(type_):

@@ -15,11 +15,11 @@ import pyarrow as pa
 from marble._core.filters import filter_batches
 from marble._core.rows import KeyCodec
 from marble.database.sql_columns import Read
-from marble.lsm.apply import stamped
 from marble.model.batches import Batches, first_rows
 from marble.model.requests import ScanRequest, TableChange
 from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows, take_rows
+from marble.model.table_options import stamped
 from marble.types import EntryKind
 
 
@@ -59,7 +59,7 @@ class GatheredRows:
         behind: dict[int, int | None] = dict.fromkeys(hits)
         if self.kind is EntryKind.WRITE:
             # They get their stamps when they are written: without one they would look expired.
-            own = stamped(take_rows(self.batch, [*hits.values()]), self.table, time.time_ns() // 1000)
+            own = stamped(take_rows(self.batch, [*hits.values()]), self.table.options, time.time_ns() // 1000)
             behind = {at: place for place, at in enumerate(hits, found.num_rows)}
             found = pa.concat_batches([found, pa.record_batch(own.columns, schema=found.schema)])
         return take_rows(found, pa.array([behind.get(at, at) for at in range(keys.num_rows)], pa.int64()))

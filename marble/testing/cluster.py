@@ -18,7 +18,6 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from marble.errors import MarbleError
-from marble.lsm import write_runs
 from marble.model import sessions
 from marble.replica.futures import promise
 from marble.testing.backups import Backups
@@ -449,10 +448,7 @@ def _limited(limits: SessionLimits | None) -> Iterator[None]:
     if limits is None:
         yield
         return
-    with (
-        patch.multiple(sessions, SESSIONS_MAX=limits.sessions, SESSION_ANSWERS_MAX=limits.answers),
-        patch.multiple(write_runs, SESSION_ANSWERS_MAX=limits.answers),
-    ):
+    with patch.multiple(sessions, SESSIONS_MAX=limits.sessions, SESSION_ANSWERS_MAX=limits.answers):
         yield
 
 

@@ -28,8 +28,9 @@ from marble.errors import (
     UnavailableError,
     UsageError,
 )
+from marble.lsm.sessions import Sessions
 from marble.model.machine import Result
-from marble.model.sessions import SESSION_ANSWERS_MAX, Sessions
+from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.transport.wire.acks import Stamp
 from marble.transport.wire.errors import SEND_SMALLER
 

@@ -12,9 +12,11 @@ import pytest
 from nested_columns import some_column, some_field
 from reference.entry_batch import aligned_payload
 
-from marble._core.raft import Proposal, build_entries, decode_payload, encode_payload, write_run
-from marble._core.rows import PlainTable, fault_of
-from marble.errors import ProtocolError
+from marble._core.raft import Proposal, build_entries, decode_payload, encode_payload
+from marble._core.rows import fault_of
+from marble.errors import ProtocolError, UsageError
+from marble.lsm.machine import TableMachine
+from marble.lsm.payload import encode_create_table
 from marble.types import EntryKind
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "1"))
@@ -120,9 +122,16 @@ def test_writes_are_joined_as_by_arrow(rng: Random) -> None:
     for _ in range(1000):
         types = some_types(rng)
         parts = [some_slice(rng, types) for _ in range(rng.randint(1, 4))]
-        parts = [part.add_column(0, "id", pa.array(range(part.num_rows))) for part in parts]
-        entries = build_entries(0, 1, 1, [Proposal(EntryKind.WRITE, 1, encode_payload(part)) for part in parts])
-        _, joined, _ = write_run(entries, 0, PlainTable(1, parts[0].schema, [0]))
-        assert joined is not None
+        parts = [
+            part.add_column(0, "id", pa.array(range(at << 20, (at << 20) + part.num_rows)))
+            for at, part in enumerate(parts)
+        ]
+        try:
+            create = Proposal(EntryKind.CREATE_TABLE, 0, encode_create_table("t", parts[0].schema, ["id"]))
+        except UsageError:
+            continue  # No table has such a column.
+        machine, writes = TableMachine(), [Proposal(EntryKind.WRITE, 1, encode_payload(part)) for part in parts]
+        machine.apply(build_entries(0, 1, 1, [create, *writes]))
+        joined = machine.read(1).scan().read_all()
         joined.validate(full=True)
-        assert joined.equals(pa.concat_batches(parts))
+        assert joined.equals(pa.Table.from_batches(parts))

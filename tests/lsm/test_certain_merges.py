@@ -9,11 +9,12 @@ from decimal import Decimal
 import numpy as np
 import pyarrow as pa
 import pytest
+from reference.applier.merge import first_places
 
 from marble._core.plain import MERGED_AHEAD_ROWS_MAX, certain_rows_max
 from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.errors import UsageError
-from marble.lsm.merge import first_places, merge
+from marble.lsm.merge import merge
 from marble.model.schema import _KEYS, _LEAVES, TableInfo
 from marble.model.table_options import MERGE_OPERATORS, TableOptions, check_options
 

@@ -10,17 +10,18 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from lsm.test_small_changes import OPTIONS, SCHEMA, proposal, step
+from lsm.random_entries import OPTIONS, SCHEMA, proposal, step
+from reference.applier.parts import keys_of
 from reference.entry_batch import aligned_payload
 
-from marble._core.lsm import encode_step_row, have_same_operations, keys_of_parts, read_step, tables_of_parts
+from marble._core.lsm import encode_step_row, have_same_operations, read_step, tables_of_parts
 from marble._core.raft import Proposal, build_entries
 from marble.errors import UsageError
 from marble.lsm import payload
-from marble.lsm.held_keys import wanted_by
+from marble.lsm.held_keys import keys_of_entry, wanted_by
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import Alteration
-from marble.model.joint_changes import JointStep, StepKind
+from marble.model.joint_changes import JointStep, Keys, StepKind
 from marble.types import EntryKind
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "0")) or int.from_bytes(os.urandom(4), "big")
@@ -83,9 +84,20 @@ def test_operations_are_the_same_only_if_python_finds_them_so(rng: random.Random
     assert 100 < same < 2000
 
 
+def keys_by_table(entry: Proposal, machine: TableMachine) -> dict[int, Keys]:
+    parts: list[Any] = [payload.Operation(EntryKind(entry.kind), entry.table, entry.payload)]
+    if entry.kind in payload.TOGETHER:
+        parts = [part for each in payload.decode_together(entry.kind, entry.payload) for part in each]
+    found: dict[int, Keys] = {}
+    for part in parts:
+        info = machine.table(part.table)
+        found[info.origin] = found.get(info.origin, Keys()) | keys_of(part, info)
+    return found
+
+
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("kind", ["plain", "merged and stamped", "altered"])
-def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Random) -> None:
+def test_an_entry_wants_the_keys_that_the_oracle_finds(kind: str, rng: random.Random) -> None:
     machine, options = TableMachine(), OPTIONS.get(kind, OPTIONS["plain"])
     begin = [
         Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table(name, SCHEMA, ["id"], options)) for name in "ab"
@@ -96,14 +108,10 @@ def test_an_entry_wants_the_same_keys_whoever_looks(kind: str, rng: random.Rando
     known = 0
     for index in range(1, 2000):
         entry = proposal(rng, index)
-        asked = entry.kind, entry.table, entry.payload
-        found = keys_of_parts(*asked, machine.checked)
-        known += found is not None
-        if found is not None and entry.kind in payload.TOGETHER:
-            assert tables_of_parts(entry.kind, entry.payload, machine.checked) == {table for table, _ in found}
-        # What Python finds wrong is refused when it is applied, whether it has waited or not.
-        if wanted := wanted_by(*asked, machine.catalog, lambda _: None):
-            assert wanted_by(*asked, machine.catalog, machine.checked) == wanted
+        found = outcome(keys_of_entry, entry.kind, entry.table, entry.payload, machine.catalog, machine.checked)
+        expected = outcome(keys_by_table, entry, machine)
+        assert found == expected or type(found) is type(expected) is str
+        known += type(found) is dict
     assert 200 < known < 1900
 
 

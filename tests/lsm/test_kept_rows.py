@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from random import Random
 
 import pyarrow as pa
@@ -21,7 +22,7 @@ def test_rows_are_found_by_their_entries(seed: int, monkeypatch: pytest.MonkeyPa
         # The table gets another column now and then.
         names = ["n"] if number // 60 % 2 else ["n", "more"]
         count = random.choice([1, 1, 1, 2, 9])
-        kept.add(index, pa.record_batch([pa.array([number] * count)] * len(names), names))
+        kept.add_run(array("Q", [index] * count), pa.record_batch([pa.array([number] * count)] * len(names), names))
         expected += count * [(index, number)]
         if random.random() < 0.05:
             gone = random.randrange(expected[0][0] - 1, index)

@@ -11,8 +11,7 @@ import pyarrow as pa
 import pytest
 
 from marble.errors import UsageError
-from marble.lsm import merge as merge_module
-from marble.lsm.merge import first_places, merge
+from marble.lsm.merge import count_keys, merge
 from marble.model.schema import _KEYS, TableInfo
 from marble.model.table_options import TableOptions, check_options
 
@@ -115,15 +114,18 @@ def test_a_sum_that_does_not_fit_is_refused(type_: pa.DataType, there: list[Any]
         values(one(type_, "sum"), there, written)
 
 
-def test_lists_end_somewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lists_end_somewhere() -> None:
     table = one(pa.list_(pa.string()), "append")
-    monkeypatch.setattr(merge_module, "LIST_ITEMS_MAX", 3)
-    assert values(table, [["a", "b"]], [["c"]]) == ["a", "b", "c"]
-    with pytest.raises(UsageError, match="at most 3 items"):
-        values(table, [["a", "b"]], [["c", "d"]])
-    monkeypatch.setattr(merge_module, "MERGED_BYTES_MAX", 3)
-    with pytest.raises(UsageError, match="4 bytes in lists"):
-        values(table, [["aaa"]], [["c"]])
+    assert len(values(table, [["a"] * 65_535], [["c"]])) == 65_536
+    with pytest.raises(UsageError, match="at most 65,536 items"):
+        values(table, [["a"] * 65_535], [["c", "d"]])
+
+
+@pytest.mark.slow
+def test_so_do_their_strings() -> None:
+    table = one(pa.list_(pa.string()), "append")
+    with pytest.raises(UsageError, match="268,435,457 bytes in lists"):
+        values(table, [["a" * 2**20] * 256], [["c"]])
 
 
 def test_columns_without_operator_are_replaced_by_the_last_row() -> None:
@@ -158,7 +160,7 @@ def test_keys_of_every_type_are_grouped() -> None:
     assert all(any(accepts(column.type) for column in samples) for accepts in _KEYS)
     for column in samples:
         batch = pa.RecordBatch.from_arrays([pa.array([5, 5, 5]), column], names=["a", "b"])
-        assert sorted(first_places(batch).to_pylist()) == [0, 1], column.type
+        assert count_keys(batch) == 2, column.type
 
 
 def plainly(rows: dict[tuple[Any, ...], Any], row: dict[str, Any]) -> None:

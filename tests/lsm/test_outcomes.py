@@ -14,20 +14,20 @@ from marble._core.raft import decode_payload, encode_payload
 from marble._core.rows import Xxh3Name
 from marble.lsm.files import DIRECTORY, TableFiles
 from marble.lsm.outcomes import MARK_US, MARKS_MAX, OUTCOMES_SCHEMA, Outcomes
-from marble.model.machine import Result
 from marble.model.partitioning import Partitioning
 from marble.model.schema import TableInfo
 from marble.runtime.env import SystemAppendFile, SystemFiles
 
 TABLE = TableInfo(3, "t", pa.schema([pa.field("id", pa.int64(), nullable=False)]), ("id",))
-REFUSED = Result(error_code="usage", message="no")
 
 
 def some() -> Outcomes:
     outcomes = Outcomes()
     for index in range(1, 21):
-        late = index in (7, 13)
-        outcomes.note(index, REFUSED if index % 5 == 0 else Result(1), index if late else 100 * index, 100 * index)
+        if index % 5 == 0:
+            outcomes.note_idle(index)
+        if index in (7, 13):
+            outcomes.note_late(index, 100 * index)
     outcomes.drop(11, TABLE)
     outcomes.reached(20, 2000)
     return outcomes
@@ -134,13 +134,12 @@ def test_sums_of_one_table_cost_no_look_at_those_of_others(monkeypatch: pytest.M
     monkeypatch.setattr("marble.lsm.outcomes.SUMS_BYTES_MAX", 10 * row.nbytes)
     outcomes = Outcomes()
     for index in range(1, 10):
-        outcomes.note_sums(index, [(index, array("Q", [index]), row)])
+        outcomes.note_sums([(index, array("Q", [index]), row)])
     with monkeypatch.context() as patch:
         for other in range(2, 10):
             patch.setitem(outcomes._sums, other, None)
-        for _ in range(2):  # The second is a repeat.
-            outcomes.note_sums(10, [(1, array("Q", [10]), row)])
+        outcomes.note_sums([(1, array("Q", [10]), row)])
         assert outcomes.known(1, 11, {1, 99}).sums == {1: [row, row]}
     assert outcomes.floor == 0
-    outcomes.note_sums(11, [(1, array("Q", [11]), row)])
+    outcomes.note_sums([(1, array("Q", [11]), row)])
     assert outcomes.floor > 0, "all of them count for the limit"

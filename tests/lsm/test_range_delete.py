@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import pyarrow as pa
 import pytest
@@ -14,7 +14,7 @@ from marble.errors import CorruptionError
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange, between_range, encode_start, prefix_range
 from marble.lsm.machine import TableMachine
-from marble.lsm.tree import Tree
+from marble.lsm.working_state import WorkingState
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -200,16 +200,16 @@ def test_a_compaction_that_ends_while_the_range_is_looked_at_is_taken_into_accou
     for _ in range(4):
         apply(harness.machine, proposal(write(PLAIN, 1, range(100))), proposal(write(PLAIN, 2, range(100))))
         harness.snapshot()
-    empty = Tree._empty
+    drop = WorkingState.drop_files
     answers = []
 
-    def late(tree: Tree, files: Sequence[object]) -> bool:
+    def late(working: WorkingState, names: Mapping[int, Collection[str]]) -> bool:
         if not answers:
             assert harness.compact() > 0
-        answers.append(empty(tree, files))  # type: ignore[arg-type]
+        answers.append(drop(working, names))
         return answers[-1]
 
-    monkeypatch.setattr(Tree, "_empty", late)
+    monkeypatch.setattr(WorkingState, "drop_files", late)
     assert apply(harness.machine, proposal(delete_range(PLAIN, KeyRange()))) == [Result(200)]
     assert answers == [False, True]
     assert content(harness.machine) == []

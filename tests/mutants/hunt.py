@@ -32,7 +32,7 @@ def mutants() -> dict[str, dict[str, Any]]:
 
 
 def header_of(mutant: dict[str, Any], root: Path = ROOT) -> Path:
-    """The C++ file that has the place of the bug. It lies in its module's folder."""
+    """The C++ or Cython file that has the place of the bug. It lies in its module's folder."""
     return root.joinpath(*mutant["module"].split("."), mutant["header"])
 
 
@@ -53,8 +53,8 @@ def compiled(mutant: dict[str, Any], folder: Path) -> Path:
     core, source = header.parents[1], folder / "mutant.cpp"
     shutil.copytree(ROOT / "marble" / "_core", core, ignore=shutil.ignore_patterns("*.so"))
     header.write_text(planted(mutant, header))
-    cython = [sys.executable, "-m", "cython", "--cplus", "-3", "--module-name", mutant["module"]]
-    subprocess.run([*cython, header_of(mutant).parent.with_suffix(".pyx"), "-o", source], check=True, cwd=ROOT)
+    cython = [sys.executable, "-m", "cython", "--cplus", "-3", "-I", str(ROOT), "--module-name", mutant["module"]]
+    subprocess.run([*cython, header.parent.with_suffix(".pyx"), "-o", source], check=True, cwd=ROOT)
     libraries = pa.get_library_dirs()[0]
     command = ["g++", "-std=c++20", "-w", "-shared", "-fPIC", "-fvisibility=hidden", str(source), "-o", str(built)]
     command += [f"-I{each}" for each in (core, pa.get_include(), np.get_include(), sysconfig.get_paths()["include"])]

@@ -13,7 +13,7 @@ from node.changes import KEYS, MERGE, MERGED, Ledger, repeat, rows
 import marble
 from marble.database import Database, Table
 from marble.errors import ConditionError, UsageError
-from marble.lsm import replaced, replaced_store
+from marble.lsm import replaced_store
 from marble.model.changes import BEFORE, OPERATION
 
 PLAIN = pa.schema(
@@ -165,7 +165,7 @@ def test_a_table_without_it_says_how_to_get_it_and_one_with_a_ttl_cannot_have_it
 def test_what_is_not_kept_any_more_is_refused_or_comes_as_the_table(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replaced, "RANGE_BYTES_MAX", 2000)
+    monkeypatch.setattr(replaced_store, "RANGE_BYTES_MAX", 2000)
     with marble.open(tmp_path) as db:
         table = create(db)["plain"]
         since = table.write(pa.record_batch([range(500), ["x"] * 500, range(500)], schema=PLAIN))
@@ -182,15 +182,13 @@ def test_what_is_not_kept_any_more_is_refused_or_comes_as_the_table(
         ledger.check(table)
 
 
-@pytest.mark.parametrize("count", [1500, 5000], ids=["in a run", "alone"])
+@pytest.mark.parametrize("count", [200, 5000])
 @pytest.mark.parametrize("change", ["write", "write twice", "delete", "delete twice"])
 @pytest.mark.parametrize("fits", [True, False])
 def test_a_change_takes_effect_however_much_it_replaces(
     monkeypatch: pytest.MonkeyPatch, count: int, change: str, fits: bool
 ) -> None:
-    monkeypatch.setattr(replaced, "KEYS_AT_ONCE", 3)
-    count = count if "write" in change else 3 * count  # Kernels make changes of up to 32 KiB, and keep all.
-    monkeypatch.setattr(replaced, "MEMORY_BYTES_MAX", count * (60 if fits else 20))
+    monkeypatch.setattr(replaced_store, "MEMORY_BYTES_MAX", count * (80 if fits else 20))
     texts = [f"{key:20}" for key in range(count)]
     keys = [*reversed(range(count))] * (2 if "twice" in change else 1)
     with marble.open(":memory:") as db:

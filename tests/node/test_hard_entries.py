@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from array import array
 from collections.abc import Generator
 from dataclasses import replace
 from decimal import Decimal
@@ -109,7 +110,7 @@ def test_rows_that_have_expired_do_not_count_for_that() -> None:
 def test_kept_rows_that_one_batch_cannot_hold_stay_apart() -> None:
     kept, row = KeptRows(), pa.record_batch({"v": [b"x" * (9 << 20)]})
     for index in range(1, PACKED_ROWS + 3):
-        kept.add(index, row)
+        kept.add_run(array("Q", [index]), row)
     assert kept.between(PACKED_ROWS, PACKED_ROWS + 2) == [row, row]
 
 

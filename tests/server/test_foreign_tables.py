@@ -198,7 +198,9 @@ def test_stamps_in_the_session_of_another_client_make_no_repeats_of_his_writes(
     with calls_of(server, TENANT) as calls:
         write_in(range(1, last))
         assert mine.get(9) is None
-        write_in(list(server.backend.machine._sessions._sessions))
+        write_in(
+            [row["session"] for batch in server.backend.machine._working.sessions.state() for row in batch.to_pylist()]
+        )
     assert mine.get(9) is not None
     theirs.write({"id": 2, "text": "after"})
     transact(db, "after")

@@ -17,11 +17,11 @@ from server.test_calls import connect
 
 import marble
 from marble._core.plain import CARRIED_BYTES_MAX
+from marble._core.raft import entry_heads, payload_at
 from marble.database import Database, Table
 from marble.errors import ConditionError, UsageError
-from marble.lsm import apply
-from marble.lsm.payload import Operation
-from marble.lsm.tree import Tree
+from marble.lsm import payload
+from marble.lsm.machine import TableMachine
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "1"))
 WIDER = {
@@ -40,14 +40,17 @@ FIRST = pa.schema([("a", pa.int8()), ("id", pa.int64()), ("b", pa.int8()), ("c",
 def as_they_came(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The ids of former definitions in what any replica applies from now on."""
     found: list[int] = []
-    plan = apply._plan
+    apply = TableMachine.apply
 
-    def note(operation: Operation, tree: Tree, *more: Any) -> Any:
-        if operation.table != tree.info.id:
-            found.append(operation.table)
-        return plan(operation, tree, *more)
+    def note(machine: TableMachine, entries: pa.RecordBatch) -> Any:
+        for row, (_, kind, _, _, _, table) in enumerate(entry_heads(entries)):
+            tables = [table] if kind in payload.OPERATION_KINDS else []
+            if kind in payload.TOGETHER:
+                tables = [each.table for each in payload.decode_together(kind, payload_at(entries, row))[1]]
+            found.extend(each for each in tables if each in machine.catalog.by_former_id)
+        return apply(machine, entries)
 
-    monkeypatch.setattr(apply, "_plan", note)
+    monkeypatch.setattr(TableMachine, "apply", note)
     return found
 
 

@@ -11,7 +11,6 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, rows
 from server.test_clocks import connect, set_clock
 
 from marble.errors import SessionExpiredError
-from marble.model import sessions
 from marble.server.plain_writes import PlainWrites
 from marble.transport.wire import acks
 from marble.transport.wire.acks import Stamp
@@ -52,14 +51,16 @@ def test_a_line_is_not_opened_for_a_session_that_its_next_entry_ends(make_cluste
 
 
 def test_a_node_stops_that_has_acknowledged_a_write_whose_session_had_ended(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+    make_cluster: Callable[..., Cluster],
 ) -> None:
     cluster = make_cluster(1)
     with connect(cluster) as db:
         table = db.create_table("t", SCHEMA, ["id"])
         cluster.await_fast_path(lambda: table.write(rows(0, 1)))
         assert table.count_rows() == 1
-        monkeypatch.setattr(sessions, "SESSION_TTL_US", 0)  # The planted bug: the fast path counts on an hour.
+        open_sessions = cluster.servers[1].backend.machine._working.sessions
+        for row in pa.Table.from_batches(open_sessions.state()).to_pylist():
+            open_sessions.close(row["session"])  # The planted bug: the fast path counts on an hour.
         table.write(rows(1, 2))
         assert cluster.servers[1].wait(WAIT_S)
     assert "was acknowledged, and then refused: session" in str(cluster.servers[1].failure)

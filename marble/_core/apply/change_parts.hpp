@@ -1,7 +1,6 @@
-// What a small change consists of: the parts of a write, a delete, or a transaction with its conditions and additions (marble/lsm/payload.py).
+// Encodes and decodes the parts of a data entry: its conditions and operations (the format is in marble/lsm/payload.py).
 //
-// Ownership: what is returned shares the payload's memory. Thread safety: pure.
-// Invariant: what is returned is right for its table. Anything else is an error, and Python says what is wrong, if something is.
+// Ownership: decoded parts share the payload's memory. Thread safety: pure.
 #pragma once
 
 #include <algorithm>
@@ -34,8 +33,9 @@ constexpr uint8_t kStep = 72;
 
 constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
 
-constexpr size_t kPartsMax = 64;  // Of more it does not matter who looks at them.
-constexpr size_t kColumnsMax = 1024;  // COLUMNS_MAX
+constexpr size_t kPartsMax = 64;         // of a transaction that the leader encodes itself
+constexpr size_t kOperationsMax = 4096;  // TRANSACTION_OPERATIONS_MAX
+constexpr size_t kColumnsMax = 1024;     // COLUMNS_MAX
 
 struct ChangePart {
   uint8_t kind = 0;
@@ -43,25 +43,38 @@ struct ChangePart {
   std::shared_ptr<Buffer> payload;
   std::vector<std::string> columns = {};  // what it compares, or adds to
   uint64_t since = 0;                     // of a kUnchanged
-  std::vector<std::shared_ptr<Buffer>> others = {};  // of parts that differ in nothing else, and are looked at with this one
-  int number = 0;                                    // which part of its entry it is
 
   bool is_condition() const { return kind >= kAbsent && kind <= kAtMost; }
   bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
 };
 
-// The columns of a payload with parts, which they borrow. To make arrays of them would cost more than to apply a small change.
+inline bool HasNull(const RecordBatch& rows) {
+  const auto& columns = rows.column_data();
+  return std::any_of(columns.begin(), columns.end(), [](const auto& column) { return column->GetNullCount() != 0; });
+}
+
+// The columns of a transaction's payload, as spans: building arrays would cost more than applying a small transaction.
 struct PartColumns {
   std::span<const uint8_t> kinds;
   std::span<const uint32_t> tables;
   DirectTexts payloads;
-  std::span<const int32_t> lists;  // This and what follows only with conditions: where each part's names end.
+  std::span<const int32_t> lists;  // where each part's column names end; this and the rest only if `conditional`
   DirectTexts names;
   std::span<const uint64_t> since;
+  std::shared_ptr<Buffer> memory;  // holds `payloads`
 
-  // False: it is wrong, or not in the usual form.
-  bool Read(const std::shared_ptr<Buffer>& payload, bool conditional) {
-    DirectReader reader(payload);
+  Status Read(const std::shared_ptr<Buffer>& payload, bool conditional) {
+    if (!ReadDirect(payload, conditional)) ARROW_RETURN_NOT_OK(ReadBatch(payload, conditional));
+    return kinds.size() <= kOperationsMax ? Status::OK() : Status::Invalid(kinds.size(), " parts");
+  }
+  std::shared_ptr<Buffer> Payload(size_t row) const {
+    return arrow::SliceBuffer(memory, payloads[row].data() - memory->data_as<char>(), std::ssize(payloads[row]));
+  }
+
+ private:
+  // The IPC layout that marble and Arrow C++ write.
+  bool ReadDirect(const std::shared_ptr<Buffer>& payload, bool conditional) {
+    DirectReader reader(memory = payload);
     if (!reader.Open()) return false;
     const size_t rows = reader.rows();
     if (!reader.TakeValues(rows, &kinds) || !reader.TakeValues(rows, &tables) || !reader.TakeTexts(rows, &payloads)) return false;
@@ -73,13 +86,36 @@ struct PartColumns {
     }
     return reader.at_end();
   }
-};
 
-inline Status FindColumns(const PartColumns& all, size_t row, ChangePart* part) {
-  for (int32_t at = all.lists[row]; at < all.lists[row + 1]; ++at) part->columns.emplace_back(all.names[static_cast<size_t>(at)]);
-  if (part->columns.size() > kColumnsMax) return Status::Invalid("a part names ", part->columns.size(), " columns");
-  return part->names_columns() == part->columns.empty() ? Status::Invalid("a part does not say which columns it means") : Status::OK();
-}
+  // Any other valid IPC layout.
+  Status ReadBatch(const std::shared_ptr<Buffer>& payload, bool conditional) {
+    const auto column = [](const char* name, std::shared_ptr<arrow::DataType> type) { return arrow::field(name, std::move(type), false); };
+    arrow::FieldVector fields{column("kind", arrow::uint8()), column("table", arrow::uint32()), column("payload", arrow::binary())};
+    if (conditional) fields.insert(fields.end(), {column("columns", arrow::list(column("item", arrow::utf8()))), column("since", arrow::uint64())});
+    ARROW_ASSIGN_OR_RAISE(batch_, DecodePayload(payload, arrow::schema(std::move(fields))));
+    ARROW_RETURN_NOT_OK(batch_->ValidateFull());
+    const auto& columns = batch_->column_data();
+    if (batch_->num_rows() == 0 || HasNull(*batch_) || (conditional && columns[3]->child_data[0]->GetNullCount() != 0)) {
+      return Status::Invalid("no parts, or a null in a part");
+    }
+    const auto rows = static_cast<size_t>(batch_->num_rows());
+    const auto texts = [](const arrow::ArrayData& data) {
+      const size_t ends = data.length == 0 ? 0 : static_cast<size_t>(data.length) + 1;
+      return DirectTexts{{data.GetValues<int32_t>(1), ends}, data.buffers[2] == nullptr ? std::span<const char>() : data.buffers[2]->span_as<char>()};
+    };
+    kinds = {columns[0]->GetValues<uint8_t>(1), rows};
+    tables = {columns[1]->GetValues<uint32_t>(1), rows};
+    payloads = texts(*columns[2]);
+    memory = columns[2]->buffers[2];
+    if (!conditional) return Status::OK();
+    lists = {columns[3]->GetValues<int32_t>(1), rows + 1};
+    names = texts(*columns[3]->child_data[0]);
+    since = {columns[4]->GetValues<uint64_t>(1), rows};
+    return Status::OK();
+  }
+
+  std::shared_ptr<RecordBatch> batch_;
+};
 
 // Whether an entry of `kind` may have `part`, behind parts of which the last is `before`; null: there are none.
 inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* before) {
@@ -90,43 +126,32 @@ inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* befo
   return part.is_condition() && part.kind <= last && (before == nullptr || before->is_condition());
 }
 
-// Adds `part` to one of `parts` that asks the same of other rows, if it does not matter what is done first.
-inline bool Join(ChangePart* part, std::vector<ChangePart>* parts) {
-  if (!part->is_condition() && part->kind != kAdd) return false;
-  for (auto other = parts->rbegin(); other != parts->rend() && other->is_condition() == part->is_condition(); ++other) {
-    if (other->table != part->table) continue;
-    if (other->kind == part->kind && other->columns == part->columns && other->since == part->since) {
-      other->others.push_back(std::move(part->payload));
-      return true;
-    }
-    if (!part->is_condition()) return false;
-  }
-  return false;
-}
-
-// The conditions, then the operations, of an entry of `kind` for `table`; of a step of a transaction over several groups without what it says of that.
-// `joins`: see `Join`.
-inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload, bool joins = true) {
+// The conditions, then the operations, of a data entry. The first part of a JOINT, which names the step, is left out.
+// Returns Invalid if the entry is malformed. The parts' own payloads are not checked.
+inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload) {
   std::vector<ChangePart> parts;
-  if (kind == kWrite || kind == kDelete) {
+  if (kind == kWrite || kind == kDelete || kind == kDeleteRange) {
     parts.push_back({kind, table, std::move(payload)});
     return parts;
   }
   if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return Status::Invalid("an entry of kind ", int{kind});
   PartColumns all;
-  if (!all.Read(payload, kind != kTransaction)) return Status::Invalid("parts that are not for here");
-  if (all.kinds.size() > kPartsMax) return Status::Invalid(all.kinds.size(), " parts");
+  ARROW_RETURN_NOT_OK(all.Read(payload, kind != kTransaction));
   parts.reserve(all.kinds.size());
   for (size_t row = 0; row < all.kinds.size(); ++row) {
-    const std::string_view bytes = all.payloads[row];
-    if (bytes.empty() || bytes.size() % kPayloadAlignment != 0) return Status::Invalid("a part of ", bytes.size(), " bytes");
-    ChangePart part{all.kinds[row], all.tables[row], arrow::SliceBuffer(payload, bytes.data() - payload->data_as<char>(), std::ssize(bytes))};
-    if (kind == kJoint && row == 0 && part.kind == kStep) continue;
+    const size_t bytes = all.payloads[row].size();
+    if (bytes == 0 || bytes % kPayloadAlignment != 0) return Status::Invalid("a part of ", bytes, " bytes");
+    if (kind == kJoint && row == 0 && all.kinds[row] == kStep) continue;
+    ChangePart part{all.kinds[row], all.tables[row], all.Payload(row)};
     if (!MayHave(kind, part, parts.empty() ? nullptr : &parts.back())) return Status::Invalid("a part of kind ", int{part.kind});
-    if (part.is_condition() || part.kind == kAdd) ARROW_RETURN_NOT_OK(FindColumns(all, row, &part));
+    if (part.is_condition() || part.kind == kAdd) {
+      for (int32_t at = all.lists[row]; at < all.lists[row + 1]; ++at) part.columns.emplace_back(all.names[static_cast<size_t>(at)]);
+    }
+    if (part.is_condition() && (part.names_columns() == part.columns.empty() || part.columns.size() > kColumnsMax)) {
+      return Status::Invalid("a condition names ", part.columns.size(), " columns");
+    }
     if (part.kind == kUnchanged) part.since = all.since[row];
-    part.number = static_cast<int>(row);
-    if (!joins || !Join(&part, &parts)) parts.push_back(std::move(part));
+    parts.push_back(std::move(part));
   }
   if (kind == kConditional && !parts.front().is_condition()) return Status::Invalid("there are no conditions");
   return parts;
@@ -165,31 +190,25 @@ inline Result<std::shared_ptr<Buffer>> EncodeParts(const std::vector<ChangePart>
   return writer.Finish();
 }
 
-// What is added to a column of `type`: integers may be negative, whatever the column. Null: that is not for here.
+// The type of what is added to a column of `type`: an addend may be negative, also for an unsigned column. Null: nothing can be added.
 inline std::shared_ptr<arrow::DataType> AddendType(const std::shared_ptr<arrow::DataType>& type) {
   if (arrow::is_integer(type->id())) return arrow::int64();
-  return type->id() == arrow::Type::FLOAT || type->id() == arrow::Type::DOUBLE || type->id() == arrow::Type::DECIMAL128 ? type : nullptr;
+  return type->id() == arrow::Type::FLOAT || type->id() == arrow::Type::DOUBLE || arrow::is_decimal(type->id()) ? type : nullptr;
 }
 
-inline bool HasNull(const RecordBatch& rows) {
-  const auto& columns = rows.column_data();
-  return std::any_of(columns.begin(), columns.end(), [](const auto& column) { return column->GetNullCount() != 0; });
-}
-
-// The columns of `part`'s payloads: the table's; or its key's, and behind them what their rows are compared with, or what is added to them.
+// The schema of `part`'s payload: the table's, or the key columns followed by the values to compare or to add.
 inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const PlainTable& table) {
   if (part.kind == kWrite) return table.schema;
   if (part.kind == kDeleteRange) return Status::Invalid("a range has no rows");
-  arrow::FieldVector fields;
-  for (const int column : table.key) fields.push_back(table.schema->field(column));
-  for (const std::string& name : part.columns) {
-    const int column = table.schema->GetFieldIndex(name);
-    const bool twice = std::count(part.columns.begin(), part.columns.end(), name) > 1;
-    if (column < 0 || twice || table.IsKey(column)) return Status::Invalid("a part names ", name);
+  if (part.columns.empty()) return part.kind == kAdd ? Result<std::shared_ptr<Schema>>(Status::Invalid("no column to add to")) : table.codec->schema();
+  arrow::FieldVector fields = table.codec->schema()->fields();
+  for (auto name = part.columns.begin(); name != part.columns.end(); ++name) {
+    const int column = table.schema->GetFieldIndex(*name);
+    if (column < 0 || std::find(part.columns.begin(), name, *name) != name) return Status::Invalid("a part names ", *name);
     const auto& field = table.schema->field(column);
     const auto type = part.kind == kAdd ? AddendType(field->type()) : field->type();
-    if (type == nullptr || (part.kind == kAdd && !table.TakesAdditions(column))) return Status::Invalid("an addition to ", name);
-    fields.push_back(arrow::field(name, type));
+    if (part.kind == kAdd && (type == nullptr || table.IsKey(column) || !table.TakesAdditions(column))) return Status::Invalid("an addition to ", *name);
+    fields.push_back(field->nullable() && type == field->type() ? field : arrow::field(*name, type));
   }
   return arrow::schema(std::move(fields));
 }
@@ -201,19 +220,13 @@ inline std::vector<int> KeyPlaces(const ChangePart& part, const PlainTable& tabl
   return places;
 }
 
-inline std::string KeyAt(const KeyColumn& keys, int64_t row) { return {reinterpret_cast<const char*>(keys.data(row)), static_cast<size_t>(keys.size(row))}; }
-
-// What `part` and its others have in their payloads.
+// The rows in `part`'s payload, if they are valid and in the table's key range.
 inline Result<std::shared_ptr<RecordBatch>> RowsOf(const ChangePart& part, const PlainTable& table) {
   ARROW_ASSIGN_OR_RAISE(const auto schema, SchemaOf(part, table));
-  arrow::RecordBatchVector batches;
-  for (size_t i = 0; i <= part.others.size(); ++i) {
-    ARROW_ASSIGN_OR_RAISE(auto rows, DecodePayload(i == 0 ? part.payload : part.others[i - 1], schema));
-    if (!(part.kind == kWrite ? table.Holds(*rows) : table.HoldsKeys(*rows))) return Status::Invalid("rows or keys that are not right");
-    if (part.kind == kAdd && (rows->num_rows() != 1 || HasNull(*rows))) return Status::Invalid("an addition to one row has a number for each column");
-    batches.push_back(std::move(rows));
-  }
-  return JoinBatches(batches);
+  ARROW_ASSIGN_OR_RAISE(auto rows, DecodePayload(part.payload, schema));
+  if (!(part.kind == kWrite ? table.Holds(*rows) : table.HoldsKeys(*rows))) return Status::Invalid("rows or keys that are not right");
+  if (part.kind == kAdd && (rows->num_rows() != 1 || HasNull(*rows))) return Status::Invalid("an addition to one row has a number for each column");
+  return rows;
 }
 
 // Whether applying `part` cannot fail.

@@ -56,7 +56,7 @@ inline Status Carry(const PlainTable& table, ChangePart* part) {
 // The `payload` of a transaction of `kind` with all its parts for present columns. `find` gives the table that a part is for, or null.
 template <typename Find>
 Result<std::shared_ptr<Buffer>> CarriedParts(uint8_t kind, std::shared_ptr<Buffer> payload, Find find) {
-  ARROW_ASSIGN_OR_RAISE(auto parts, PartsOf(kind, 0, std::move(payload), /*joins=*/false));
+  ARROW_ASSIGN_OR_RAISE(auto parts, PartsOf(kind, 0, std::move(payload)));
   for (ChangePart& part : parts) {
     const PlainTable* table = find(part.table);
     if (table == nullptr) return Status::Invalid("a table that is not for here");

@@ -40,9 +40,8 @@ inline Result<std::shared_ptr<Buffer>> EncodeStepRow(const JointStep& step) {
 // Of the payload of a JOINT.
 inline bool ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) {
   PartColumns all;
-  if (!all.Read(payload, /*conditional=*/true) || all.kinds.size() > kPartsMax || all.kinds[0] != kStep) return false;
-  const std::string_view bytes = all.payloads[0];
-  const auto row = arrow::SliceBuffer(payload, bytes.data() - payload->data_as<char>(), std::ssize(bytes));
+  if (!all.Read(payload, /*conditional=*/true).ok() || all.kinds[0] != kStep || all.payloads[0].empty()) return false;
+  const auto row = all.Payload(0);
   DirectReader reader(row);
   const auto take = [&reader]<typename T>(T* value) {
     std::span<const T> values;
@@ -63,7 +62,7 @@ inline bool ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) {
 
 // Whether the payloads of two JOINTs are known to have the same operations.
 inline bool HaveSameOperations(const std::shared_ptr<Buffer>& one, const std::shared_ptr<Buffer>& other) {
-  auto ones = PartsOf(kJoint, 0, one, /*joins=*/false), others = PartsOf(kJoint, 0, other, /*joins=*/false);
+  auto ones = PartsOf(kJoint, 0, one), others = PartsOf(kJoint, 0, other);
   if (!ones.ok() || !others.ok()) return false;
   for (auto* parts : {&*ones, &*others}) std::erase_if(*parts, [](const ChangePart& part) { return part.is_condition(); });
   return std::ranges::equal(*ones, *others, [](const ChangePart& a, const ChangePart& b) {
@@ -71,13 +70,7 @@ inline bool HaveSameOperations(const std::shared_ptr<Buffer>& one, const std::sh
   });
 }
 
-// Whether `part` is right for `table`, and has no range. Then `keys`, unless null, gets the encoded ones that it is about.
-inline bool CheckPart(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys) {
-  const auto rows = part.table == table.id ? RowsOf(part, table) : Status::Invalid("a part in former columns");
-  if (!rows.ok() || keys == nullptr) return rows.ok();
-  const auto encoded = table.EncodeKeys(**rows, KeyPlaces(part, table));
-  for (int64_t row = 0; encoded != nullptr && row < encoded->rows; ++row) keys->push_back(KeyAt(*encoded, row));
-  return encoded != nullptr;
-}
+// Whether `part` is valid for the current schema of `table`, and is no range delete.
+inline bool CheckPart(const ChangePart& part, const PlainTable& table) { return part.table == table.id && RowsOf(part, table).ok(); }
 
 }  // namespace marble

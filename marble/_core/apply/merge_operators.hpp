@@ -1,160 +1,238 @@
-// What a write into a table with merge operators makes of the rows that are there, as marble/lsm/merge.py says it.
+// Merge operators: combine the stored row of each key with the rows written for it. marble/lsm/merge.py documents each operator.
 //
-// Ownership: what is returned shares nothing with what is given. Thread safety: pure.
-// Invariant: an answer is the one that merge.py would give, to the bit. Where there is an error here, it has the answer.
+// To add an operator, add it to `MergeOperator` and `MERGE_OPERATORS`, and a case to `ColumnMerge::By`.
+// Ownership: the result may share columns with the written rows. Thread safety: pure.
 #pragma once
 
 #include <arrow/array/builder_nested.h>
 
 #include <optional>
-#include <string>
-#include <string_view>
+#include <span>
+#include <tuple>
 #include <unordered_map>
 #include <vector>
 
-#include "apply/adjustments.hpp"
+#include "apply/entry_context.hpp"
 #include "apply/found_rows.hpp"
+#include "apply/values.hpp"
 #include "rows/plain_table.hpp"
 
 namespace marble {
 
-// The rows of one key: that which is there, if one is, and then those that are written.
-using MergedRows = std::vector<FoundRow>;
+constexpr int64_t kListItemsMax = 64 << 10;     // of one list. State that grows without bound belongs in rows of its own.
+constexpr int64_t kMergedItemsMax = 4 << 20;    // of all lists in one column of one write
+constexpr int64_t kMergedBytesMax = 256 << 20;  // of the strings in those lists
 
-// One column of these.
+// The versions of each key, oldest first: the stored row, if there is one, and then the written rows.
+class RowVersions {
+ public:
+  // `stored` has an item for each of `groups`.
+  RowVersions(const KeyGroups& groups, std::span<const FoundRow> stored, const Source& written) : written_(written), ends_(stored.size()) {
+    for (const uint32_t group : groups.group_of) ++ends_[group];
+    size_t total = 0;
+    for (size_t group = 0; group < ends_.size(); ++group) total += std::exchange(ends_[group], total) + stored[group].exists();
+    rows_.resize(total);
+    for (size_t group = 0; group < ends_.size(); ++group) {
+      if (stored[group].exists()) rows_[ends_[group]++] = stored[group];
+    }
+    for (uint32_t row = 0; row < groups.group_of.size(); ++row) rows_[ends_[groups.group_of[row]]++] = {&written, row};
+  }
+
+  size_t size() const { return ends_.size(); }
+  std::span<const FoundRow> operator[](size_t group) const { return {rows_.data() + (group == 0 ? 0 : ends_[group - 1]), rows_.data() + ends_[group]}; }
+  std::span<const FoundRow> all() const { return rows_; }
+  const Source& written() const { return written_; }
+
+ private:
+  const Source& written_;
+  std::vector<size_t> ends_;
+  std::vector<FoundRow> rows_;
+};
+
 class ColumnMerge {
  public:
   using Column = arrow::Result<std::shared_ptr<arrow::ArrayData>>;
 
-  ColumnMerge(const std::vector<MergedRows>& groups, const Source& written, size_t column)
-      : groups_(groups), written_(written), column_(column), type_(written.columns[column]->type) {}
+  ColumnMerge(const RowVersions& versions, size_t column, EntryContext* context)
+      : versions_(versions), column_(column), type_(versions.written().columns[column]->type), context_(context) {}
 
   Column By(MergeOperator how) const {
     switch (how) {
-      case MergeOperator::kNone: return Pick([](FoundRow, FoundRow) { return true; });
+      case MergeOperator::kNone: return Replace();
       case MergeOperator::kLast: return PickValid([](FoundRow, FoundRow) { return true; });
       case MergeOperator::kAppend: return type_->id() == arrow::Type::LIST ? Append<arrow::ListType>() : Append<arrow::LargeListType>();
-      case MergeOperator::kSum:
-      case MergeOperator::kCount: return Sum(how == MergeOperator::kCount);
-      default: return Extreme(how == MergeOperator::kMin);
+      case MergeOperator::kSum: return Sum(/*counts=*/false);
+      case MergeOperator::kCount: return Sum(/*counts=*/true);
+      case MergeOperator::kMin: return Extreme(/*least=*/true);
+      case MergeOperator::kMax: return Extreme(/*least=*/false);
     }
+    return Unsupported();
   }
 
  private:
-  static constexpr int64_t kItemsMax = 64 << 10;  // LIST_ITEMS_MAX
-
-  static arrow::Status NotHere() { return arrow::Status::Invalid("a merge that is not for here"); }
-
-  const arrow::ArrayData& Of(FoundRow each) const { return *each.source->columns[column_]; }
-  bool IsValid(FoundRow each) const { return Of(each).IsValid(each.row); }
-  template <typename Offset>
-  std::string_view BytesAt(FoundRow each) const {
-    const Offset* ends = Of(each).GetValues<Offset>(1) + each.row;
-    return {Of(each).GetValues<char>(2, ends[0]), static_cast<size_t>(ends[1] - ends[0])};
+  Column Unsupported() const { return arrow::Status::UnknownError("no merge operator for ", type_->ToString()); }
+  Column Refuse(const char* code, int64_t number = 0) const {
+    return context_->Refuse({.code = code, .column = static_cast<int>(column_), .number = static_cast<uint64_t>(number)});
   }
 
-  // Of each group one of its values: the first, or a later one that `replaces` the one so far.
+  // Takes one version of each key: the first, or the latest that `replaces` the best before it.
   template <typename Replaces>
   Column Pick(Replaces replaces) const {
-    std::vector<FoundRow> picked;
-    for (const MergedRows& group : groups_) {
-      FoundRow& best = picked.emplace_back(group.front());
-      for (const FoundRow each : group) {
-        if (replaces(each, best)) best = each;
+    std::vector<FoundRow> picked(versions_.size());
+    for (size_t group = 0; group < picked.size(); ++group) {
+      picked[group] = versions_[group].front();
+      for (const FoundRow each : versions_[group].subspan(1)) {
+        if (replaces(each, picked[group])) picked[group] = each;
       }
     }
     return GatherColumn(PlanOf(picked), static_cast<int>(column_), type_, /*share=*/false);
   }
-  // The same, where a null changes nothing.
+  // The same, ignoring nulls.
   template <typename Replaces>
   Column PickValid(Replaces replaces) const {
-    return Pick([&](FoundRow each, FoundRow best) { return IsValid(each) && (!IsValid(best) || replaces(each, best)); });
+    return Pick([&](FoundRow each, FoundRow best) { return each.IsValid(column_) && (!best.IsValid(column_) || replaces(each, best)); });
+  }
+
+  Column Replace() const {
+    if (std::ssize(versions_) == versions_.written().rows) return versions_.written().columns[column_];
+    return Pick([](FoundRow, FoundRow) { return true; });
   }
 
   Column Sum(bool counts) const {
-    return ForAmounts(*type_, Column(NotHere()), [&]<typename Number>(Number) {
-      // Floats are rounded to their column once. A sum begins with 0.0, so it is never -0.0.
-      using Total = std::conditional_t<std::is_floating_point_v<Number>, double, Number>;
-      return ComputeColumn<Number>(type_, std::ssize(groups_), [&](int64_t group, std::optional<Number>* sum) {
-        Total total{};
-        for (const FoundRow each : groups_[static_cast<size_t>(group)]) {
-          const bool counted = counts && each.source == &written_;
-          if (!counted && !IsValid(each)) continue;
-          if (!Add(*type_, total, counted ? Number(1) : NumberAt<Number>(Of(each), each.row), &total)) return false;
-          *sum = static_cast<Number>(total);
+    Column sums = ForNumbers(*type_, Column(nullptr), [&]<typename Number>(Number) {
+      return ComputeColumn<Number>(type_, std::ssize(versions_), [&](size_t group, std::optional<Number>* sum) {
+        Total<Number> total(Number{});  // So a sum is never -0.0.
+        bool any = false;
+        for (const FoundRow each : versions_[group]) {
+          const bool counted = counts && each.source == &versions_.written();
+          if (!counted && !each.IsValid(column_)) continue;
+          total.Add(counted ? Number(1) : NumberAt<Number>(each.view(column_), each.row));
+          any = true;
         }
-        return true;
+        return !any || (*sum = total.As(*type_)).has_value();
       });
     });
+    return sums.ok() && *sums == nullptr ? Refuse("sum_overflow") : sums;
   }
 
   Column Extreme(bool least) const {
-    const auto by = [&](auto value) {
+    if (type_->id() == arrow::Type::FLOAT) return ExtremeFloats<float>(least);
+    if (type_->id() == arrow::Type::DOUBLE) return ExtremeFloats<double>(least);
+    const auto picked = ForOrdered(*type_, std::optional<Column>(), [&](auto read) -> std::optional<Column> {
+      const auto value = [&](FoundRow each) { return read(each.view(column_), each.row); };
       return PickValid([&](FoundRow each, FoundRow best) { return least ? value(each) < value(best) : value(best) < value(each); });
-    };
-    if (arrow::is_binary_like(type_->id())) return by([this](FoundRow each) { return BytesAt<int32_t>(each); });
-    if (arrow::is_large_binary_like(type_->id())) return by([this](FoundRow each) { return BytesAt<int64_t>(each); });
-    return ForAmounts(*type_, Column(NotHere()), [&]<typename Number>(Number) {
-      if constexpr (std::is_floating_point_v<Number>) {
-        return ExtremeFloats<Number>(least);
-      } else {
-        return by([this](FoundRow each) { return NumberAt<Number>(Of(each), each.row); });
-      }
     });
+    return picked ? *picked : Unsupported();
   }
+  // -0.0 counts as 0.0. The result is NaN only if every value is.
   template <typename Float>
   Column ExtremeFloats(bool least) const {
-    return ComputeColumn<Float>(type_, std::ssize(groups_), [&](int64_t group, std::optional<Float>* best) {
-      for (const FoundRow each : groups_[static_cast<size_t>(group)]) {
-        if (!IsValid(each)) continue;
-        const Float value = NumberAt<Float>(Of(each), each.row) + Float{0};  // -0.0 counts as 0.0.
-        if (std::isnan(value)) return false;
-        if (!*best || (least ? value < **best : value > **best)) *best = value;
+    return ComputeColumn<Float>(type_, std::ssize(versions_), [&](size_t group, std::optional<Float>* best) {
+      for (const FoundRow each : versions_[group]) {
+        if (!each.IsValid(column_)) continue;
+        const Float value = NumberAt<Float>(each.view(column_), each.row) + Float{0};
+        if (!*best || std::isnan(**best) || (least ? value < **best : value > **best)) *best = value;
       }
+      if (*best && std::isnan(**best)) *best = std::numeric_limits<Float>::quiet_NaN();
       return true;
     });
   }
 
+  // The child array of a list that is not null, and the list's range in it.
+  template <typename Offset>
+  std::tuple<const arrow::ArrayData&, int64_t, int64_t> ItemsOf(FoundRow each) const {
+    const arrow::ArrayData& lists = *each.source->columns[column_];
+    const Offset* ends = lists.GetValues<Offset>(1) + each.row;
+    return {*lists.child_data[0], ends[0], ends[1]};
+  }
+  template <typename Offset>
+  static int64_t StringBytes(const arrow::ArrayData& items, int64_t first, int64_t end) {
+    int64_t bytes = 0;
+    for (int64_t item = first; item < end; ++item) bytes += items.IsValid(item) ? items.GetValues<Offset>(1)[item + 1] - items.GetValues<Offset>(1)[item] : 0;
+    return bytes;
+  }
+  template <typename Offset>
+  Column CheckListSizes() const {
+    int64_t total = 0, bytes = 0;
+    for (size_t group = 0; group < versions_.size(); ++group) {
+      const int64_t before = total;
+      for (const FoundRow each : versions_[group]) {
+        if (!each.IsValid(column_)) continue;
+        const auto [items, first, end] = ItemsOf<Offset>(each);
+        total += end - first;
+        if (total - before > kListItemsMax || total > kMergedItemsMax) return Refuse("list_too_long", kListItemsMax);
+        if (arrow::is_binary_like(items.type->id())) bytes += StringBytes<int32_t>(items, first, end);
+        if (arrow::is_large_binary_like(items.type->id())) bytes += StringBytes<int64_t>(items, first, end);
+      }
+    }
+    return bytes > kMergedBytesMax ? Refuse("lists_too_large", bytes) : Column(nullptr);
+  }
+
   template <typename List>
   Column Append() const {
+    using Offset = typename List::offset_type;
+    ARROW_RETURN_NOT_OK(CheckListSizes<Offset>().status());
     ARROW_ASSIGN_OR_RAISE(const auto builder, arrow::MakeBuilder(type_));
     auto& lists = static_cast<typename arrow::TypeTraits<List>::BuilderType&>(*builder);
-    for (const MergedRows& group : groups_) {
-      ARROW_RETURN_NOT_OK(lists.Append(std::ranges::any_of(group, [this](FoundRow each) { return IsValid(each); })));
-      for (const FoundRow each : group) {
-        if (!IsValid(each)) continue;
-        const auto* ends = Of(each).GetValues<typename List::offset_type>(1) + each.row;
-        if (lists.value_builder()->length() + (ends[1] - ends[0]) > kItemsMax) return NotHere();
-        ARROW_RETURN_NOT_OK(lists.value_builder()->AppendArraySlice(*Of(each).child_data[0], ends[0], ends[1] - ends[0]));
+    for (size_t group = 0; group < versions_.size(); ++group) {
+      ARROW_RETURN_NOT_OK(lists.Append(std::ranges::any_of(versions_[group], [this](FoundRow each) { return each.IsValid(column_); })));
+      for (const FoundRow each : versions_[group]) {
+        if (!each.IsValid(column_)) continue;
+        const auto [items, first, end] = ItemsOf<Offset>(each);
+        if (first < end) ARROW_RETURN_NOT_OK(lists.value_builder()->AppendArraySlice(items, first, end - first));
       }
     }
     ARROW_ASSIGN_OR_RAISE(const auto made, builder->Finish());
+    SetType(made->data().get(), type_);
     return made->data();
   }
 
-  const std::vector<MergedRows>& groups_;
-  const Source& written_;
+  const RowVersions& versions_;
   const size_t column_;
-  const std::shared_ptr<arrow::DataType> type_;
+  const std::shared_ptr<arrow::DataType>& type_;
+  EntryContext* const context_;
 };
 
-// One row for each key of `rows`, which are written into `table`. Of each of them: its encoded key, and what is `there` for that.
-inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> Merged(const PlainTable& table, const arrow::RecordBatch& rows,
-                                                                 const std::vector<std::string>& keys, const std::vector<FoundRow>& there) {
-  const Source written = SourceOf(rows);
-  std::vector<MergedRows> groups;
-  std::unordered_map<std::string_view, size_t> places;
-  for (size_t row = 0; row < keys.size(); ++row) {
-    const auto [place, is_new] = places.emplace(keys[row], groups.size());
-    if (is_new) groups.emplace_back();
-    if (is_new && there[row].source != nullptr) groups.back().push_back(there[row]);
-    groups[place->second].push_back({&written, static_cast<uint32_t>(row)});
-  }
+// Merges `written` into the `stored` row of each of its `groups`. Returns one row for each group, in their order.
+inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> MergeRows(const PlainTable& table, const arrow::RecordBatch& written, const KeyGroups& groups,
+                                                                    std::span<const FoundRow> stored, EntryContext* context) {
+  const Source source = SourceOf(written);
+  const RowVersions versions(groups, stored, source);
   arrow::ArrayDataVector columns(table.operators.size());
   for (size_t i = 0; i < columns.size(); ++i) {
-    ARROW_ASSIGN_OR_RAISE(columns[i], ColumnMerge(groups, written, i).By(table.operators[i]));
+    auto column = ColumnMerge(versions, i, context).By(table.operators[i]);
+    if (column.status().IsCapacityError()) return context->Refuse({"merge_too_large"});
+    ARROW_ASSIGN_OR_RAISE(columns[i], std::move(column));
   }
-  return arrow::RecordBatch::Make(rows.schema(), std::ssize(groups), std::move(columns));
+  return arrow::RecordBatch::Make(table.schema, std::ssize(versions), std::move(columns));
+}
+
+// Repeats a merge for a change feed, which has the rows that were `stored` from the before-images.
+// Returns one row for each key of `written`: first those of `stored`, in its order, and then the others.
+inline arrow::Status MergeAgain(const PlainTable& table, const arrow::RecordBatch& stored, const arrow::RecordBatch& written, EntryContext* context,
+                                std::shared_ptr<arrow::RecordBatch>* out) noexcept {
+  return Guarded([&]() -> arrow::Status {
+    const auto stored_keys = table.EncodeKeys(stored, table.key), keys = table.EncodeKeys(written, table.key);
+    if (stored_keys == nullptr || keys == nullptr) return arrow::Status::Invalid("rows to merge have invalid keys");
+    const KeyGroups groups(*keys);
+    std::unordered_map<std::string_view, uint32_t> group_of;
+    for (uint32_t group = 0; group < groups.firsts.size(); ++group) group_of[KeyBytes(*keys, groups.firsts[group])] = group;
+    const Source source = SourceOf(stored);
+    std::vector<FoundRow> found(groups.firsts.size()), ordered;
+    for (uint32_t row = 0; row < stored.num_rows(); ++row) {
+      const auto group = group_of.find(KeyBytes(*stored_keys, row));
+      if (group == group_of.end()) return arrow::Status::Invalid("a stored row has a key that is not written");
+      found[group->second] = {&source, row};
+      ordered.push_back({nullptr, group->second});
+    }
+    for (uint32_t group = 0; group < found.size(); ++group) {
+      if (!found[group].exists()) ordered.push_back({nullptr, group});
+    }
+    ARROW_ASSIGN_OR_RAISE(const auto merged, MergeRows(table, written, groups, found, context));
+    const Source result = SourceOf(*merged);
+    for (FoundRow& each : ordered) each.source = &result;
+    return GatherRows(table.schema, ordered).Value(out);
+  });
 }
 
 }  // namespace marble

@@ -214,10 +214,7 @@ class MemtableCore {
       auto table = std::make_shared<MemtableCore>();
       table->keep_tombstones_ = keep_tombstones;
       ARROW_RETURN_NOT_OK(Layout::Make(std::move(schema), key, &table->layout_));
-      auto state = std::make_shared<State>();
-      state->layout = table->layout_;
-      state->shape.whole = table->layout_->whole;
-      table->state_ = std::move(state);
+      table->state_ = table->Empty();
       *out = std::move(table);
       return arrow::Status::OK();
     });
@@ -297,6 +294,20 @@ class MemtableCore {
       *deleted = static_cast<int64_t>(count);
       return arrow::Status::OK();
     });
+  }
+
+  // Returns to `state`, an earlier one of this memtable or an `Empty` one. Snapshots taken in between stay valid.
+  void Restore(std::shared_ptr<const State> state) noexcept {
+    const std::scoped_lock guard(writer_lock_, state_lock_);
+    state_.swap(state);
+  }
+
+  // A state without rows or tombstones. May throw std::bad_alloc.
+  std::shared_ptr<const State> Empty() const {
+    auto state = std::make_shared<State>();
+    state->layout = layout_;
+    state->shape.whole = layout_->whole;
+    return state;
   }
 
  private:

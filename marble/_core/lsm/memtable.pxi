@@ -111,9 +111,13 @@ cdef class Memtable:
         return deleted
 
     def snapshot(self):
-        cdef Snapshot snapshot = Snapshot.__new__(Snapshot, _MAKER)
-        snapshot.state = self.table.get().Take()
-        return snapshot
+        return snapshot_of(self.table.get().Take())
+
+
+cdef Snapshot snapshot_of(const shared_ptr[CState]& state):
+    cdef Snapshot snapshot = Snapshot.__new__(Snapshot, _MAKER)
+    snapshot.state = state
+    return snapshot
 
 
 @cython.final

@@ -15,14 +15,6 @@ Invariants:
 """
 
 
-cdef extern from "raft/write_run.hpp" namespace "marble" nogil:
-    cdef cppclass WriteRun:
-        vector[int64_t] counts
-        shared_ptr[CRecordBatch] rows
-        shared_ptr[CBuffer] indexes
-    CResult[WriteRun] TakeWriteRun(const CRecordBatch& batch, const Entries& entries, int64_t row, const CPlainTable& table)
-
-
 ctypedef const CPlainTable* Definition
 
 
@@ -349,24 +341,6 @@ def payload_at(batch, int64_t row):
     if not 0 <= row < entries.rows:
         raise IndexError(f"row {row} of a batch of {entries.rows} entries")
     return wrap_buffer(PayloadSlice(value.get()[0], entries, row))
-
-
-def write_run(batch, int64_t row, PlainTable table not None):
-    """The small writes from `row` on that are right, put together."""
-    cdef shared_ptr[CRecordBatch] value = checked_batch(batch)
-    cdef Entries entries
-    cdef CResult[WriteRun] result
-    raise_unless_ok(OpenEntries(value.get()[0], entry_schema.get()[0], &entries), UsageError)
-    if not 0 <= row < entries.rows:
-        raise IndexError(f"row {row} of a batch of {entries.rows} entries")
-    cdef PyThreadState* released = release_gil(nbytes_of(entries))
-    result = move(TakeWriteRun(value.get()[0], entries, row, table.core))
-    take_gil(released)
-    raise_unless_ok(result.status(), InvariantError)
-    cdef WriteRun run = result.ValueOrDie()
-    if run.counts.empty():
-        return [], None, None
-    return run.counts, wrap_batch(run.rows), wrap_buffer(run.indexes)
 
 
 def followed_runs(batch, dict tables not None, unordered_set[uint64_t] refused):

@@ -10,9 +10,10 @@
 #include <vector>
 
 #include "apply/change_parts.hpp"
-#include "raft/write_run.hpp"
 
 namespace marble {
+
+constexpr int64_t kJoinedBytesMax = 128 << 10;  // Larger writes are not worth copying.
 
 // Writes, or deletes, of one table; without `rows` the entry in `row`.
 struct FollowedRun {
@@ -110,7 +111,7 @@ inline std::vector<uint32_t> TablesOf(const RecordBatch& batch, const Entries& e
   if (kind != kTransaction && kind != kConditional && kind != kAdjustment && kind != kJoint) return {kAnyTable};
   const auto payload = PayloadSlice(batch, entries, row);
   PartColumns parts;
-  if (!parts.Read(payload, kind != kTransaction)) return {kAnyTable};
+  if (!parts.Read(payload, kind != kTransaction).ok()) return {kAnyTable};
   std::vector<uint32_t> tables;
   for (size_t part = 0; part < parts.kinds.size(); ++part) {
     const bool changes = parts.kinds[part] < kAbsent || parts.kinds[part] == kAdd;

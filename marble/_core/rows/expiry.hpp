@@ -25,9 +25,9 @@ struct Expiry {
 
   bool exists() const { return column >= 0; }
 
-  // Whether a row is gone at `time_us` whose time is in `times`.
-  bool IsOver(const arrow::ArrayData& times, int64_t row, uint64_t time_us) const { return IsUpTo(times, row, InUnits<int64_t>(Wide{time_us} - ttl_us)); }
-  // The same, if `until` is the highest time that is gone.
+  // The highest value of the TTL column that has expired at `time_us`.
+  int64_t Until(uint64_t time_us) const { return InUnits<int64_t>(Wide{time_us} - ttl_us); }
+  // Whether a row has expired, given that value.
   static bool IsUpTo(const arrow::ArrayData& times, int64_t row, int64_t until) {
     return !times.IsNull(row) && (IsNarrow(times) ? times.GetValues<int32_t>(1)[row] : times.GetValues<int64_t>(1)[row]) <= until;
   }

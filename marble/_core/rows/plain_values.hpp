@@ -91,7 +91,7 @@ inline BatchResult AskedOf(const PlainTable& table, uint8_t kind, PyObject* key,
     std::string_view text;
     // Null equals null, and is no number nor bound.
     if (!TextOf(name, &text) || (value == Py_None && kind != kEquals)) return nullptr;
-    part.columns.emplace_back(text);
+    if (table.IsKey(table.schema->GetFieldIndex(part.columns.emplace_back(text)))) return nullptr;
   }
   const auto schema = SchemaOf(part, table);
   if (part.columns.empty() || !schema.ok()) return nullptr;

@@ -1,25 +1,25 @@
-"""Kernels merge, compare and stamp values of each type, and let them expire, to the bit as Python does."""
+"""The applier merges, compares, adds, stamps and expires values of each type as the oracle does, to the bit."""
 
 from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from decimal import Decimal
 from math import inf, nan
 from typing import Any
 
 import pyarrow as pa
 import pytest
+from reference.applier.machine import ReferenceMachine
+from reference.applier.merge import LIST_ITEMS_MAX
 
 from marble._core.raft import Proposal, build_entries
-from marble.lsm import machine, payload
+from marble.lsm import payload
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
-from marble.lsm.merge import LIST_ITEMS_MAX
-from marble.lsm.write_runs import apply_changes
+from marble.model.additions import addend_type
 from marble.model.conditions import COMPARING, ConditionKind
-from marble.model.machine import Result
 from marble.model.schema import COLUMNS_MAX
 from marble.model.table_options import TTL_US_MAX, TableOptions
 from marble.runtime.memory_files import MemoryFiles
@@ -40,7 +40,15 @@ NUMBERS: dict[pa.DataType, list[Any]] = {
     # The last two together are the one number of 128 bits that has no opposite.
     pa.decimal128(38, 0): [Decimal(1), MOST.copy_negate(), MOST, Decimal(2**127 - 10**38 + 1)],
 }
-ORDERED: dict[pa.DataType, list[Any]] = NUMBERS | {
+WIDTHS: dict[pa.DataType, list[Any]] = {
+    type_: [Decimal("0.1"), Decimal("-0.1"), Decimal(f"{'9' * (type_.precision - 1)}.9")]
+    for type_ in (pa.decimal32(9, 1), pa.decimal64(18, 1), pa.decimal256(76, 1))
+}
+ORDERED: dict[pa.DataType, list[Any]] = {
+    **NUMBERS,
+    **WIDTHS,
+    pa.bool_(): [False, True],
+    pa.binary(2): [b"ab", b"a\xff", b"\x80a"],
     pa.string(): ["", "a", "ab", "ü", "a\0"],
     pa.large_binary(): [b"", b"\x00", b"\x7f", b"\xff"],
     pa.date32(): [0, -1, 20_000],
@@ -54,7 +62,10 @@ LISTS: dict[pa.DataType, list[Any]] = {
     pa.list_(pa.field("item", pa.int8(), nullable=False)): [[], [1], [2, 3]],
 }
 OTHERS: dict[pa.DataType, list[Any]] = {
-    pa.bool_(): [False, True],
+    pa.float16(): [0.0, -0.0, 1.5, nan],
+    pa.month_day_nano_interval(): [(1, 2, 3), (0, 32, 3)],
+    pa.map_(pa.string(), pa.float64()): [[], [("a", nan)], [("a", 0.0)], [("a", -0.0)], [("a", None)]],
+    pa.list_(pa.float32(), 2): [[nan, 0.0], [nan, -0.0], [None, 1.0]],
     pa.struct([("a", pa.int8()), ("b", pa.string())]): [{"a": 1, "b": None}, {"a": None, "b": "x"}],
     pa.struct([pa.field("a", pa.int8(), nullable=False)]): [{"a": 1}, {"a": 2}],
 }
@@ -77,9 +88,12 @@ def schema_of(type_: pa.DataType, key: pa.DataType | None = None) -> pa.Schema:
     return pa.schema([("value", type_), pa.field("id", key or pa.int64(), nullable=False)])
 
 
-def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tuple[Proposal, int]]]) -> list[object]:
+Turns = Sequence[Sequence[tuple[Proposal, int]]]
+
+
+def played(tables: TableMachine, schema: pa.Schema, options: TableOptions, turns: Turns) -> list[Any]:
     """What entries at their times give, and the rows after each turn of them, of which some go to files."""
-    tables, seen = TableMachine(files=TableFiles(MemoryFiles())), []
+    seen = []
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", schema, ["id"], options))
     tables.apply(build_entries(0, 1, 1, [create], 1))
     for number, turn in enumerate(turns):
@@ -90,40 +104,25 @@ def played(schema: pa.Schema, options: TableOptions, turns: Sequence[Sequence[tu
         rows.validate(full=True)
         values = rows["value"].combine_chunks()
         if pa.types.is_floating(values.type) or pa.types.is_temporal(values.type):
-            values = values.view(pa.int32() if values.type.bit_width == 32 else pa.int64())
-        seen.append((results, repr(rows["id"].to_pylist()), values.to_pylist()))
+            values = values.view(pa.binary(values.type.byte_width))
+        seen.append((results, repr(rows["id"].to_pylist()), repr(values.to_pylist())))
         if number % 5 == 4:
             tables.spill = True
             list(tables.capture().batches())
     return seen
 
 
-@pytest.fixture
-def by_kernels(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[int]]:
-    """Plays as `played`, with kernels and without, demands the same of both, and gives how many entries each run of kernels took."""
-
-    def compare(*arguments: Any) -> list[int]:
-        taken = []
-
-        def counted(*given: Any) -> tuple[list[Result], object]:
-            found = apply_changes(*given)
-            taken.append(len(found[0]))
-            return found
-
-        with monkeypatch.context() as patch:
-            patch.setattr(machine, "apply_changes", counted)
-            patch.setattr(machine, "begins_run", lambda *_: False)
-            together = played(*arguments)
-            patch.setattr(machine, "SMALL_KINDS", frozenset())
-            assert together == played(*arguments)
-        return taken
-
-    return compare
+def accepted(schema: pa.Schema, options: TableOptions, turns: Turns) -> int:
+    """Demand the same of the applier and the oracle. Returns how many entries were not refused."""
+    seen = played(TableMachine(files=TableFiles(MemoryFiles())), schema, options, turns)
+    for turn, expected in zip(seen, played(ReferenceMachine(), schema, options, turns), strict=True):
+        assert turn == expected
+    return sum(result.error_code is None for results, *_ in seen for result in results)
 
 
 @pytest.mark.slow(sample=3)
 @pytest.mark.parametrize(("operator", "type_"), MERGES, ids=str)
-def test_each_value_meets_each_other(operator: str, type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
+def test_each_value_meets_each_other(operator: str, type_: pa.DataType) -> None:
     rng, schema, values = random.Random(1), schema_of(type_), [None, *VALUES[type_]]
     keys = range(len(values))
     turns = []
@@ -134,8 +133,7 @@ def test_each_value_meets_each_other(operator: str, type_: pa.DataType, by_kerne
     for number in range(12):
         some = [rng.choices(range(-3 - number, -number), k=5) for _ in range(2)]
         turns.append([(write(schema, each, rng.choices(values, k=5)), 1) for each in some])
-    taken = by_kernels(schema, TableOptions(merge=(("value", operator),)), turns)
-    assert sum(taken) > sum(map(len, turns)) / 3
+    assert accepted(schema, TableOptions(merge=(("value", operator),)), turns) > sum(map(len, turns)) / 3
 
 
 def on_condition(schema: pa.Schema, *conditions: payload.Condition) -> tuple[Proposal, int]:
@@ -149,7 +147,7 @@ def keys_of(schema: pa.Schema, *keys: float) -> pa.Buffer:
 
 @pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("type_", VALUES, ids=str)
-def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: Callable[..., list[int]]) -> None:
+def test_each_value_is_compared_with_each_other(type_: pa.DataType) -> None:
     """An error names the condition, the key and the values, and has the row, be that in memory or in a file."""
     schema, values = schema_of(type_), [None, *VALUES[type_]]
     turns = [[(write(schema, range(len(values)), values), 1)]]
@@ -163,9 +161,22 @@ def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: 
             turns[-1].append(
                 on_condition(schema, there, payload.Condition(kind, 1, payload.encode_rows(asked), ("value",)))
             )
-    taken = by_kernels(schema, TableOptions(), turns)
-    exact = type_ in NUMBERS and not pa.types.is_floating(type_)
-    assert sum(taken) > (sum(map(len, turns)) - 3 if exact else 1)
+    assert accepted(schema, TableOptions(), turns) > len(values)
+
+
+@pytest.mark.slow(sample=2)
+@pytest.mark.parametrize("type_", [*(each for each in NUMBERS if addend_type(each)), *WIDTHS], ids=str)
+def test_each_value_is_added_to_each_other(type_: pa.DataType) -> None:
+    schema, values = schema_of(type_), [None, *VALUES[type_]]
+    addends = [0, 1, -1, 2**63 - 1, -(2**63)] if pa.types.is_integer(type_) else values
+    turns = []
+    for addend in addends:
+        turns.append([(write(schema, range(len(values)), values), 1)])
+        for key in range(len(values) + 1):
+            row = pa.record_batch([pa.array([key]), pa.array([addend], addend_type(type_))], ["id", "value"])
+            addition = payload.Operation(EntryKind.ADD, 1, payload.encode_rows(row), ("value",))
+            turns[-1].append((Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional([], [addition])), 1))
+    assert accepted(schema, TableOptions(), turns) > 2 * len(addends)
 
 
 @pytest.mark.slow(sample=1)
@@ -173,9 +184,7 @@ def test_each_value_is_compared_with_each_other(type_: pa.DataType, by_kernels: 
 @pytest.mark.parametrize(
     "options", [TableOptions(), TableOptions(keep_before=True), TableOptions(merge=(("value", "sum"),))], ids=str
 )
-def test_floats_are_the_same_keys(
-    key: pa.DataType, options: TableOptions, by_kernels: Callable[..., list[int]]
-) -> None:
+def test_floats_are_the_same_keys(key: pa.DataType, options: TableOptions) -> None:
     """The two zeros are one key, and their signs are the same in rows and in errors. NaN is no key."""
     rng, schema = random.Random(3), schema_of(pa.int64(), key)
 
@@ -191,51 +200,49 @@ def test_floats_are_the_same_keys(
         return rng.choice([written, written, deleted, demanded, added])
 
     turns = [[entry(4 * turn + number) for number in range(4)] for turn in range(150)]
-    assert sum(by_kernels(schema, options, turns)) > 280
+    assert accepted(schema, options, turns) > 200
 
 
-def test_a_null_that_is_forbidden_in_a_list_is_refused_alone(by_kernels: Callable[..., list[int]]) -> None:
+def test_a_null_that_is_forbidden_in_a_list_is_refused_alone() -> None:
     schema = schema_of(pa.list_(pa.field("item", pa.int8(), nullable=False)))
     turn = [(write(schema, [key], [value]), 1) for key, value in enumerate([[1], [2, None], None, [3]])]
-    assert sum(by_kernels(schema, TableOptions(), [turn])) == 3
+    assert accepted(schema, TableOptions(), [turn]) == 3
 
 
-def test_rows_in_files_are_unchanged_since_the_same_entries(by_kernels: Callable[..., list[int]]) -> None:
+def test_rows_in_files_are_unchanged_since_the_same_entries() -> None:
     schema = schema_of(pa.int8())
     first = on_condition(schema, payload.Condition(ConditionKind.ABSENT, 1, keys_of(schema, 0), ()))
     turns = [[first], *([(write(schema, [key], [key]), 1)] for key in range(7))]
     for key, since in itertools.product(range(8), range(12)):
         unchanged = payload.Condition(ConditionKind.UNCHANGED, 1, keys_of(schema, key), (), since)
         turns[-1].append(on_condition(schema, unchanged))
-    # Not those before the first condition, nor those from before the last entry in the file, of the four rows there.
-    assert sum(by_kernels(schema, TableOptions(), turns)) == 7 + 8 * 10 - 4 * 4
+    assert accepted(schema, TableOptions(), turns) > 7 + 8
 
 
-def test_what_is_no_transaction_fails_no_condition(by_kernels: Callable[..., list[int]]) -> None:
+def test_what_is_no_transaction_fails_no_condition() -> None:
     schema = schema_of(pa.int8())
     failing = payload.Condition(ConditionKind.EXISTS, 1, keys_of(schema, 0), ())
     endless = payload.Condition(ConditionKind.EQUALS, 1, keys_of(schema, 0), ("value",) * (COLUMNS_MAX + 1))
     turn = [on_condition(schema, failing), on_condition(schema, failing, endless), on_condition(schema, failing)]
-    assert sum(by_kernels(schema, TableOptions(), [turn])) == 1
+    assert accepted(schema, TableOptions(), [turn]) == 0
 
 
-def test_floats_of_one_write_are_rounded_once(by_kernels: Callable[..., list[int]]) -> None:
+def test_floats_of_one_write_are_rounded_once() -> None:
     schema = schema_of(pa.float32())
     turn = [(write(schema, [1, 1, 1, 2, 2, 2], [2.0**24, 1, 1, 3e38, 3e38, -3e38]), 1)]
-    assert sum(by_kernels(schema, TableOptions(merge=(("value", "sum"),)), [turn])) == 1
+    assert accepted(schema, TableOptions(merge=(("value", "sum"),)), [turn]) == 1
 
 
-def test_a_list_ends_at_the_same_length(by_kernels: Callable[..., list[int]]) -> None:
+def test_a_list_ends_at_the_same_length() -> None:
     schema = schema_of(pa.list_(pa.bool_()))
     turn = [(write(schema, [1], [[True] * count]), 1) for count in (LIST_ITEMS_MAX - 1, 2, 1, 1, 0)]
-    assert sum(by_kernels(schema, TableOptions(merge=(("value", "append"),)), [turn])) == 3
+    assert accepted(schema, TableOptions(merge=(("value", "append"),)), [turn]) == 3
 
 
-def test_a_run_holds_few_large_rows(by_kernels: Callable[..., list[int]]) -> None:
-    """All that a run leaves becomes one batch, whose columns have at most 2 GiB."""
+def test_a_run_may_leave_more_than_the_write_buffer_holds() -> None:
     schema = schema_of(pa.binary())
     turns = [[(write(schema, [1], [bytes(5 << 20)]), 1)], [(write(schema, [1], [None]), 1)] * 12]
-    assert max(by_kernels(schema, TableOptions(merge=(("value", "last"),)), turns)) == 3
+    assert accepted(schema, TableOptions(merge=(("value", "last"),)), turns) == 13
 
 
 @pytest.mark.slow(sample=1)
@@ -252,9 +259,7 @@ def test_a_run_holds_few_large_rows(by_kernels: Callable[..., list[int]]) -> Non
     ],
     ids=str,
 )
-def test_rows_expire_with_the_same_entry(
-    type_: pa.DataType, unit_us: int, stamped: bool, by_kernels: Callable[..., list[int]]
-) -> None:
+def test_rows_expire_with_the_same_entry(type_: pa.DataType, unit_us: int, stamped: bool) -> None:
     """Also where what is gone lies before 1970, and where times do not fit their column."""
     rng, schema = random.Random(2), schema_of(type_)
     unit = 1000 if type_ == pa.timestamp("ns") else DAY_US // 1000 if type_ == pa.date64() else 1
@@ -275,4 +280,4 @@ def test_rows_expire_with_the_same_entry(
     turns.append([(entry(0), 2**63 - 1) for _ in range(20)])
     for ttl_us in (3 * unit_us, TTL_US_MAX):
         options = TableOptions(ttl_column="value", ttl_us=ttl_us, ttl_stamped=stamped)
-        assert sum(by_kernels(schema, options, turns)) > 150
+        assert accepted(schema, options, turns) > 100

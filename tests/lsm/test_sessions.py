@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -13,9 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from marble.errors import CorruptionError, InvariantError
+from marble.lsm.sessions import Sessions
 from marble.model import sessions as module
 from marble.model.machine import Result
-from marble.model.sessions import SESSION_ANSWERS_MAX, SESSION_TTL_US, SESSIONS_SCHEMA, Sessions
+from marble.model.sessions import SESSION_ANSWERS_MAX, SESSION_TTL_US, SESSIONS_SCHEMA
 
 FAILED = Result(error_code="usage", message="no such table")
 
@@ -203,7 +203,7 @@ def test_a_snapshot_changes_nothing() -> None:
 
 
 def test_large_states_come_in_several_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_BATCH_COST_MAX", 10)
+    monkeypatch.setattr("marble.lsm.sessions._BATCH_RESULTS_MAX", 10)
     sessions = opened(*range(1, 40))
     batches = list(sessions.state())
     assert [batch.num_rows for batch in batches] == [10, 10, 10, 9]
@@ -358,13 +358,13 @@ STEP = st.tuples(
 @settings(deadline=None, max_examples=200)
 @given(st.lists(STEP, max_size=60))
 def test_against_a_model_that_forgets_nothing(steps: list[tuple[str, int, int, int, bool]]) -> None:
-    model, sessions, time_us = Model(ttl=20, sessions_max=3, answers_max=2), Sessions(), 100
+    model, time_us = Model(ttl=20, sessions_max=3, answers_max=2), 100
     ids: list[int] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "SESSION_TTL_US", model.ttl)
         patch.setattr(module, "SESSIONS_MAX", model.sessions_max)
         patch.setattr(module, "SESSION_ANSWERS_MAX", model.answers_max)
-        patch.setattr(module, "_DROP_TOGETHER", 2)
+        sessions = Sessions()
         for index, (what, which, sequence, passed, good) in enumerate(steps, start=1):
             time_us += passed - 3
             id_ = ids[-1 - which] if which < len(ids) else 999
@@ -403,85 +403,8 @@ def test_conditions_that_fail_all_the_time_cost_others_nothing() -> None:
     short = sessions.recall(5, latest - 1, 0)
     assert short is not None
     assert (short.error_code, short.message) == ("condition", "a condition did not hold")
-    assert sessions._cost < module.ANSWERS_MAX // 300
-    assert restored(sessions)._cost == sessions._cost
-
-
-RUN = st.tuples(
-    st.integers(0, 3),
-    st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12)), min_size=1, max_size=6),
-    st.booleans(),
-)
-
-
-@pytest.mark.slow
-@settings(deadline=None, max_examples=300)
-@given(st.lists(RUN, min_size=1, max_size=20))
-def test_writes_that_are_remembered_together_leave_what_each_alone_would(
-    runs: list[tuple[int, list[tuple[int, int]], bool]],
-) -> None:
-    """Replicas apply the same entries in other batches: with any difference they would answer a repeat differently."""
-    together, alone = opened(1, 2, 3), opened(1, 2, 3)
-    index = time_us = 0
-    numbers = dict.fromkeys(range(4), 0)
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in (
-            ("SESSION_TTL_US", 30),
-            ("SESSION_ANSWERS_MAX", 4),
-            ("ANSWERS_MAX", 14),
-            ("_DROP_TOGETHER", 3),
-        ):
-            patch.setattr(module, name, value)
-        for id_, writes, fails in runs:
-            run: list[tuple[int, int, int]] = []
-            for step, passed in writes:
-                index, time_us = index + 1, time_us + passed
-                numbers[id_] += step
-                run.append((numbers[id_] + 1, index, time_us))
-            sequences, indexes, times = zip(*run, strict=True)
-            values = [number % 3 for number in indexes]
-            if fails or not together.remember_all(id_, sequences, indexes, values, (times[0], times[-1])):
-                for sequence, entry, value, entry_us in zip(sequences, indexes, values, times, strict=True):
-                    if together.recall(id_, sequence, entry_us) is None:
-                        together.remember(id_, sequence, entry, FAILED if fails else Result(value))
-            for sequence, entry, value, entry_us in zip(sequences, indexes, values, times, strict=True):
-                if alone.recall(id_, sequence, entry_us) is None:
-                    alone.remember(id_, sequence, entry, FAILED if fails else Result(value))
-            assert rows(together) == rows(alone)
-            assert together.roomy == alone.roomy
-
-
-def test_writes_are_remembered_together_only_if_they_are_new() -> None:
-    sessions = opened(1)
-    assert sessions.remember_all(1, (2, 3, 7), (10, 11, 12), (1, 1, 5), (0, 0))
-    assert sessions.recall(1, 7, 0) == Result(5, index=12)
-    for sequences in ((7, 8), (8, 8), (9, 8), (1, 8)):
-        assert not sessions.remember_all(1, sequences, (13, 14), (1, 1), (0, 0))
-    assert not sessions.remember_all(2, (1,), (13,), (1,), (0, 0))
-    assert not sessions.remember_all(1, (8, 9), (13, 14), (1, 1), (0, SESSION_TTL_US + 1)), "it ended between them"
-    assert sessions.recall(1, 8, 0) is None
-
-
-def heads_of(sequences: list[int]) -> list[module.Head]:
-    return [(100, 0, 1, sequence, 0, 0) for sequence in sequences]
-
-
-def test_a_change_that_was_overtaken_goes_with_the_others_in_a_full_session_too() -> None:
-    sessions, late = opened(1), SESSION_ANSWERS_MAX + 10
-    for sequence in [*range(1, late), late + 1]:
-        execute(sessions, 1, sequence, sequence, Result(1))
-    assert sessions.count_new(heads_of([late + 2, late, late + 3, late + 1]), 0) == 3
-
-
-def test_whatever_is_counted_as_new_is_so_in_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SESSION_ANSWERS_MAX", 3)
-    for before in itertools.combinations(range(1, 9), 4):
-        for coming in itertools.product(range(1, 9), repeat=3):
-            sessions = opened(1)
-            for sequence in before:
-                execute(sessions, 1, sequence, 2, Result(1))
-            for sequence in coming[: sessions.count_new(heads_of([*coming]), 0)]:
-                execute(sessions, 1, sequence, 3, Result(1))
+    assert sessions.cost < module.ANSWERS_MAX // 300
+    assert restored(sessions).cost == sessions.cost
 
 
 def test_an_id_that_is_in_use_opens_no_session_and_keeps_the_answers_of_the_first() -> None:

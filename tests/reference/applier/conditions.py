@@ -1,29 +1,20 @@
-"""Whether the conditions of a transaction hold, judged when it is applied.
-
-Rule 1: what is judged is the state that the entries before it have left, at the entry's time: a row whose time to live is over is not
-there.
-Rule 2: nothing that is stored otherwise at another replica counts. So the index of a row that is there is asked for, which files,
-memtables and snapshots keep for as long as the row, and never that of a deletion.
-Rule 3: the snapshots of an older marble did not keep it, so it is asked for from the first entry on that all replicas of this marble have.
-Rule 4: no size of rows refuses a condition: another replica may judge it by kernels, which copy none.
-"""
+"""The conditions of a transaction, evaluated in Python."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from reference.applier.parts import check_free, renamed
 
 from marble.errors import ConditionError, UsageError
 from marble.lsm import payload
-from marble.lsm.held_keys import check_free
 from marble.lsm.tree import Tree
 from marble.lsm.view import reader_of
-from marble.model.alteration import renamed
-from marble.model.conditions import BOUNDS, ConditionKind, failed, same_values, text_of, within_bound
+from marble.model.conditions import BOUNDS, ConditionKind, failed, same_values, text_of
+from marble.model.decimals import unscaled
 from marble.model.leases import LEASES, Leases
 from marble.model.schema import TableInfo
 
@@ -72,34 +63,7 @@ def check_conditions(
     time_us: int,
     dated_from: int = 0,
 ) -> None:
-    """Look at all `conditions` in their order; parameters as those of `marble.lsm.apply.apply_operations`.
-
-    `leases`: those that there are. `dated_from`: the first entry after which an index can be asked for.
-
-    Raises
-    ------
-    ConditionError
-        The first that does not hold, and for which key.
-    UsageError
-        One makes no sense for its table.
-    CorruptionError
-        A file that is needed is damaged.
-    """
-    together = payload.gathered(conditions)
-    if together is not conditions:
-        with contextlib.suppress(ConditionError, UsageError):
-            _check_each(together, table, leases, time_us, dated_from)
-            return
-    _check_each(conditions, table, leases, time_us, dated_from)
-
-
-def _check_each(
-    conditions: Sequence[payload.Condition],
-    table: Callable[[int], Tree],
-    leases: Leases,
-    time_us: int,
-    dated_from: int,
-) -> None:
+    """Raise the ConditionError of the first condition that does not hold, or UsageError for one that does not fit its table."""
     for number, condition in enumerate(conditions):
         if condition.table == LEASES.id:
             _check_lease(number, condition, leases, time_us)
@@ -126,7 +90,9 @@ def _check(number: int, condition: payload.Condition, tree: Tree, time_us: int, 
 
     if found.true_count != (0 if absent else keys.num_rows):
         raise breach(int(pc.index(found, absent).as_py()))
-    if values is not None and (misfit := _misfit(condition.kind, view.values_of(keys, values.schema.names), values)):
+    if values is not None and (
+        misfit := _misfit(condition.kind, [view.get_many(keys).select(values.schema.names)], values)
+    ):
         raise breach(*misfit)
     if condition.kind is ConditionKind.UNCHANGED and condition.since < dated_from:
         why = f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
@@ -152,7 +118,10 @@ def _misfit(kind: ConditionKind, found: Iterable[pa.RecordBatch], wanted: pa.Rec
 
 
 def _fits(kind: ConditionKind, found: pa.Array, wanted: pa.Array) -> bool:
-    return within_bound(kind, found, wanted) if kind in BOUNDS else same_values(found, wanted)
+    if kind not in BOUNDS:
+        return same_values(found, wanted)
+    compare = pc.greater_equal if kind is ConditionKind.AT_LEAST else pc.less_equal
+    return bool(compare(unscaled(found), unscaled(wanted)).fill_null(False).true_count == len(found))
 
 
 def _check_lease(number: int, condition: payload.Condition, leases: Leases, time_us: int) -> None:

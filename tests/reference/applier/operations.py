@@ -1,51 +1,40 @@
-"""What entries do to the rows of tables: writes, deletes and range deletes, one by one or several at once.
-
-Rule 1: all or nothing. Everything is decoded and checked, and whatever may fail is computed, before the first row changes:
-first `_plan` for every operation, then `_Step.run` for every one. What fails in the second half is marble's own fault.
-Rule 2: an operation sees those before it in its transaction, as if they had been entries of their own.
-Rule 3: rows whose time to live is over are not there, for merges and for counts.
-Rule 4: rows in former columns of their table (the id in the operation says so) are brought into the present ones, and then are as others.
-Rule 5: time is the entry's (`time_us`, the highest so far), never a clock's.
-"""
+"""Writes, deletes, range deletes and additions in Python. All operations of an entry are planned before the first row changes."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from reference.applier.before_images import before_delete, before_merge, before_range, before_write
+from reference.applier.merge import first_places, merge
+from reference.applier.parts import added, check_free, renamed
 
 from marble._core.lsm import Memtable
 from marble._core.rows import KeyCodec
-from marble.errors import MovedError, UnavailableError, UsageError, check
+from marble.errors import UsageError, check
 from marble.lsm import payload
-from marble.lsm.held_keys import check_free
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.merge import first_places, merge
-from marble.lsm.replaced import before_delete, before_merge, before_range, before_write
-from marble.lsm.tree import RANGE_ROWS, Tree
+from marble.lsm.tree import Tree
 from marble.lsm.view import TableView, in_one_batch
-from marble.model.additions import added, addend_type
-from marble.model.alteration import carried, renamed
+from marble.model.additions import addend_type
+from marble.model.alteration import carried
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows, take_rows
-from marble.model.table_options import time_value
+from marble.model.table_options import stamped
 from marble.types import EntryKind
+
+RANGE_ROWS = 65536
 
 
 @dataclass(slots=True)
 class Applied:
-    """What was done: how many rows were written or deleted, and about how many bytes each table took in, by id.
-
-    ``sums`` are the rows that additions left, in order, with the first ids of their tables: nothing in the log says so. ``replaced`` are
-    the rows that were there before, of tables that keep them: see `marble.lsm.replaced`.
-    """
+    """The number of affected rows, the ids of the changed tables, the rows that additions left, and the before-images."""
 
     rows: int = 0
-    touched: dict[int, int] = field(default_factory=dict)
+    touched: set[int] = field(default_factory=set)
     sums: list[tuple[int, pa.RecordBatch]] = field(default_factory=list)
     replaced: list[tuple[int, pa.RecordBatch | None]] = field(default_factory=list)
 
@@ -53,39 +42,11 @@ class Applied:
 def apply_operations(
     operations: Sequence[payload.Operation], table: Callable[[int], Tree], index: int, time_us: int
 ) -> Applied:
-    """Do all `operations`, in order, as entry `index`; or, if one of them is wrong, none.
-
-    Parameters
-    ----------
-    operations
-        As they were decoded; their payloads have not been looked at.
-    table
-        Finds a table by its id; raises UsageError if there is none.
-    time_us
-        The time of the entry.
-
-    Raises
-    ------
-    UsageError
-        One of them cannot be done. Nothing has changed.
-    MovedError
-        Some of the keys are not here. Nothing has changed.
-    UnavailableError
-        A transaction holds some of them. Nothing has changed.
-    CorruptionError
-        A file that one of them needs is damaged. Nothing has changed.
-    """
-    steps = plan_all(operations, table, time_us)
-    if len(steps) > 1:
-        for step in steps:
-            step.touch()
+    """Execute all `operations` in order as entry `index`, or raise the error that refuses them."""
     applied = Applied()
-    for step in steps:
-        before = step.tree.memory_bytes
+    for step in plan_all(operations, table, time_us):
         applied.rows += step.run(index, time_us)
-        took = step.tree.memory_bytes - before
-        id_ = step.tree.info.id
-        applied.touched[id_] = applied.touched.get(id_, 0) + took
+        applied.touched.add(step.tree.info.id)
         if step.is_sum:
             applied.sums.append((step.tree.info.origin, step.batch))
         if step.tree.info.options.keep_before:
@@ -94,22 +55,14 @@ def apply_operations(
 
 
 def plan_all(operations: Sequence[payload.Operation], table: Callable[[int], Tree], time_us: int) -> list[_Step]:
-    """What is to be done for `operations`, which cannot fail any more. Parameters and errors as those of `apply_operations`."""
-    together = payload.gathered(operations)
-    if together is not operations:
-        with contextlib.suppress(UsageError, MovedError, UnavailableError):
-            return _plan_each(together, table, time_us)
-    return _plan_each(operations, table, time_us)
-
-
-def _plan_each(operations: Sequence[payload.Operation], table: Callable[[int], Tree], time_us: int) -> list[_Step]:
+    """The steps for `operations`, which cannot fail any more."""
     overlays: dict[int, _TransactionOverlay] = {}
     steps = []
     several = len(operations) > 1
     for operation in operations:
         if operation.kind is EntryKind.ADD:
             tree = table(operation.table)
-            overlays[tree.info.id] = _TransactionOverlay(tree.view(0, time_us))
+            overlays[tree.info.id] = _TransactionOverlay(_view(tree, time_us))
     for number, operation in enumerate(operations):
         try:
             tree = table(operation.table)
@@ -134,26 +87,31 @@ class _Step:
     is_sum: bool = False
     replaced: pa.RecordBatch | None = None
 
-    def touch(self) -> None:
-        """Read all files that `run` needs: a damaged one ends the entry before anything of it was done, so that it can be
-        done again. An operation that is alone reads before it changes anything, and needs no more."""
-        if not self.tree.below.levels or self.kind is EntryKind.WRITE:
-            return
-        if self.kind is EntryKind.DELETE:
-            self.tree.touch(self.batch)
-            return
-        for _ in self.tree.view(0, None).scan(list(self.tree.info.key), batch_rows_max=RANGE_ROWS, keys=self.keys):
-            pass
-
     def run(self, index: int, time_us: int) -> int:
         """Change the table. How many rows were given to write, or were there and are deleted."""
         if self.kind is EntryKind.WRITE:
             self.tree.write(self.batch, index)
             return self.given
         if self.kind is EntryKind.DELETE:
-            return self.tree.delete(self.batch, index, time_us)
+            existing = self.batch.filter(_view(self.tree, time_us).has(self.batch))
+            self.tree.bury(self.batch, index)
+            return len({*KeyCodec(existing.schema).encode(existing).to_pylist()})
         assert self.keys is not None
-        return self.tree.delete_range(self.keys, index, time_us)
+        return delete_range(self.tree, self.keys, index, time_us)
+
+
+def _view(tree: Tree, time_us: int | None) -> TableView:
+    """Also of the keys that the partition does not serve."""
+    view = tree.view(0, time_us)
+    return replace(view, info=replace(view.info, span=None))
+
+
+def delete_range(tree: Tree, keys: KeyRange, index: int, time_us: int) -> int:
+    """Returns the number of deleted rows that had not expired."""
+    living = _view(tree, time_us).scan(tree.info.key, keys=keys).read_all().num_rows
+    for batch in _view(tree, None).scan(tree.info.key, keys=keys):
+        tree.bury(batch, index)
+    return int(living)
 
 
 def _plan(
@@ -165,13 +123,13 @@ def _plan(
     keeps = info.options.keep_before
     overlay = overlays.get(info.id)
     if overlay is None and (info.options.merge or keeps):
-        overlay = overlays[info.id] = _TransactionOverlay(tree.view(0, time_us))
+        overlay = overlays[info.id] = _TransactionOverlay(_view(tree, time_us))
     if operation.kind is EntryKind.WRITE:
         written = info.as_of(operation.table)
         rows = carried(payload.decode_rows(operation.payload, written), written, info)
         if info.span is not None:
             _check_span(info, info.span, rows.select(list(info.key)))
-        batch = stamped(rows, info, time_us)
+        batch = stamped(rows, info.options, time_us)
         given = batch.num_rows
         if overlay is not None and info.options.merge:
             keys = batch.select(list(info.key))
@@ -195,7 +153,7 @@ def _plan(
         if there.column(info.key[0]).null_count:
             raise UsageError(f"table {info.name!r}: there is no row to which something could be added")
         addends = renamed(addends, former, info, addend_type)
-        row = stamped(added(there, addends, info.schema, f"table {info.name!r}"), info, time_us)
+        row = stamped(added(there, addends, info.schema, f"table {info.name!r}"), info.options, time_us)
         if info.promised is not None:
             info.promised.check(info.name, row)
         overlay.write(row)
@@ -228,16 +186,6 @@ def _check_span(info: TableInfo, span: KeySpan, keys: pa.RecordBatch) -> None:
         raise moved(info.name)
 
 
-def stamped(batch: pa.RecordBatch, info: TableInfo, time_us: int) -> pa.RecordBatch:
-    """`batch` with the time of its entry, if the table wants that."""
-    options = info.options
-    if not options.ttl_stamped:
-        return batch
-    position = info.schema.get_field_index(options.ttl_column)
-    times = pa.repeat(time_value(info.schema.field(position).type, time_us), batch.num_rows)
-    return batch.set_column(position, info.schema.field(position), times)
-
-
 class _TransactionOverlay:
     """A table of which an operation has to know the rows that are there, as the next one of a transaction sees it: as before, and what was
     done since.
@@ -259,13 +207,8 @@ class _TransactionOverlay:
 
     def get(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The rows that have one of `keys`, which differ."""
-        rows, found = self._find(keys)
-        if self._since is None:
-            return filter_rows(rows, found)
-        newer, known = self._since.snapshot().get_many(keys)
-        old = filter_rows(rows, pc.and_not(found, known))
-        new = filter_rows(newer, known)
-        return pa.concat_batches([old, pa.RecordBatch.from_arrays(new.columns, schema=old.schema)])
+        rows = self.look_up(keys)
+        return filter_rows(rows, rows.column(self._info.key[0]).is_valid())
 
     def look_up(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The row of each of `keys`, in their order; nulls where there is none."""

@@ -1,32 +1,18 @@
-"""The rows that changes replaced, of tables that keep them (`marble.model.table_options.TableOptions.keep_before`).
-
-They are in the columns of `marble.model.schema.TableInfo.lookup_schema`, in the order in which changes are given out:
-
-- of a write or a delete, one for each of its rows; null where there was none. A key that stands twice finds what its former row left;
-- of a write that was merged, one for each key, in the order of `marble.lsm.merge.merge`: first those that were there;
-- of a range that was deleted, all that there were, and a null behind them.
-
-Rule 1: a row is null if its key is, which never is null in a table.
-Rule 2: no change is refused for their sake. Where they are too many, there is None, and changes with what was before begin behind it.
-"""
+"""The before-images of each kind of operation, as `marble.lsm.replaced_store` describes them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
 
 import pyarrow as pa
 
 from marble._core.rows import KeyCodec
 from marble.errors import UsageError
-from marble.lsm.replaced_store import MEMORY_BYTES_MAX
+from marble.lsm.kept_rows import null_rows
+from marble.lsm.replaced_store import MEMORY_BYTES_MAX, RANGE_BYTES_MAX
 from marble.lsm.view import KEYS_AT_ONCE, in_one_batch
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
-
-RANGE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Of the rows of one range that is deleted."""
-
 
 LookUp = Callable[[pa.RecordBatch], pa.RecordBatch]
 """Gives the row of each of some keys. It is asked for each once: a small change may name a large row many times."""
@@ -68,11 +54,6 @@ def before_range(there: Iterable[pa.RecordBatch], info: TableInfo) -> pa.RecordB
         if nbytes > RANGE_BYTES_MAX:
             return None
     return pa.concat_batches([*found, null_rows(info.lookup_schema, 1)])
-
-
-def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:
-    """`count` rows that were not there."""
-    return pa.RecordBatch.from_arrays([pa.nulls(count, field.type) for field in schema], schema=schema)
 
 
 def _few_rows(look_up: LookUp, keys: pa.RecordBatch, info: TableInfo) -> pa.RecordBatch | None:

@@ -1,0 +1,109 @@
+"""A `TableMachine` that applies data entries in Python, one at a time: the oracle for the native applier."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+from reference.applier.conditions import check_conditions
+from reference.applier.operations import apply_operations, delete_range, plan_all
+
+from marble._core.raft import Proposal, build_entries, entry_heads, payload_at
+from marble.errors import ConditionError, MovedError, UnavailableError, UsageError
+from marble.lsm import payload
+from marble.lsm.keyrange import KeyRange
+from marble.lsm.machine import TableMachine
+from marble.model.features import LEVEL_OF
+from marble.model.machine import Result
+from marble.types import EntryKind
+
+DATA_KINDS = {*payload.OPERATION_KINDS, *payload.TOGETHER} - {EntryKind.JOINT}
+
+
+class ReferenceMachine(TableMachine):
+    """Keeps its tables in memory. It shares the catalog, the session table and the two-phase commit protocol with the real one."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._kinds: dict[int, EntryKind] = {}
+        self._execute_other = self._entries.execute
+        self._entries.execute = self._execute  # type: ignore[method-assign]
+        self._working.applier = self._entries._applier = _Steps(self)  # type: ignore[assignment]
+
+    def apply(self, entries: pa.RecordBatch) -> list[Result]:
+        """Passes data entries off as commands, which the native loop leaves to Python."""
+        results = []
+        for row, (index, kind, session, sequence, time_us, table) in enumerate(entry_heads(entries)):
+            entry = entries.slice(row, 1)
+            if kind in DATA_KINDS:
+                self._kinds[index] = EntryKind(kind)
+                command = Proposal(EntryKind.COMMAND, table, payload_at(entries, row), session, sequence)
+                entry = build_entries(0, index, 1, [command], time_us)
+            results += super().apply(entry)
+        return results
+
+    def _execute(self, kind: int, index: int, session: int, table: int, data: pa.Buffer) -> Result:
+        real = self._kinds.pop(index, None)
+        if real is None:
+            return self._execute_other(kind, index, session, table, data)
+        if real in LEVEL_OF:
+            self._applier.reach(LEVEL_OF[real], index)
+        try:
+            if real in payload.OPERATION_KINDS:
+                return Result(self.operate([payload.Operation(real, table, data)], index))
+            conditions, operations = payload.decode_together(real, data)
+            self.require(conditions)
+            return Result(self.operate(operations, index))
+        except (UsageError, ConditionError, MovedError, UnavailableError) as error:
+            return Result(error_code=error.code, message=str(error))
+
+    def require(self, conditions: Sequence[payload.Condition]) -> None:
+        working, applier = self._working, self._applier
+        check_conditions(conditions, working.tree, working.leases, applier.time_us, applier.dated_from)
+
+    def operate(self, operations: Sequence[payload.Operation], index: int) -> int:
+        applied = apply_operations(operations, self._working.tree, index, self._applier.time_us)
+        self._working.touched.update(applied.touched)
+
+        def dated(kept: Sequence[tuple[int, Any]]) -> list[tuple[int, pa.Buffer, pa.RecordBatch]]:
+            return [(table, pa.py_buffer(array("Q", [index]) * rows.num_rows), rows) for table, rows in kept]
+
+        self.outcomes.note_sums(dated(applied.sums))
+        if any(rows is None for _, rows in applied.replaced):
+            self.outcomes.replaced.note_lost(index)
+        elif applied.replaced:
+            self.outcomes.replaced.note(dated(applied.replaced))
+        return applied.rows
+
+
+class _Steps:
+    """Stands in for the native applier where Python asks it to change rows."""
+
+    def __init__(self, machine: ReferenceMachine) -> None:
+        self._machine = machine
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine._applier, name)
+
+    def prepare(self, data: pa.Buffer, index: int, working: Any) -> None:
+        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
+        self._machine.require(conditions)
+        for operation in operations:
+            info = working.table(operation.table)
+            if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
+                raise UsageError(
+                    f"table {info.name!r}: a transaction over several partitions cannot add to rows that expire, nor change any "
+                    "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
+                    "same values there"
+                )
+        plan_all(operations, working.tree, self.time_us)
+
+    def commit_step(self, data: pa.Buffer, index: int, working: Any, *, prepared: bool) -> int:
+        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
+        self._machine.require([] if prepared else conditions)
+        return self._machine.operate(operations, index)
+
+    def purge(self, table: int, lower: bytes, index: int, working: Any) -> None:
+        delete_range(working.tree(table), KeyRange(lower), index, self.time_us)
